@@ -7,7 +7,9 @@ import socket
 from typing import Any
 
 # detects a dead host within 30 s
-KEEPALIVE_IDLE_S, KEEPALIVE_INTERVAL_S, KEEPALIVE_PROBES = 15, 5, 3
+KEEPALIVE_IDLE_S = 15
+KEEPALIVE_INTERVAL_S = 5
+KEEPALIVE_PROBES = 3
 # Receive buffer size for an incoming stream that may pause. The default of 128 KiB holds only two
 # loopback segments. Once the buffer is full, the sender has to probe for free space, which adds 200
 # ms each time.

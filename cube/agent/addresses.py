@@ -139,7 +139,8 @@ def resolve_addresses(config: Config, saved: SavedAddresses, host: Host) -> Conf
 
     Raise BadConfig if other nodes could not reach this one.
     """
-    bind, peers = config.bind, _Peers(config, saved.advertise, host)
+    bind = config.bind
+    peers = _Peers(config, saved.advertise, host)
     if config.insecure:
         if peers.non_local:
             raise _config_error(

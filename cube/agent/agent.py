@@ -272,7 +272,8 @@ class Agent:
 
     async def _load_drivers(self, record: NodeRecord) -> dict[str, Driver]:
         """Load the drivers in a thread, so that their imports (0.1 s) run during leader discovery."""
-        base, cluster_id = self.base, ClusterId(record.cluster_id or "")
+        base = self.base
+        cluster_id = ClusterId(record.cluster_id or "")
         return await asyncio.to_thread(
             make_drivers,
             config=base.config,

@@ -267,7 +267,8 @@ class ClusterView:
         except Unavailable as error:
             me = self._feed.state.nodes.get(self._node_id)
             own_name = me.facts.member if me is not None else ""
-            status, members = self.node.log.status(), self.node.members()
+            status = self.node.log.status()
+            members = self.node.members()
             why = without_quorum(status, own_name, members, self._feed.state)
             if not why:
                 raise
@@ -304,8 +305,11 @@ class ClusterView:
         return tuple(filter(None, texts))
 
     def warnings_by_topic(self) -> dict[Topic, list[WarningText]]:
-        node, state = self.node, self._feed.state
-        status, members, now_ms = node.log.status(), node.members(), node.leader_clock.now_ms()
+        node = self.node
+        state = self._feed.state
+        status = node.log.status()
+        members = node.members()
+        now_ms = node.leader_clock.now_ms()
         clocks = wrong_clocks(
             (member.name, member.stats.clock_off_ms)
             for member in members

@@ -90,7 +90,8 @@ class FirstCertificate:
         )
         if enrolment.is_done(token):
             return
-        base, bind = self._base, self._config.bind
+        base = self._base
+        bind = self._config.bind
         try:
             with self.answers.listening(bind.address, bind.raft, bind.gossip):
                 refusal = await enrolment.run(addresses, token, base.node_id, base.trust.names)

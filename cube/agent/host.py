@@ -44,7 +44,9 @@ class NodeHost:
         self._disk_watch.set_free_min_bytes(config.gc.disk_free_min_bytes)
 
     def facts(self, drivers: Mapping[str, DriverInfo]) -> NodeFacts:
-        base, me, bind = self._base, self._base.me, self._base.config.bind
+        base = self._base
+        me = self._base.me
+        bind = self._base.config.bind
         return NodeFacts(
             id=me.node_id,
             name=self.name,
@@ -79,7 +81,8 @@ class NodeHost:
 
 def detect_capacity(base: Base) -> Resources:
     """Return the host's detected or configured resources, minus the system's reserved share."""
-    found, node = machine.capacity(base.data_dir), base.config.node
+    found = machine.capacity(base.data_dir)
+    node = base.config.node
     return Resources(
         (node.cpu_milli or found.cpu_milli) - node.reserved.cpu_milli,
         (node.memory_bytes or found.memory_bytes) - node.reserved.memory_bytes,

@@ -24,7 +24,8 @@ class NodeImages:
     """
 
     def __init__(self, base: Base) -> None:
-        config, trust = base.config, base.trust
+        config = base.config
+        trust = base.trust
         directory = base.data_dir / DIRECTORY
         self._store = FileBlobs(directory, config.gc.disk_free_min_bytes, machine.disk_free_bytes)
         if config.insecure:

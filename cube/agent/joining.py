@@ -88,7 +88,8 @@ class Joining:
             self._check_mode(record)
             check_cluster(self._trust.open(), record.cluster_id)
             return record
-        cluster, insecure = self._config.cluster, self._config.insecure
+        cluster = self._config.cluster
+        insecure = self._config.insecure
         addresses: tuple[str, ...] = cluster.join
         fingerprint = ""
         if cluster.bootstrap_expect:
@@ -124,7 +125,8 @@ class Joining:
 
         `network` is a function that returns the settings of the task network.
         """
-        record, state = self._records.now, self._base.state
+        record = self._records.now
+        state = self._base.state
 
         async def try_propose(body: Body, name: str) -> None:
             """Propose `body` once. Callers may retry immediately, since propose() waits for a leader."""
@@ -190,7 +192,8 @@ class Joining:
 
         The copy of a node behind NAT keeps that address, so it does not seem to have moved.
         """
-        bind, address = self._config.bind, self._base.me.http_address
+        bind = self._config.bind
+        address = self._base.me.http_address
         with self.answers.listening(bind.address, bind.raft, bind.gossip):
             is_here = await answers_with(self._base.advertise, bind.http, self.answers.nonce)
         if not is_here and await self._joiner.has_twin(address, is_elsewhere=True):
@@ -233,7 +236,8 @@ def _is_known_node(state: ClusterState, node_id: NodeId) -> bool:
 
 def first_command(config: Config, record: NodeRecord, network: NetworkSettings) -> InitCluster:
     """Return the InitCluster command for a new cluster with this configuration."""
-    scheduler_config, gc_config = config.scheduler, config.gc
+    scheduler_config = config.scheduler
+    gc_config = config.gc
     settings = ClusterSettings(
         scheduler_config.policy,
         scheduler_config.preemption,

@@ -49,7 +49,8 @@ class KeyManager:
 
     async def run(self, node: Node, use_gossip_keys: Callable[[Sequence[bytes]], None]) -> None:
         """Run the key synchronisation and rotation loops until cancelled."""
-        feed, keyring = self._base.feed, self._base.keyring
+        feed = self._base.feed
+        keyring = self._base.keyring
         # the cluster state contains outdated keys while the log is being replayed
         await feed.caught_up.wait()
         propose = functools.partial(node.proposer.propose, actor="leader")

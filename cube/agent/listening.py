@@ -88,7 +88,8 @@ class ApiServer:
         """Start listening. Raise Unavailable if the port is in use."""
         sslproto.SSLProtocol.max_size = TLS_BUFFER_BYTES
         await self._runner.setup()
-        address, port = self._bind.address, self._bind.http
+        address = self._bind.address
+        port = self._bind.http
         try:
             self._acceptors.append(self._listen(address, port))
         except OSError as error:

@@ -50,7 +50,8 @@ class NodeTelemetry:
             await proposer.propose(reports, actor="node")
             after = self._feed.state.tasks
             for report in reports.reports:
-                old, new = before.get(report.task_id), after.get(report.task_id)
+                old = before.get(report.task_id)
+                new = after.get(report.task_id)
                 if old is not None and new is not None:
                     self.measures.reported(old, new)
 

@@ -158,7 +158,8 @@ class Node:
         return self._worker_loop.hold(name)
 
     def _make_gossip(self) -> GossipLoop:
-        me, outside = self._me, self._outside
+        me = self._me
+        outside = self._outside
         lineage = self.log.status().lineage
         known = me.name, me.http_address, me.raft_address
         meta = encode_meta(*known, lineage, self._record.raft_name)
@@ -268,7 +269,9 @@ class Node:
         return self._worker_loop.unrecorded()
 
     def _make_worker_loop(self) -> WorkerLoop:
-        outside, bind, measuring = self._outside, self._config.bind, self._measuring
+        outside = self._outside
+        bind = self._config.bind
+        measuring = self._measuring
         worker = Worker(
             settings=WorkerSettings(),
             cluster_id=ClusterId(self._record.cluster_id or ""),

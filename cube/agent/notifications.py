@@ -13,7 +13,8 @@ from cube.ports.notify import Sender
 
 async def keep_notifying(base: Base, sender: Sender) -> None:
     """Run until cancelled. Without targets, this only waits for the state to change."""
-    cluster, slots = base.cluster, SlotsOfJobs()
+    cluster = base.cluster
+    slots = SlotsOfJobs()
 
     def find(state: ClusterState, now_ms: int) -> list[Finding]:
         return findings(state, now_ms, cluster.warnings_by_topic(), slots, cluster.explain)

@@ -119,7 +119,8 @@ class PeerRequestHandler:
         The name is normally the node's Raft address. If that name is taken, the node's id is
         appended.
         """
-        nodes, address = self._cluster.state().nodes, request.raft_address
+        nodes = self._cluster.state().nodes
+        address = request.raft_address
         if request.node_id in nodes:
             return nodes[request.node_id].facts.member
         is_taken = any(node.facts.member == address for node in nodes.values())

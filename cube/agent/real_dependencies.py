@@ -37,7 +37,8 @@ from cube.worker.adapters.prober import SocketProber
 
 def make_access(base: Base) -> Access:
     """Return the API's access settings, including the host names that it accepts."""
-    config, trust = base.config, base.trust
+    config = base.config
+    trust = base.trust
     addresses = (config.bind.address, base.advertise, config.bind.public or base.advertise)
     host_names = (*addresses, base.me.name, socket.gethostname())
     return Access(
@@ -52,7 +53,9 @@ def make_access(base: Base) -> Access:
 
 def make_log(base: Base, record: NodeRecord) -> tuple[PySyncObjLog, LeaderClock, MemberAddresses]:
     """Create the Raft log, the clock that timestamps its entries, and its member address lookup."""
-    config, raft, time = base.config, base.config.raft, base.time
+    config = base.config
+    raft = base.config.raft
+    time = base.time
     leader_clock = LeaderClock(time, lambda: base.state().now_ms, lambda: time.is_synced)
     member_addresses = MemberAddresses(base.feed)
     log = PySyncObjLog(
@@ -96,7 +99,8 @@ def make_outside(
     drivers: Mapping[str, Driver],
     networking: NodeNetworking,
 ) -> RealOutside:
-    bind, lease_file = base.config.bind, str(base.data_dir / LEASE_FILE)
+    bind = base.config.bind
+    lease_file = str(base.data_dir / LEASE_FILE)
     cluster_id = ClusterId(base.records.now.cluster_id or "")
     gossip_keys = base.keyring.known.gossip_keys
     return RealOutside(

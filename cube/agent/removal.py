@@ -52,7 +52,8 @@ async def exit_on_duplicate_identity(
     another agent has registered since. The agent that registered last keeps running.
     """
     await registration.name()
-    index, was_here = -1, False
+    index = -1
+    was_here = False
     while True:
         state = await feed.changed(index)
         index = state.index

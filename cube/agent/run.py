@@ -204,7 +204,9 @@ class ConfigReloader:
     """A callback that reloads the configuration from its original sources."""
 
     def __init__(self, file: str | None, flags: Mapping[str, object], running: Config) -> None:
-        self._file, self._flags, self._running = file, flags, running
+        self._file = file
+        self._flags = flags
+        self._running = running
 
     def __call__(self, agent: Agent) -> None:
         """Apply the settings that can change at run time. An invalid configuration changes nothing."""
@@ -230,7 +232,8 @@ async def _serve(
     reload: ConfigReloader,
 ) -> None:
     """Run an agent, and replace it once if its cluster reaches it at another address."""
-    stop, restart = asyncio.Event(), asyncio.Event()
+    stop = asyncio.Event()
+    restart = asyncio.Event()
 
     async def run_agent(config: Config) -> None:
         agent = Agent(config, task_files_max=task_files_max)

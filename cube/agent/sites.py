@@ -64,7 +64,8 @@ class NodeSites:
         await self.floating.run()
 
     def loops(self, node: Node) -> Loops:
-        base, propose = self._base, node.proposer.propose
+        base = self._base
+        propose = node.proposer.propose
         own = [base.advertise] if base.config.is_behind_nat else []
         own += filter(None, [base.config.bind.public])
         means = CertificateDependencies(

@@ -51,7 +51,8 @@ from cube.trust.joining.certificates import (
 from cube.trust.joining.keyring import Keyring
 from cube.trust.joining.token_issuer import KeyringTokenIssuer
 
-TEMPORARY_CERTIFICATE, TEMPORARY_KEY = "meanwhile.crt", "meanwhile.key"
+TEMPORARY_CERTIFICATE = "meanwhile.crt"
+TEMPORARY_KEY = "meanwhile.key"
 _CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----")
 _NAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9.-]{0,251}[A-Za-z0-9])?|[0-9A-Fa-f:.]+")
 
@@ -204,7 +205,8 @@ class NodeTrust:
 
         Connected peers may lose access after a node is removed or the CA is replaced.
         """
-        index, last_trust = -1, feed.state.trust
+        index = -1
+        last_trust = feed.state.trust
         while True:
             state = await feed.changed(index)
             index = state.index

@@ -59,7 +59,8 @@ class NodeBackups:
 
         `address` defaults to the cluster's `volume_repository` setting.
         """
-        base, toolbox = self._base, self._toolbox()
+        base = self._base
+        toolbox = self._toolbox()
         from cube.volumes.adapters.restic import Restic
 
         settings = base.feed.state.settings.volumes
@@ -100,7 +101,9 @@ class NodeBackups:
             )
 
         async def back_up(operation: RunningOperation) -> BackupRecord:
-            request, repository, staging = operation.request, self.repository(), self.staging
+            request = operation.request
+            repository = self.repository()
+            staging = self.staging
             if not request.uses_standby:
                 return await backup_runners.back_up(
                     operation, repository, staging, execute, base_backup
@@ -141,7 +144,8 @@ class NodeBackups:
 
     @cached_property
     def staging(self) -> EngineStaging:
-        base, toolbox = self._base, self._toolbox()
+        base = self._base
+        toolbox = self._toolbox()
         from cube.volumes.adapters.freezer import Freezer
         from cube.volumes.adapters.staging import EngineStaging
 

@@ -181,7 +181,9 @@ class NodeVolumes:
 
     @contextlib.asynccontextmanager
     async def export(self, name: str, engine_name: str) -> AsyncIterator[VolumeArchive]:
-        state, node_id, toolbox = self._base.feed.state, self._base.node_id, self.toolbox
+        state = self._base.feed.state
+        node_id = self._base.node_id
+        toolbox = self.toolbox
         from cube.volumes.adapters.archives import pack
 
         volume_set = set_or_alone(state, node_id, name)

@@ -71,7 +71,8 @@ def _application(
 
 async def _session(app: web.Application) -> AsyncIterator[None]:
     api = app[API]
-    tls, peer = api.access.node_tls, api.access.peer
+    tls = api.access.node_tls
+    peer = api.access.peer
     if tls is None:
         connector = aiohttp.TCPConnector(limit=NODE_CONNECTIONS_MAX)
     else:

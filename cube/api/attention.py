@@ -88,7 +88,8 @@ PROBING_MS = 3_000  # how long it may take to learn that a silent node's tasks s
 ANNOUNCE_FAILOVER_MS = 900_000  # how long an acknowledged failover may wait for its message
 # A run is stuck if it is still active when another is due, has taken this many times as long as any
 # that completed, and has taken at least STUCK_MS_MIN.
-STUCK_FACTOR, STUCK_MS_MIN = 2, 120_000
+STUCK_FACTOR = 2
+STUCK_MS_MIN = 120_000
 REPLACED_RUNS_MIN = 3  # runs in a row that were replaced before they finished
 # These warnings describe planned work, a choice or the cluster's size, so they are only notes.
 EXPECTED_TOPICS = frozenset(
@@ -216,7 +217,8 @@ def _of_nodes(
     state: ClusterState, now_ms: int, bereft: Mapping[NodeId, set[str]]
 ) -> Iterator[Finding]:
     for node in state.nodes.values():
-        is_absent, jobs = node.status is not NodeStatus.READY, bereft.get(node.id, set())
+        is_absent = node.status is not NodeStatus.READY
+        jobs = bereft.get(node.id, set())
         if node.status in (NodeStatus.DOWN, NodeStatus.LEFT):
             yield NodeDown(node.name, listed(sorted(jobs), NAMED_JOBS_MAX))
         elif node.status is NodeStatus.SUSPECT:
@@ -314,7 +316,8 @@ def _of_memory(state: ClusterState, job: Job, now_ms: int) -> Iterator[Finding]:
 def _of_runs(job: Job, now_ms: int) -> Iterator[Finding]:
     assert job.cron is not None
     assert job.spec.cron is not None
-    runs, decided = job.cron.runs, (RunStatus.COMPLETED, RunStatus.FAILED)
+    runs = job.cron.runs
+    decided = (RunStatus.COMPLETED, RunStatus.FAILED)
     last = next((run for run in reversed(runs) if run.status in decided), None)
     if last is not None and last.status is RunStatus.FAILED:
         yield RunFailed(job.name, last.run, detail=last.message)

@@ -64,7 +64,8 @@ def check_media_type(call: Call, *accepted: str) -> str:
 
 async def read_body(call: Call, bytes_max: int | None = None) -> bytes:
     """Read the whole body. Raise Problem if it is compressed, too large, too slow or truncated."""
-    request, settings = call.request, call.api.settings
+    request = call.request
+    settings = call.api.settings
     limit = settings.body_bytes_max if bytes_max is None else bytes_max
     if call.route.role is Role.OPEN:
         limit = min(limit, OPEN_BODY_BYTES_MAX)

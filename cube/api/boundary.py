@@ -84,7 +84,8 @@ async def _answer_or_problem(
     api: Api, request: web.Request, handler: Answer
 ) -> tuple[web.StreamResponse, Problem | None]:
     try:
-        state, hosts = api.cluster.state(), api.access.hosts
+        state = api.cluster.state()
+        hosts = api.access.hosts
         if site := state.settings.ingress.dashboard_site:
             hosts |= {site}
             request[audit.REMOTE] = client_address(request, state, api.cluster.node_id())

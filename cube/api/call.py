@@ -368,7 +368,8 @@ class Call:
 
     @state.setter
     def state(self, state: ClusterState) -> None:
-        self._state, self._view = state, None
+        self._state = state
+        self._view = None
 
     @property
     def is_viewer(self) -> bool:
@@ -413,7 +414,9 @@ class Call:
 
     async def settle(self) -> None:
         """Wait until `state` is as fresh as the query requires. May raise Problem or Unavailable."""
-        query, cluster, settings = self.query, self.api.cluster, self.api.settings
+        query = self.query
+        cluster = self.api.cluster
+        settings = self.api.settings
         if not query:
             return
         if flag(query, "consistent"):
@@ -510,7 +513,8 @@ class Call:
 
     def recheck_access(self) -> None:
         """Check the caller's credentials again, and raise Problem if they are no longer valid."""
-        state, app = self.api.cluster.state(), self.identity.app
+        state = self.api.cluster.state()
+        app = self.identity.app
         if self.identity.node_id:
             check_node(self.api.access, self.request)
         role = self.route.role_for(self.request)
@@ -528,7 +532,8 @@ class Call:
         digest = "" if command_id is None else _hash(data)
         note = audit.with_command(audit.note_of(self.request, self.api.cluster.node_id()), body)
         if note.action:
-            self.request[audit.NOTED], self.request[audit.IN_LOG] = note, True
+            self.request[audit.NOTED] = note
+            self.request[audit.IN_LOG] = True
         proposed = await self.api.cluster.propose(
             body,
             actor=self.actor,
@@ -572,7 +577,8 @@ class Call:
 
         The status of a large job that has changed is computed on a thread.
         """
-        slots, state = self.api.slots, self.state
+        slots = self.api.slots
+        state = self.state
         size = len(state.ids_of_job(job.id))
         if size > INLINE_SLOTS_MAX and slots.known(state, job) is None:
             return slots.keep(
@@ -590,7 +596,8 @@ class Call:
 
 def named(handler: Answer, name: str, doc: str) -> Answer:
     """Give a generated handler its own name and docstring, and return it."""
-    handler.__name__, handler.__doc__ = name, doc
+    handler.__name__ = name
+    handler.__doc__ = doc
     return handler
 
 

@@ -222,7 +222,8 @@ async def headers(
 
 async def _ticket(call: Call, node: Node, method: str, target_url: URL) -> str:
     """Return a signed ticket that authorises the user on the other node. May raise Problem."""
-    token, signer = token_of(authorization_of(call.request) or ""), call.api.access.signer
+    token = token_of(authorization_of(call.request) or "")
+    signer = call.api.access.signer
     assert signer is not None, "who asks for tokens can sign with them"
     record = call.api.cluster.state().trust.tokens.get(token.id)
     if record is not None and not record.key:

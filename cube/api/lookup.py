@@ -151,7 +151,8 @@ def _by_name(state: ClusterState, reference: str) -> tuple[list[Task], Job | Non
     """
     job_name, _, rest = reference.partition(".")
     group, _, slot_text = rest.rpartition(".")
-    slot, job = whole_number(slot_text, 9), state.job_named(job_name)
+    slot = whole_number(slot_text, 9)
+    job = state.job_named(job_name)
     if job is not None and slot_text.startswith(("run", "standby")):
         number = whole_number(slot_text.removeprefix("run").removeprefix("standby"), 18)
         found = state.tasks_of_job(one_off_id(job.id, number or 0))

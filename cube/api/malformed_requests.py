@@ -37,7 +37,8 @@ class MalformedRequestFilter(logging.Filter):
         if not isinstance(error, HttpProcessingError | RequestPayloadError | ConnectionError):
             return True
         count = self._throttle.note(int(time.monotonic() * 1000))
-        record.levelno, record.levelname = logging.WARNING, "WARNING"
+        record.levelno = logging.WARNING
+        record.levelname = "WARNING"
         record.exc_info = record.exc_text = None
         record.msg = "requests_unreadable count=%d error=%s %r"
         record.args = (count, type(error).__name__, str(error)[:ERROR_CHARS_MAX])

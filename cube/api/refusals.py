@@ -31,13 +31,15 @@ _DESTINATIONS = {
 async def refusals(call: Call, job: Job) -> list[ExplanationView]:
     """Return the job's refusals on all nodes that answer in time."""
     found: dict[NodeId, list[ExplanationView]] = {}
-    cluster, turns = call.api.cluster, asyncio.Semaphore(ASKS_MAX)
+    cluster = call.api.cluster
+    turns = asyncio.Semaphore(ASKS_MAX)
 
     async def ask(node_id: NodeId) -> None:
         if node_id == cluster.node_id():
             found[node_id] = await refusals_here(call, job)
         elif node_id in alive and (node := call.state.nodes.get(node_id)):
-            path, query = f"/v1/jobs/{job.name}/why", {"only_refusals": "1"}
+            path = f"/v1/jobs/{job.name}/why"
+            query = {"only_refusals": "1"}
             with contextlib.suppress(Problem):
                 async with turns:
                     view = await read_from(call, node, path, WhyView, ASK_TIMEOUT_S, query)

@@ -78,7 +78,9 @@ def answer_refusal(request: web.Request, problem: Problem) -> web.Response:
     word = (
         problem.word if isinstance(problem, Refusal) else _CODES.get(problem.status, "UNSUPPORTED")
     )
-    message, hint, headers = problem.detail, problem.hint, {**VERSION, **problem.headers}
+    message = problem.detail
+    hint = problem.hint
+    headers = {**VERSION, **problem.headers}
     if problem.status == 401:
         host = request.headers.get("Host", "")
         message += f"; try: docker login {host} with any user name and an API token as the password"

@@ -125,10 +125,12 @@ def _history(entry: HistoryEntry) -> HistoryView:
 def unplaced_view(row: Unplaced, explanations: Sequence[Explanation] | None) -> TaskView:
     """Return the view of a slot without a task. `explanations` is None if none were computed."""
     group = row.job.spec.groups[row.group]
-    reason, message = UNPLACED_REASON, f"not placed yet; see cube why {row.job.name}"
+    reason = UNPLACED_REASON
+    message = f"not placed yet; see cube why {row.job.name}"
     for explanation in explanations or ():
         if explanation.group == row.group and row.slot in explanation.slots:
-            reason, message = explanation.kind, explanation.summary
+            reason = explanation.kind
+            message = explanation.summary
             break
     return TaskView(
         id=row.name,

@@ -46,7 +46,8 @@ def _name_of(state: ClusterState, node_id: NodeId, recorded: str) -> str:
 
 
 def operation_view(state: ClusterState, operation: VolumeOperation) -> OperationView:
-    request, failure = operation.request, operation.failure
+    request = operation.request
+    failure = operation.failure
     name = request.names[0]
     target = _name_of(state, request.target, operation.target_name)
     at = rfc3339(request.until_ms) or request.snapshot[:8]
@@ -82,7 +83,8 @@ def operation_view(state: ClusterState, operation: VolumeOperation) -> Operation
 
 def _missing_data_hint(state: ClusterState, operation: VolumeOperation) -> str:
     """Say what the standby still offers if the operation found no data, or return ""."""
-    request, failure = operation.request, operation.failure
+    request = operation.request
+    failure = operation.failure
     is_missing = failure is not None and failure.code is FailureCode.NO_DATA
     if not is_missing or request.kind is OperationKind.RESTORE:
         return ""
@@ -139,10 +141,15 @@ def standby_view(
     keeps_quorum: bool,
     has_quorum: bool,
 ) -> StandbyView:
-    standby, copy, options = watched.standby, watched.copy, watched.options
-    stream, since, reason = watched.stream, None, ""
+    standby = watched.standby
+    copy = watched.copy
+    options = watched.options
+    stream = watched.stream
+    since = None
+    reason = ""
     if standby is not None and stream is not None and watched.is_unprotected:
-        since, reason = whole_second(stream.since_ms), stream_cause(state, standby)[0]
+        since = whole_second(stream.since_ms)
+        reason = stream_cause(state, standby)[0]
     checked = standby is not None and is_checked(state, standby) and not is_leaving(state, standby)
     return StandbyView(
         status=watched.status.value,

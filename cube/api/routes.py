@@ -64,7 +64,9 @@ from cube.model.storage.operations import ARCHIVE_TYPE
 from cube.model.storage.stored_values import StoredKind
 from cube.model.views.health import HealthBody
 
-_TEXT, _BYTES, _LINES = "text/plain", "application/octet-stream", "application/x-ndjson"
+_TEXT = "text/plain"
+_BYTES = "application/octet-stream"
+_LINES = "application/x-ndjson"
 
 
 def _route(
@@ -74,21 +76,17 @@ def _route(
     return Route(method, path, role, kind, handler, frozenset(query), **more)
 
 
-_OPEN, _VIEWER, _DEPLOYER, _OPERATOR, _NODE = (
-    Role.OPEN,
-    Role.VIEWER,
-    Role.DEPLOYER,
-    Role.OPERATOR,
-    Role.NODE,
-)
-_PLAIN, _READ, _PAGE, _WRITE, _STREAM, _PEER = (
-    Kind.PLAIN,
-    Kind.READ,
-    Kind.PAGE,
-    Kind.WRITE,
-    Kind.STREAM,
-    Kind.PEER,
-)
+_OPEN = Role.OPEN
+_VIEWER = Role.VIEWER
+_DEPLOYER = Role.DEPLOYER
+_OPERATOR = Role.OPERATOR
+_NODE = Role.NODE
+_PLAIN = Kind.PLAIN
+_READ = Kind.READ
+_PAGE = Kind.PAGE
+_WRITE = Kind.WRITE
+_STREAM = Kind.STREAM
+_PEER = Kind.PEER
 
 _CLUSTER = (
     _route("GET", "/v1/livez", _OPEN, _PLAIN, cluster.livez),

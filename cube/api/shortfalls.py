@@ -91,7 +91,8 @@ def trimmed(state: ClusterState) -> tuple[ClusterState, Omitted]:
     A job file of three lines can ask for 100,000 tasks, and listing their slots would block the
     leader's event loop. The slot that is kept stands for the others.
     """
-    jobs, omitted = state.jobs, {}
+    jobs = state.jobs
+    omitted = {}
     for job in state.jobs.values():
         wanted = sum(group.count for group in job.spec.groups.values())
         if job.stopped or wanted - len(state.ids_of_job(job.id)) <= EMPTY_SLOTS_MAX:
@@ -150,8 +151,11 @@ class JobGaps:
         explain: Callable[[], Sequence[Explanation] | None],
         is_node_at_fault: Callable[[Task], bool],
     ) -> None:
-        self._state, self._job, self._now_ms = state, job, now_ms
-        self._explain, self._is_node_at_fault = explain, is_node_at_fault
+        self._state = state
+        self._job = job
+        self._now_ms = now_ms
+        self._explain = explain
+        self._is_node_at_fault = is_node_at_fault
 
     def find(self, omitted: Omitted) -> Iterator[Gap]:
         by_group: dict[str, dict[int, list[Task]]] = {name: {} for name in self._job.spec.groups}
@@ -164,7 +168,8 @@ class JobGaps:
             yield from self._of_group(name, by_slot, omitted)
 
     def _of_group(self, name: str, by_slot: dict[int, list[Task]], omitted: Omitted) -> list[Gap]:
-        job, group = self._job, self._job.spec.groups[name]
+        job = self._job
+        group = self._job.spec.groups[name]
         slots, unused = wanted_slots(self._state, job, group, by_slot)
         slots += [(slot, []) for numbers in unused for slot in numbers]
         # A group that runs on every node gets a new slot when its only node fails.
@@ -195,7 +200,9 @@ class JobGaps:
         self, name: str, slot: int | None, tasks: Sequence[Task]
     ) -> tuple[type[Shortfall], str] | None:
         """Return the kind and the detail of the slot's gap, or None if it has no gap."""
-        state, job, group = self._state, self._job, self._job.spec.groups[name]
+        state = self._state
+        job = self._job
+        group = self._job.spec.groups[name]
         if not tasks:
             return self._cause_of_empty(name, slot, "")
         newest = tasks[-1]
@@ -260,7 +267,8 @@ class JobGaps:
         """
         if not tasks:
             return 0
-        newest, node = tasks[-1], self._state.nodes.get(tasks[-1].node_id)
+        newest = tasks[-1]
+        node = self._state.nodes.get(tasks[-1].node_id)
         back_ms = 0 if node is None else node.status_at_ms
         if newest.state is TaskState.RUNNING and newest.health_at_ms > newest.started_at_ms:
             is_first = newest.attempt == 1 and not any(one.stable for one in self._job.versions)
@@ -278,7 +286,8 @@ class JobGaps:
         self, group: GroupSpec, tasks: Sequence[Task], kind: type[Shortfall], since_ms: int
     ) -> bool:
         """Return True if the gap comes from work that was asked for, and that is not overdue."""
-        job, deployment = self._job, self._job.deployment
+        job = self._job
+        deployment = self._job.deployment
         if kind not in (TasksDown, TasksWaiting):
             return False
         if tasks and not _is_planned(tasks[-1]):

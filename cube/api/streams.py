@@ -142,7 +142,8 @@ class _Chunks:
         self._source = source
         self._pieces: list[bytes] = []
         self._ahead_bytes = 0
-        self._is_ready, self._has_capacity = asyncio.Event(), asyncio.Event()
+        self._is_ready = asyncio.Event()
+        self._has_capacity = asyncio.Event()
         self._reading = asyncio.get_running_loop().create_task(self._read())
         self._reading.add_done_callback(lambda _: self._is_ready.set())
 
@@ -175,7 +176,9 @@ class _Chunks:
         An exception from the source is re-raised after all earlier data has been returned.
         """
         self.raise_if_failed()
-        data, self._pieces, self._ahead_bytes = b"".join(self._pieces), [], 0
+        data = b"".join(self._pieces)
+        self._pieces = []
+        self._ahead_bytes = 0
         self._has_capacity.set()
         if not self._reading.done():
             self._is_ready.clear()

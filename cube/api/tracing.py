@@ -19,7 +19,8 @@ REQUEST_ID_HEADER = "X-Request-Id"
 STATE_CHARS_MAX = 4_096
 _REQUEST_ID = re.compile(r"[A-Za-z0-9._-]{1,64}")
 _PARENT = re.compile(r"([0-9a-f]{2})-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})(-.*)?")
-_KNOWN_VERSION, _INVALID_VERSION = "00", "ff"
+_KNOWN_VERSION = "00"
+_INVALID_VERSION = "ff"
 
 
 class Trace(msgspec.Struct, frozen=True):

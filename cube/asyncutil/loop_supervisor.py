@@ -62,7 +62,8 @@ class LoopSupervisor:
                 if loop.is_closed():
                     raise  # the garbage collector is closing this coroutine
                 if loop.time() - started_s > STABLE_AFTER_S:
-                    pause_s, first = RESTART_S, None
+                    pause_s = RESTART_S
+                    first = None
                 _log.critical("loop_died name=%s restart_in_s=%g", name, pause_s, exc_info=True)
                 if first is None:
                     first = _root_cause(error)

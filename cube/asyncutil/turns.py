@@ -19,7 +19,8 @@ class Turns:
     def __init__(self, *, recent_max: int, total_max: int, owner_max: int, turn_s: float) -> None:
         self._recent = asyncio.Semaphore(recent_max)
         self._total = asyncio.Semaphore(total_max)
-        self._owner_max, self._turn_s = owner_max, turn_s
+        self._owner_max = owner_max
+        self._turn_s = turn_s
         self._shares = weakref.WeakValueDictionary[str, asyncio.Semaphore]()
 
     @contextlib.asynccontextmanager

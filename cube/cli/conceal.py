@@ -13,7 +13,8 @@ _TOKENS = (b"--token", b"--join-token")
 _JOIN_TOKENS = (b"CUBE_JOIN_TOKEN", b"CUBE_AUTH_JOIN_TOKEN")
 # Indexes of the arg_start and env_start fields in /proc/PID/stat, relative to the first field after
 # the process name.
-_ARGUMENTS_AT, _ENVIRONMENT_AT = 45, 47
+_ARGUMENTS_AT = 45
+_ENVIRONMENT_AT = 47
 
 
 def conceal_arguments() -> None:

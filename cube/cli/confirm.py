@@ -57,7 +57,8 @@ def confirm(action: str, consequences: Sequence[str] = (), *, yes: bool, hint: s
     """
     if yes:
         return
-    action, consequences = clean(action), [clean(line) for line in consequences]
+    action = clean(action)
+    consequences = [clean(line) for line in consequences]
     if not can_ask():
         raise CommandError(
             USAGE,

@@ -46,7 +46,8 @@ class Settings(Options):
             from cube.cli.tokenfile import read_token
 
             self.token_path = self.token_file
-            self.token, self.token_file = read_token(self.token_file, "API token"), None
+            self.token = read_token(self.token_file, "API token")
+            self.token_file = None
         _ = self.timeout_s  # Validate --timeout before the command does anything.
 
     @property
@@ -64,7 +65,8 @@ class Settings(Options):
     def use_token(self, token: str) -> None:
         """Use `token` for all further requests."""
         self.close()
-        self.token, self._client = token, None
+        self.token = token
+        self._client = None
 
     def token_source(self) -> str | None:
         """Return the path of the file that the token was read from.
@@ -157,7 +159,8 @@ class Settings(Options):
         self._avoided |= {address for address in known if leads_to(address, own)}
         while kept := tuple(url for url in self.target.addresses if url not in self._avoided):
             self.close()
-            self.target, self._client = msgspec.structs.replace(self.target, addresses=kept), None
+            self.target = msgspec.structs.replace(self.target, addresses=kept)
+            self._client = None
             if self.client.status().node.id != node.id:
                 return
             if not self.target.origin:
@@ -413,7 +416,8 @@ class Count(click.ParamType):  # type: ignore[type-arg]
     name = "N"
 
     def __init__(self, least: int, most: int | None = None) -> None:
-        self.least, self.most = least, most
+        self.least = least
+        self.most = most
 
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None

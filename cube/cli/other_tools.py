@@ -184,7 +184,8 @@ def suggest(words: Sequence[str], tree: Tree, run_here: str = "") -> str:
     The first item of `words` is an unknown command. `run_here` is the command that runs the
     current directory's compose files, if it has any.
     """
-    word, rest = words[0].lower(), _without_tokens(words[1:])
+    word = words[0].lower()
+    rest = _without_tokens(words[1:])
     if word in ("compose", "docker-compose"):
         return _suggest_for_compose(rest, tree, run_here)
     if word == "docker" and rest[:1] == ["compose"]:
@@ -224,7 +225,8 @@ def _suggest_for_compose(words: Sequence[str], tree: Tree, run_here: str) -> str
 
 def suggest_subcommand(noun: str, words: Sequence[str], tree: Tree) -> str:
     """Suggest a command line for an unknown subcommand of `cube NOUN`, or return ""."""
-    word, rest = words[0].lower(), _without_tokens(words[1:])
+    word = words[0].lower()
+    rest = _without_tokens(words[1:])
     verbs = tree[noun]
     if noun == "secret":
         rest = rest[:1]  # Keep only the secret's name, so that its value is never echoed.

@@ -186,7 +186,8 @@ class Client(DnsClient, NotificationClient, VolumeClient):
         because the caller is about to submit it. Viewers cannot read a confidential config.
         """
         headers = {"Content-Type": "application/octet-stream", **_precondition(version)}
-        path, query = self.stored_path(kind, name), given(**{"except": except_job})
+        path = self.stored_path(kind, name)
+        query = given(**{"except": except_job})
         if is_confidential:
             query["confidential"] = "1"
         return self._write("PUT", path, StoredChanged, value, headers, query)

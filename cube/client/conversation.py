@@ -48,7 +48,8 @@ class ExecSession:
         self, connection: http.client.HTTPConnection, response: http.client.HTTPResponse
     ) -> None:
         assert connection.sock is not None
-        self._connection, self._response = connection, response
+        self._connection = connection
+        self._response = response
         self._socket: socket.socket = connection.sock
         self._socket.setblocking(False)
         keep_alive(self._socket)
@@ -188,7 +189,8 @@ class ExecSession:
             raise BadAnswer("the agent sent a WebSocket message that is too long")
         if not event.message_finished:
             return
-        message, self._message = bytes(self._message), bytearray()
+        message = bytes(self._message)
+        self._message = bytearray()
         if isinstance(event, TextMessage):
             self._handle_control_message(message)
         elif message[:1] in (b"\x01", b"\x02"):

@@ -57,7 +57,8 @@ def find(env: Mapping[str, str], *, token: str | None, ca_file: str | None) -> C
     token = token or env.get("CUBE_TOKEN") or None
     ca_file = ca_file or env.get("CUBE_CACERT") or None
     directory = token_file_in(env).parent
-    is_found, node_files = False, None
+    is_found = False
+    node_files = None
     if ca_file is None and _can_read(directory / CA_FILE) and not _is_insecure(directory):
         ca_file = str(directory / CA_FILE)
         if token is None:

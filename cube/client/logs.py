@@ -36,7 +36,8 @@ class Positions:
 
     def is_new(self, line: LogLine) -> bool:
         """Return True and advance the read position if this log line has not been delivered yet."""
-        task, at = line.task_id, line.at or ""
+        task = line.task_id
+        at = line.at or ""
         if not task:
             return True
         if task in self._repeated:
@@ -59,13 +60,16 @@ def read_log_lines(transport: Transport, request: Request, follow: bool) -> Iter
     When following, resume through any agent if the connection is lost. May raise ApiProblem,
     NoAgent, StreamBroken or BadAnswer.
     """
-    positions, failures, has_begun = Positions(), 0, False
+    positions = Positions()
+    failures = 0
+    has_begun = False
     while True:
         try:
             # Pass follow=False to keep the idle timeout even when following logs, because the
             # server then sends heartbeats.
             for lines in _decode(read_output(transport, request, follow=False)):
-                failures, has_begun = 0, True
+                failures = 0
+                has_begun = True
                 yield [line for line in lines if not follow or positions.is_new(line)]
             return
         except ClientError as error:

@@ -56,8 +56,10 @@ class PortForwarder:
         on_task: Callable[[str], None],
         on_error: Callable[[Exception], None],
     ) -> None:
-        self._make_client, self._target = make_client, target
-        self._on_task, self._on_error = on_task, on_error
+        self._make_client = make_client
+        self._target = target
+        self._on_task = on_task
+        self._on_error = on_error
         # Clients are reused, because each one remembers which agent responds.
         self._idle: queue.LifoQueue[Client] = queue.LifoQueue()
         self._slots = threading.Semaphore(CONNECTIONS_MAX)

@@ -54,10 +54,8 @@ def registry_error(status: int, body: bytes) -> ApiProblem:
     """Convert a registry error response to an ApiProblem."""
     with contextlib.suppress(msgspec.MsgspecError):
         return ApiProblem(msgspec.json.decode(body, type=ProblemView))
-    detail, code = (
-        f"the cluster responded with HTTP status {status}",
-        _CODES.get(status, "registry"),
-    )
+    detail = f"the cluster responded with HTTP status {status}"
+    code = _CODES.get(status, "registry")
     with contextlib.suppress(msgspec.MsgspecError):
         if found := msgspec.json.decode(body, type=_Errors).errors:
             detail = found[0].message or found[0].code or detail

@@ -280,7 +280,8 @@ class _Handler(BaseHTTPRequestHandler):
             self.wfile.write(body)
 
     def _count(self, path: str, response: http.client.HTTPResponse, body: _Body) -> None:
-        passed, status = self.server.passed, response.status
+        passed = self.server.passed
+        status = response.status
         query = urllib.parse.parse_qs(urllib.parse.urlsplit(self.path).query)
         with self.server.lock:
             if status == 200 and (blob := _BLOB.fullmatch(path)):
@@ -307,7 +308,8 @@ class _Body:
     """
 
     def __init__(self, handler: _Handler, passed: Passed, *, is_manifest: bool) -> None:
-        self._handler, self._passed = handler, passed
+        self._handler = handler
+        self._passed = passed
         self._is_manifest = is_manifest
         self._is_chunked = "chunked" in handler.headers.get("Transfer-Encoding", "").lower()
         length = handler.headers.get("Content-Length", "0")

@@ -53,7 +53,8 @@ class _SshEnded(Exception):
     """Raised when ssh ends before the agent has responded."""
 
     def __init__(self, code: int, message: str) -> None:
-        self.code, self.message = code, message
+        self.code = code
+        self.message = message
 
 
 def dial_any(routes: Sequence[Route], greet: Greet, timeout_s: float) -> DialResult:

@@ -106,7 +106,8 @@ def parse_address(text: str) -> Address:
         destination = parse_destination(text)
         return Address("https", *destination.api, destination.url)
     if not separator:
-        scheme, rest = "", text.strip()
+        scheme = ""
+        rest = text.strip()
     if scheme not in ("", "http", "https"):
         raise ValueError(f"{text!r}: only http://, https:// and ssh:// are supported")
     parts = urllib.parse.urlsplit(f"http://{rest}")
@@ -254,7 +255,8 @@ class Transport:
                 yield remaining.pop(0), pooled
                 continue
             dialled = dial_agents(remaining, self._current_tls, self._timeout_s)
-            errors, rest = dialled.failures, []
+            errors = dialled.failures
+            rest = []
             for number, address in enumerate(remaining):
                 if number in errors:
                     yield address, errors[number]
@@ -282,7 +284,8 @@ class Transport:
         has_ca = self._credentials.ca_file is not None
         causes = []
         for at, error in dict(failures).items():
-            is_tls, is_direct = at.scheme == "https", not at.ssh
+            is_tls = at.scheme == "https"
+            is_direct = not at.ssh
             cause = cause_of(
                 error, at.host, at.port, is_tls=is_tls, has_ca=has_ca, is_direct=is_direct
             )

@@ -36,12 +36,14 @@ class Tunnel:
         assert connection.sock is not None
         self.task = response.getheader(TASK_HEADER, "")
         self.port = whole_number(response.getheader(PORT_HEADER, "")) or 0
-        self._connection, self._response = connection, response
+        self._connection = connection
+        self._response = response
         self._remote: socket.socket = connection.sock
         self._remote.setblocking(False)
         keep_alive(self._remote)
         self._websocket = Connection(CLIENT)
-        self._to_remote, self._to_local = bytearray(), bytearray()
+        self._to_remote = bytearray()
+        self._to_local = bytearray()
         self._control = ""  # the fragments of a text message
         self._has_local_ended = self._has_remote_ended = self._is_done = False
         self._failure: ClientError | None = None

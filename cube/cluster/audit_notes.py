@@ -84,9 +84,13 @@ class AuditNotes:
             if _is_same(waiting, note):  # the client is retrying the same request
                 self._waiting[index] = msgspec.structs.replace(waiting, more=waiting.more + 1)
                 return False
-        recorded, per_actor_max, notes_max = self._done, NOTES_PER_ACTOR_MAX, NOTES_MAX
+        recorded = self._done
+        per_actor_max = NOTES_PER_ACTOR_MAX
+        notes_max = NOTES_MAX
         if note.outcome == REFUSED:
-            recorded, per_actor_max, notes_max = self._refused, REFUSED_PER_ACTOR_MAX, REFUSED_MAX
+            recorded = self._refused
+            per_actor_max = REFUSED_PER_ACTOR_MAX
+            notes_max = REFUSED_MAX
         if (
             recorded[actor] >= per_actor_max
             or max(recorded.total(), len(self._waiting)) >= notes_max
@@ -130,13 +134,15 @@ class AuditNotes:
                 self._flush_counts()
             self._wake.clear()
             if self._waiting:
-                notes, self._waiting = tuple(self._waiting), []
+                notes = tuple(self._waiting)
+                self._waiting = []
                 await self._propose_notes(notes, propose)
             if self._used:
                 await self._propose_uses(propose)
 
     async def _propose_uses(self, propose: ProposeWithId) -> None:
-        body, self._used = NoteTokenUse(tuple(sorted(self._used))), set()
+        body = NoteTokenUse(tuple(sorted(self._used)))
+        self._used = set()
         await propose_until_committed(
             lambda command_id: propose(body, actor="node", command_id=command_id),
             CommandId(self._new_id()),

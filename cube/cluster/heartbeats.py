@@ -79,7 +79,8 @@ class Heartbeats:
 
     async def _send_heartbeat(self, leader: str) -> None:
         leases = self._leases
-        wants_lease, sent_ms = leases.wanted(), leases.clock.monotonic_ms()
+        wants_lease = leases.wanted()
+        sent_ms = leases.clock.monotonic_ms()
         try:
             index = await self._remote.heartbeat(
                 leader, self._node_id, self._log_index(), wants_lease=wants_lease

@@ -50,7 +50,8 @@ class LeaderClock:
         monotonic_ms = self._clock.monotonic_ms()
         passed_ms = monotonic_ms - at_ms
         slewed_ms = stamp_ms + passed_ms - passed_ms // SLOWDOWN_DIVISOR
-        applied_ms, wall_ms = self._last_applied_ms(), self._clock.now_ms()
+        applied_ms = self._last_applied_ms()
+        wall_ms = self._clock.now_ms()
         last_ms = max(slewed_ms, applied_ms)
         if not self._is_synced() and applied_ms and wall_ms - last_ms > SUSPICIOUS_GAP_MS:
             wall_ms = last_ms

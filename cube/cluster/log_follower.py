@@ -249,7 +249,8 @@ class LogFollower:
         else:
             result = Result.FINE if taken.is_current else Result.STALE
             self._sources.on_result(address, result, self._clock.monotonic_ms())
-            self._next, self._has_more = taken.next, taken.is_more
+            self._next = taken.next
+            self._has_more = taken.is_more
             self._is_source_current = taken.is_current
             self._is_removed = False
             if self.source != address:

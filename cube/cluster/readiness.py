@@ -27,7 +27,8 @@ class Readiness:
             _log.warning("not_ready why=%s; %s", why, hint.replace("\n", " "))
         elif why != self.why:
             _log.info("not_ready why=%s", why)
-        self.why, self.hint = why, hint
+        self.why = why
+        self.hint = hint
 
     def ready(self) -> None:
         self.why = None

@@ -69,7 +69,8 @@ class StateDigests:
         if milestone.state.level < DIGEST_LEVEL:
             return
         digest = await asyncio.to_thread(content_digest, milestone.state, pause)
-        self._own, self._restored = StateDigest(milestone.at, digest), restored
+        self._own = StateDigest(milestone.at, digest)
+        self._restored = restored
         self._since_ms = self._clock.monotonic_ms()
         self._next_ms = self._since_ms + REST_RATIO * (self._since_ms - now_ms)
 
@@ -78,7 +79,8 @@ class StateDigests:
         return self._own if self._restored == self._feed.restored else None
 
     def record_verdict(self, leader: str, finding: Judged) -> None:
-        self.leader, self._finding = leader, finding
+        self.leader = leader
+        self._finding = finding
 
     @property
     def finding(self) -> Judged:
@@ -93,7 +95,8 @@ class StateDigests:
         `voters` holds Raft member names.
         """
         if self._reported is None:
-            self._reported, self._verdicts = {}, {}
+            self._reported = {}
+            self._verdicts = {}
             self._since_ms = self._clock.monotonic_ms()
         own = self.own_digest()
         if own is None:

@@ -411,7 +411,8 @@ class StateFeed:
 
 def _shift_times_back(published: deque[AppliedEvents], now_ms: int) -> deque[AppliedEvents]:
     """Shift future timestamps back after a time correction, preserving their order."""
-    ahead_ms, latest_ms = published[-1].at_ms - now_ms, now_ms
+    ahead_ms = published[-1].at_ms - now_ms
+    latest_ms = now_ms
     moved: deque[AppliedEvents] = deque()
     for entry in reversed(published):
         at_ms = entry.at_ms if entry.at_ms <= now_ms else entry.at_ms - ahead_ms

@@ -167,7 +167,8 @@ class StateRepair:
 
     async def _replace(self, finding: Judged, deps: RepairDependencies) -> bool:
         """Replace this node's state with the leader's. Return True on success."""
-        leader, last = self.digests.leader, self._last
+        leader = self.digests.leader
+        last = self._last
         _log.error("state_differs index=%d next=replace leader=%s", finding.index, leader)
         try:
             # Record the attempt first, so that an agent that crashes here does not retry forever.

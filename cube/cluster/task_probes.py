@@ -53,7 +53,8 @@ class TaskProbes:
     async def run(self) -> None:
         now_s = asyncio.get_running_loop().time
         while True:
-            state, began_s = self._state(), now_s()
+            state = self._state()
+            began_s = now_s()
             silent = self._silent_nodes(state)
             signs = await asyncio.gather(*(self._probe(state, node_id) for node_id in silent))
             self.signs = {id_: sign for id_, sign in zip(silent, signs, strict=True) if sign}

@@ -54,7 +54,8 @@ def read_build(
     tree = {"context": value} if isinstance(value, str) else value
     section = ComposeSection(service.reading, service.at("build"), "build", tree)
     context = section.text("context") or "."
-    flags, variables = _flags(section, context), dict[str, str]()
+    flags = _flags(section, context)
+    variables = dict[str, str]()
     # As in Docker Compose, the service's `platform` is the one that runs, so no other is built.
     platform = service.text("platform")
     platforms = section.words("platforms") or ()
@@ -246,7 +247,8 @@ def order_builds(reading: Reading, builds: Sequence[Build]) -> tuple[Build, ...]
 
 def _dependencies(reading: Reading, build: Build) -> set[str]:
     """Return the other services that the build's services depend on, directly or indirectly."""
-    found, pending = set[str](), list(build.services)
+    found = set[str]()
+    pending = list(build.services)
     while pending:
         new = reading.dependencies.get(pending.pop(), set()) - found
         found |= new

@@ -54,7 +54,8 @@ def read_deploy(section: ComposeSection, group: GroupDraft) -> None:
 
 
 def _count(section: ComposeSection, inner: ComposeSection, group: GroupDraft) -> None:
-    replicas, scale = inner.whole("replicas"), section.whole("scale")
+    replicas = inner.whole("replicas")
+    scale = section.whole("scale")
     x_cube = section.raw("x-cube")
     if (
         isinstance(x_cube, dict)
@@ -212,7 +213,9 @@ def _placement(table: ComposeSection, group: GroupDraft) -> None:
                 "use the form node.labels.zone == east",
             )
             continue
-        attribute, operator, value = match[1], match[2], match[3]
+        attribute = match[1]
+        operator = match[2]
+        value = match[3]
         if attribute == "node.role" and value.lower() in ("manager", "worker"):
             table.reading.note(
                 path,
@@ -286,9 +289,11 @@ def read_resources(section: ComposeSection, group: GroupDraft) -> None:
     reserved = resources.section("reservations", "deploy.resources.reservations")
     _cpus(section, limits, reserved, group)
     _memory(section, limits, reserved, group)
-    pids, origin = limits.whole("pids"), limits.at("pids")
+    pids = limits.whole("pids")
+    origin = limits.at("pids")
     if pids is None:
-        pids, origin = section.whole("pids_limit"), section.at("pids_limit")
+        pids = section.whole("pids_limit")
+        origin = section.at("pids_limit")
     if pids is not None:  # 0 and -1 mean unlimited
         group.put("resources.pids", pids if pids > 0 else PIDS_UNLIMITED, origin)
     elif not is_process(section):
@@ -307,11 +312,14 @@ def read_resources(section: ComposeSection, group: GroupDraft) -> None:
 def _cpus(
     section: ComposeSection, limits: ComposeSection, reserved: ComposeSection, group: GroupDraft
 ) -> None:
-    limit, origin = limits.cores("cpus"), limits.at("cpus")
+    limit = limits.cores("cpus")
+    origin = limits.at("cpus")
     if limit is None:
-        limit, origin = section.cores("cpus"), section.at("cpus")
+        limit = section.cores("cpus")
+        origin = section.at("cpus")
     if limit is None:
-        limit, origin = _quota(section), section.at("cpu_quota")
+        limit = _quota(section)
+        origin = section.at("cpu_quota")
     reservation = reserved.cores("cpus")
     if limit:
         group.put("resources.cpu_max", limit / 1000, origin)
@@ -335,13 +343,17 @@ def _quota(section: ComposeSection) -> int | None:
 def _memory(
     section: ComposeSection, limits: ComposeSection, reserved: ComposeSection, group: GroupDraft
 ) -> None:
-    limit, origin = limits.size_bytes("memory"), limits.at("memory")
+    limit = limits.size_bytes("memory")
+    origin = limits.at("memory")
     if limit is None and section.raw("mem_limit") not in (-1, "-1"):  # -1 means unlimited
-        limit, origin = section.size_bytes("mem_limit"), section.at("mem_limit")
-    reservation, reserved_at = reserved.size_bytes("memory"), reserved.at("memory")
+        limit = section.size_bytes("mem_limit")
+        origin = section.at("mem_limit")
+    reservation = reserved.size_bytes("memory")
+    reserved_at = reserved.at("memory")
     if reservation is None:
         key = "mem_reservation"
-        reservation, reserved_at = section.size_bytes(key), section.at(key)
+        reservation = section.size_bytes(key)
+        reserved_at = section.at(key)
     if reservation:
         group.put("resources.memory", reservation, reserved_at)
     if limit:
@@ -391,7 +403,8 @@ def _gpus(section: ComposeSection, reserved: ComposeSection, group: GroupDraft) 
         capabilities = inner.words("capabilities") or []
         if must_name_gpu and "gpu" not in capabilities:
             inner.error("capabilities", "must include gpu, because only GPUs can be reserved")
-        ids, count = inner.words("device_ids"), inner.raw("count")
+        ids = inner.words("device_ids")
+        count = inner.raw("count")
         if ids:
             group.put("docker.gpus", ",".join(ids), inner.at("device_ids"))
         else:

@@ -88,7 +88,8 @@ def _note_restarts(reading: Reading, spec: JobSpec) -> None:
     # If other services ask for restarts, the file's author left them out on purpose.
     is_deliberate = not reading.without_restart.issuperset(reading.groups.values())
     for service, name in reading.groups.items():
-        path, group = reading.services[service][0], spec.groups[name]
+        path = reading.services[service][0]
+        group = spec.groups[name]
         if name in reading.modes or spec.type is not JobType.SERVICE:
             continue
         if name in reading.one_shots:
@@ -220,7 +221,8 @@ def _note_subnets(reading: Reading, texts: dict[str, str], networks: object) -> 
 
 def _note_network_use(reading: Reading, spec: JobSpec, name: str, text: str) -> None:
     """Warn about addresses, names and interfaces that the group uses, but does not have in Cube."""
-    group, at = spec.groups[name], reading.origin(f"groups.{name}")
+    group = spec.groups[name]
+    at = reading.origin(f"groups.{name}")
     if group.docker.network_mode == "host":
         return
     if _METADATA.search(text) and not group.docker.metadata:

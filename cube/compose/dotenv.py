@@ -67,31 +67,37 @@ def read_dotenv(
     known = ChainMap(dict(variables or {}), assigned)
     uses = uses or VariableUses()
     interpolation = Interpolation(errors, known, uses)
-    position, number = 0, 1
+    position = 0
+    number = 1
     counted = 0  # the position up to which `number` has counted lines
     while (position := _end(_GAP, text, position)) < len(text):
-        number, counted = number + text.count("\n", counted, position), position
-        location, line_end = f"{path}:{number}", _end(_LINE, text, position)
+        number = number + text.count("\n", counted, position)
+        counted = position
+        location = f"{path}:{number}"
+        line_end = _end(_LINE, text, position)
         if (match := (_RAW_NAME if is_raw else _NAME).match(text, position)) is None:
             errors.add(
                 location, f"{shown(text[position:line_end].rstrip())} is not in the form NAME=VALUE"
             )
             position = line_end
             continue
-        name, position = match[1], match.end()
+        name = match[1]
+        position = match.end()
         if match[2] is None:
             variables_read[name] = known.get(name)
             uses.passed(name, known.get(name), f"{location} is omitted")
             continue
         quote = text[position : position + 1]
         if is_raw:
-            value, position = text[match.end(2) : line_end].removesuffix("\r"), line_end
+            value = text[match.end(2) : line_end].removesuffix("\r")
+            position = line_end
         elif quote not in _QUOTED:
             value = text[position:line_end].partition(" #")[0].rstrip(_SPACES)
             position = line_end
         elif quoted := _QUOTED[quote].match(text, position):
             unescape = _in_single_quotes if quote == "'" else _in_double_quotes
-            value, position = _ESCAPE.sub(unescape, quoted[1]), quoted.end()
+            value = _ESCAPE.sub(unescape, quoted[1])
+            position = quoted.end()
         else:
             errors.add(location, f"is missing a closing {quote}")
             break

@@ -84,7 +84,8 @@ def add_pre_start_groups(
 
     `service` must already be converted from `tree`. `taken` holds the groups of all services.
     """
-    reading, name = service.reading, service.name
+    reading = service.reading
+    name = service.name
     keys = {key: tree.get(key) for key in ("pre_start", "x-cube")}
     section = ComposeSection(reading, at, "service", keys)
     for number, (path, item) in enumerate(section.items("pre_start"), 1):

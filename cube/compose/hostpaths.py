@@ -242,7 +242,8 @@ def _bundle(
     is_read_only: bool,
 ) -> Mounts:
     """Return the mounts for a path that is sent as a bundle, and add it to `reading.to_send`."""
-    name, mounted = path_name(reading.project, path), reading.inputs.mounted[path]
+    name = path_name(reading.project, path)
+    mounted = reading.inputs.mounted[path]
     assert mounted is not None
     if mounted.is_directory and name in reading.inputs.imported:
         return _imported(reading, at, mount, path, "has been imported")
@@ -276,7 +277,8 @@ def _imported(
     reading: Reading, at: str, mount: dict[str, object], path: str, trouble: str
 ) -> Mounts:
     """Mount the volume into which a directory was imported, or say how to import it."""
-    name, mounted = path_name(reading.project, path), reading.inputs.mounted[path]
+    name = path_name(reading.project, path)
+    mounted = reading.inputs.mounted[path]
     absolute_path = posixpath.normpath(posixpath.join(reading.inputs.directory, path))
     hint = (
         f"add it to the image, or mount {absolute_path}:{mount['target']} to use a copy on the node"

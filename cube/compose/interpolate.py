@@ -210,7 +210,8 @@ def _closing_brace(text: str, start: int) -> int:
     As in Docker Compose, an expression ends on its own line, and plain braces nest. The character
     after a `{` is never a brace. If the braces do not balance, the line's last `}` closes them all.
     """
-    depth, last = 0, -1
+    depth = 0
+    last = -1
     for found in _BRACES.finditer(text, start):
         if found[0].endswith("}"):
             last = found.end() - 1

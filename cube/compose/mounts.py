@@ -78,7 +78,8 @@ def _take_anonymous(
     deploy = section.raw("deploy")
     is_global = isinstance(deploy, dict) and deploy.get("mode") == "global"
     needs_names = is_global or any(tree.get("volumes_from") for tree in trees)
-    others, paths = [], []
+    others = []
+    paths = []
     for path, mount in listed:
         is_plain = mount.pop(_ANONYMOUS, False) and mount.keys() == {"type", "source", "target"}
         if is_plain and not needs_names:
@@ -94,7 +95,8 @@ def _volume_mounts(
     section: ComposeSection, volumes: dict[str, str], visited: list[str]
 ) -> list[tuple[str, Mount]]:
     """Return the mounts from `volumes_from` and then from `volumes`, each with its origin."""
-    reading, found = section.reading, []
+    reading = section.reading
+    found = []
     for text in section.words("volumes_from") or []:
         name, _, access = text.partition(":")
         if name not in reading.services or access not in ("", "ro", "rw"):

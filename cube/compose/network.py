@@ -128,7 +128,8 @@ def read_ports(section: ComposeSection, group: GroupDraft) -> None:
         name = base = port.name or f"{port.target}{suffix}"
         number = 2
         while name in taken:
-            name, number = f"{base}-{number}", number + 1
+            name = f"{base}-{number}"
+            number = number + 1
         taken[name] = port
         section.reading.put(("groups", group.name, "ports", name), port.tree(mode), port.path)
         for key in ("host", "publish", "address", "count"):
@@ -277,7 +278,8 @@ def _read_long_syntax(section: ComposeSection, path: str, item: object) -> list[
 def _ports(
     section: ComposeSection, path: str, target: str, published: str, protocol: str, name: str
 ) -> list[_Port]:
-    targets, hosts = _range(target), _range(published) if published else range(0)
+    targets = _range(target)
+    hosts = _range(published) if published else range(0)
     if not targets or hosts is None:
         wrong = published if targets else target
         section.reading.errors.add(
@@ -473,7 +475,8 @@ def read_names(
 
 def _read_links(section: ComposeSection, group: GroupDraft, groups: dict[str, str]) -> list[Name]:
     """Set the group's links. Return those that cannot be links, as aliases of their targets."""
-    at, external = section.at("links"), group.get("links")
+    at = section.at("links")
+    external = group.get("links")
     entries = list(external) if isinstance(external, list) else []
     rest = []
     for other, alias in dict.fromkeys(links(section)):
@@ -505,7 +508,8 @@ def _put_network_aliases(reading: Reading, names: list[Name]) -> list[Name]:
         claims.setdefault(entry.text.lower(), set()).add((entry.group, entry.network))
     rest = []
     for entry in names:
-        group, rivals = GroupDraft(reading, entry.group), claims[entry.text.lower()]
+        group = GroupDraft(reading, entry.group)
+        rivals = claims[entry.text.lower()]
         given, known = group.get("networks"), group.get("network_aliases")
         joined = given if isinstance(given, list) else [reading.job.get("name")]
         earlier = known if isinstance(known, list) else []

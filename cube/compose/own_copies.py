@@ -45,7 +45,8 @@ def choose_own_copies(reading: Reading) -> None:
         names = _peers_writing(reading, services, path, is_file=not mounted.is_directory)
         if not (active := [name for name in names if name in reading.groups]):
             continue
-        at, existing = f"{reading.services[active[0]][0]}.volumes", reading.inputs.volumes
+        at = f"{reading.services[active[0]][0]}.volumes"
+        existing = reading.inputs.volumes
         shared = path_name(reading.project, path)
         shared += "" if mounted.is_directory else FILE_VOLUME_SUFFIX
         own = {own_copy_name(shared, group_name(name)) for name in names}

@@ -300,7 +300,8 @@ def _read(reading: Reading, tree: dict[str, object], chosen_name: str) -> str:
         )
     type_ = _type(reading, root, {name: services[name] for name in active_services})
     groups = _groups(reading, active_services)
-    reading.services, reading.groups = services, groups
+    reading.services = services
+    reading.groups = groups
     known = ProjectDefinitions(
         project=project,
         groups=groups,
@@ -610,7 +611,8 @@ def _merge_x_cube(reading: Reading, path: tuple[str, ...], tree: object, origin:
     while stack:
         at, inner, where = stack.pop()
         for key, value in inner.items():
-            job_path, source_path = (*at, key), join(where, key)
+            job_path = (*at, key)
+            source_path = join(where, key)
             if isinstance(value, dict) and isinstance(reading.get(job_path), dict | None):
                 reading.origins.setdefault(reduce(join, job_path, ""), source_path)
                 stack.append((job_path, value, source_path))

@@ -139,7 +139,8 @@ class Reading:
         for key in path[:-1]:
             inner = tree.setdefault(key, {})
             assert isinstance(inner, dict), path
-            tree, dotted = inner, join(dotted, key)
+            tree = inner
+            dotted = join(dotted, key)
         tree[path[-1]] = value
         self.origins[join(dotted, path[-1])] = origin
 
@@ -323,7 +324,8 @@ class ComposeSection:
 
     def name(self) -> tuple[str | None, bool]:
         """Return the explicit name of a volume, network, secret or config, and its external flag."""
-        external, name = self.raw("external"), self.text("name")
+        external = self.raw("external")
+        name = self.text("name")
         if not isinstance(external, dict):
             return name, self.flag("external") is True
         return (external["name"] if isinstance(external.get("name"), str) else name), True
@@ -475,7 +477,8 @@ def as_text(value: object) -> str | None:
 
 
 def _duration_ms(text: str) -> int | None:
-    total_us, position = 0.0, 0
+    total_us = 0.0
+    position = 0
     if not 0 < len(text) <= units.TEXT_CHARS_MAX:
         return None
     for part in _DURATION_PART.finditer(text):

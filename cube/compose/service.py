@@ -146,7 +146,8 @@ def _environment(section: ComposeSection, group: GroupDraft) -> None:
             reading.uses.with_value.add(ENV_FILE + file)
         for name, value in found.items():
             if value is not None:
-                env[name], origins[name] = value, path
+                env[name] = value
+                origins[name] = path
     for name, value in inline.items():
         if not name:
             section.error("environment", "has a variable without a name")
@@ -358,7 +359,8 @@ def _healthcheck(section: ComposeSection, group: GroupDraft) -> None:
     inner = section.section("healthcheck", "healthcheck")
     command = _check_command(inner)
     interval_ms, timeout_ms = inner.duration_ms("interval"), inner.duration_ms("timeout")
-    start_ms, retries = inner.duration_ms("start_period"), inner.whole("retries")
+    start_ms = inner.duration_ms("start_period")
+    retries = inner.whole("retries")
     if inner.flag("disable") or command is None:
         is_off = inner.flag("disable") or inner.has("test")
         if is_off and not is_process(section):

@@ -87,12 +87,15 @@ def _read_value(reading: Reading, path: str, ref: StoredRef, key: str, text: str
         return
     data: bytes | None
     if key == "file":
-        data, source = reading.file(text, path), text
+        data = reading.file(text, path)
+        source = text
     elif key == "content":
-        data, source = text.encode(), path
+        data = text.encode()
+        source = path
     else:
         value = (reading.inputs.variables or {}).get(text)
-        data, source = None if value is None else value.encode(), f"${text}"
+        data = None if value is None else value.encode()
+        source = f"${text}"
         if value is None:
             reading.errors.add(path, f"the variable {shown(text)} is not set")
     if data is not None:

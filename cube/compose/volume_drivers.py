@@ -28,7 +28,8 @@ def driver_mount(volume: ComposeSection, name: str, users: int) -> dict[str, obj
     given = volume.pairs("driver_opts")
     if not given or not any(given.values()):  # unset variables leave the options empty
         return None
-    reading, at = volume.reading, volume.at("driver_opts")
+    reading = volume.reading
+    at = volume.at("driver_opts")
     for key in sorted(given.keys() - {"type", "device", "o"}):
         reading.errors.add(
             at, f"the option {shown(key)} is not supported", "accepted: type, device, o"

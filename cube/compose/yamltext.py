@@ -222,7 +222,8 @@ class _Builder:
             self._merge(event, frame, node.value)
         else:
             frame.tree[frame.key] = node.value
-        frame.key, frame.is_merge = None, False
+        frame.key = None
+        frame.is_merge = False
 
     def _merge(self, event: object, frame: _Frame, value: object) -> None:
         parts = value if isinstance(value, list) else [value]

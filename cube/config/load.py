@@ -63,7 +63,8 @@ VOTERS_MAX = 9  # more voters slow every write and add little fault tolerance
 BOOTSTRAP_MAX = 9
 WRITE_TIMEOUT_MS_MIN = 100
 # The MTU may range from the minimum that every host accepts (RFC 791) to the size of a jumbo frame.
-MTU_MIN, MTU_MAX = 576, 9_000
+MTU_MIN = 576
+MTU_MAX = 9_000
 # With a shorter grace period, a pause in the Python interpreter could make a node appear dead.
 GRACE_MS_MIN = 1_000
 
@@ -553,9 +554,11 @@ def _scheduler(section: SectionReader) -> SchedulerSection:
 
 def parse_address(text: str, port: int = HTTP_PORT) -> str:
     """Normalize HOST, HOST:PORT, IPv6 or [IPv6]:PORT to HOST:PORT. Return "" if invalid."""
-    host, number = text.strip(), str(port)
+    host = text.strip()
+    number = str(port)
     if match := re.fullmatch(r"\[([0-9A-Fa-f:.]+)\](?::([0-9]{1,5}))?", host):
-        host, number = match[1], match[2] or number
+        host = match[1]
+        number = match[2] or number
     elif host.count(":") == 1:
         host, _, number = host.partition(":")
     if not _is_host(host) or not re.fullmatch(r"[0-9]{1,5}", number):

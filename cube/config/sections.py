@@ -25,7 +25,8 @@ S = TypeVar("S", bound=msgspec.Struct)
 
 _UNITS = ("_ms", "_bytes", "_milli")
 _LABEL = re.compile(r"[A-Za-z0-9][A-Za-z0-9._/-]{0,127}")
-_TRUE, _FALSE = ("true", "1", "yes", "on"), ("false", "0", "no", "off")
+_TRUE = ("true", "1", "yes", "on")
+_FALSE = ("false", "0", "no", "off")
 
 
 class Override(msgspec.Struct, frozen=True):

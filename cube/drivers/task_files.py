@@ -37,7 +37,9 @@ _SHARED_DIRS_LOCK = threading.Lock()
 
 Owner = tuple[int, int]
 # Directory modes that let all users, the group, or only the owner traverse the directory.
-TRAVERSE_ALL, TRAVERSE_GROUP, TRAVERSE_OWNER = 0o711, 0o710, 0o700
+TRAVERSE_ALL = 0o711
+TRAVERSE_GROUP = 0o710
+TRAVERSE_OWNER = 0o700
 
 
 class TaskFiles:
@@ -196,7 +198,12 @@ def _make_directory(directory: Path) -> None:
 
 def _admit(directory: Path, uid: int) -> None:
     """Let only the owner and `uid` traverse the directory. See <linux/posix_acl_xattr.h>."""
-    version, owner, user, group, mask, others = 2, 0x01, 0x02, 0x04, 0x10, 0x20
+    version = 2
+    owner = 0x01
+    user = 0x02
+    group = 0x04
+    mask = 0x10
+    others = 0x20
     entries = ((owner, 0o7, 0), (user, 0o1, uid), (group, 0, 0), (mask, 0o1, 0), (others, 0, 0))
     acl = struct.pack("<I", version) + b"".join(struct.pack("<HHI", *entry) for entry in entries)
     os.setxattr(directory, "system.posix_acl_access", acl)
@@ -218,7 +225,8 @@ def _write(file: LaunchFile, path: Path, owner: Owner | None) -> None:
     has_owner = file.uid is not None or file.gid is not None
     if not file.mode & 0o004 or (agent_ids[0] == 0 and has_owner):
         uid, gid = owner or agent_ids
-        uid, gid = uid if file.uid is None else file.uid, gid if file.gid is None else file.gid
+        uid = uid if file.uid is None else file.uid
+        gid = gid if file.gid is None else file.gid
     if agent_ids[0] != 0 and (uid, gid) != agent_ids:
         raise DriverFailed(
             "owner_not_allowed",
@@ -271,7 +279,8 @@ def _is_memory(root: str) -> bool:
     The longest matching mount point is used. If there are several, the one listed last is used.
     """
     real = os.path.realpath(root)
-    found, kind = "", ""
+    found = ""
+    kind = ""
     try:
         with open("/proc/self/mounts", encoding="utf-8", errors="surrogateescape") as mounts:
             for line in mounts:

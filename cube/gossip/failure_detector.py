@@ -232,7 +232,8 @@ class FailureDetector:
         # it in the same period.
         round_ms = len(others) * self._settings.probe_ms
         if others is not self._candidates:
-            self._candidates, known = others, self._heard_ms
+            self._candidates = others
+            known = self._heard_ms
             self._heard_ms = {
                 i: known[i] if i in known else now_ms - self._rng.randrange(round_ms)
                 for i in others

@@ -85,7 +85,8 @@ class RumourQueue:
         """
         taken: list[Rumour] = []
         for topic in Topic if with_stats else (Topic.LIFE,):
-            entries, sends_max = self._entries[topic], self._sends_max(topic, live_count)
+            entries = self._entries[topic]
+            sends_max = self._sends_max(topic, live_count)
             # Prefer the rumours that have been sent least often, so that new rumours overtake old
             # ones. The sort is stable, so the newest rumour wins a tie.
             for entry in sorted(reversed(entries.values()), key=attrgetter("sent"))[:RUMOURS_MAX]:
@@ -110,7 +111,8 @@ class RumourQueue:
         return math.ceil(mult * math.log(live_count + 1))
 
     def _put(self, topic: Topic, rumour: Rumour) -> None:
-        node_id, entries = rumour.member.node_id, self._entries[topic]
+        node_id = rumour.member.node_id
+        entries = self._entries[topic]
         entries.pop((node_id, rumour.accuser), None)
         entries[node_id, rumour.accuser] = _Entry(rumour)
         if topic is Topic.LIFE:

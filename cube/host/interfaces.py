@@ -26,10 +26,17 @@ SERVER_CODE = (
 STALL_S = 0.25  # the longest time from reading the clock to calling the kernel
 
 _ADDRESS = struct.Struct("=BBBBI")  # family, prefix length, flags, scope, interface
-_NEW_ADDRESS, _DELETE_ADDRESS, _GET_ADDRESS = 20, 21, 22
-_ACK, _REPLACE, _CREATE = 0x4, 0x100, 0x400
-_IFA_ADDRESS, _IFA_LOCAL, _IFA_CACHEINFO = 1, 2, 6
-_DEPRECATED, _PERMANENT = 0x20, 0x80
+_NEW_ADDRESS = 20
+_DELETE_ADDRESS = 21
+_GET_ADDRESS = 22
+_ACK = 0x4
+_REPLACE = 0x100
+_CREATE = 0x400
+_IFA_ADDRESS = 1
+_IFA_LOCAL = 2
+_IFA_CACHEINFO = 6
+_DEPRECATED = 0x20
+_PERMANENT = 0x80
 _ETH_P_ARP = 0x0806
 _ARP_REQUEST = bytes.fromhex("0001 0800 06 04 0001")  # Ethernet, IPv4, their sizes, the operation
 

@@ -215,7 +215,8 @@ class Ipv6Relay:
         flow.upstream.send(data)
 
     def _to_client(self, key: _Key) -> None:
-        (listener, peer, address), flow = key, self._flows[key]
+        (listener, peer, address) = key
+        flow = self._flows[key]
         data = flow.upstream.recv(CHUNK_BYTES)
         if listener.fileno() not in self._handlers:
             return

@@ -17,7 +17,8 @@ _HEADER = struct.Struct("=IHHII")  # length, type, flags, sequence, sender's pid
 _ATTRIBUTE = struct.Struct("=HH")  # length, type
 _TYPE_MASK = 0x3FFF  # the other bits of an attribute's type are flags
 _REQUEST = 0x1
-_ERROR, _DONE = 2, 3
+_ERROR = 2
+_DONE = 3
 
 
 def ask(family: int, kind: int, flags: int, body: bytes) -> Iterator[bytes]:

@@ -95,7 +95,8 @@ class BlobKeeper:
 
         For a blob that has not been used yet, the idle time is the time since the agent started.
         """
-        now_ms, here = self._clock.monotonic_ms(), self.store.sizes
+        now_ms = self._clock.monotonic_ms()
+        here = self.store.sizes
         self._used_at_ms = {digest: at for digest, at in self._used_at_ms.items() if digest in here}
         return {
             digest: now_ms - self._used_at_ms.get(digest, self._started_at_ms) for digest in here

@@ -68,7 +68,8 @@ class BlobCopies:
             return await self._copy(blob)
 
     async def _copy(self, blob: Blob) -> Secured:
-        me, state = self._members.me, self._members.state()
+        me = self._members.me
+        state = self._members.state()
         is_here = bool(await self._store.check(blob.digest))
         others = [
             one
@@ -118,7 +119,8 @@ class BlobCopies:
         """
         source = self._members.me if is_here else None
         request = HoldRequest(blob.size_bytes, source)
-        arrived_bytes, stalled = 0, 0
+        arrived_bytes = 0
+        stalled = 0
         while True:
             if node == self._members.me:  # behind NAT, it may be unable to reach its own address
                 held = await self._hold_here(blob.digest, request)

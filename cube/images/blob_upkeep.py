@@ -101,7 +101,8 @@ class BlobUpkeep:
 
     def measure(self) -> None:
         """Measure the free disk space and update `BlobKeeper.full`."""
-        wanted, others = self._members.wanted(), set(self._members.places()) - {self._members.me}
+        wanted = self._members.wanted()
+        others = set(self._members.places()) - {self._members.me}
         coming_bytes = lacking_bytes(wanted, self._keeper.store.sizes, len(others))
         # A failed upload is discarded, so the gauge may never see that the space was too small.
         lack = self._keeper.recent_lack_of_room()
@@ -136,7 +137,8 @@ class BlobUpkeep:
         await asyncio.gather(*(fetch() for _ in range(CONCURRENT_FETCHES_MAX)))
 
     async def _plan(self, idle_ms: Mapping[str, int]) -> Upkeep:
-        wanted, nodes = self._members.wanted(), self._members.places()
+        wanted = self._members.wanted()
+        nodes = self._members.places()
         if self._share is None or self._share[0] is not wanted or self._share[1] != nodes:
             share = await asyncio.to_thread(share_of, self._members.me, wanted, nodes)
             self._share = (wanted, nodes, share)
@@ -174,7 +176,8 @@ class BlobUpkeep:
         """Verify each blob once after the agent starts and then every SCRUB_MS, until cancelled."""
         while True:
             await asyncio.sleep(POLL_INTERVAL_S)
-            here, now_ms = self._keeper.store.sizes, self._monotonic_ms()
+            here = self._keeper.store.sizes
+            now_ms = self._monotonic_ms()
             self._verified_at_ms = {
                 one: at for one, at in self._verified_at_ms.items() if one in here
             }

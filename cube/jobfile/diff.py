@@ -30,7 +30,8 @@ def spec_changes(old: JobSpec | None, new: JobSpec) -> tuple[SpecChange, ...]:
     if old is None:
         return tuple(sorted(_added(_job_summary(new)), key=_path))
     before, after = render(old), render(new)
-    groups_before, groups_after = before.pop("groups"), after.pop("groups")
+    groups_before = before.pop("groups")
+    groups_after = after.pop("groups")
     assert isinstance(groups_before, dict)
     assert isinstance(groups_after, dict)
     changes = _leaves(diff(before, after))

@@ -84,7 +84,8 @@ def _extra_hosts(table: Table) -> tuple[str, ...]:
     for position, entry in enumerate(DOCKER.read(table, "extra_hosts")):
         match = EXTRA_HOST.fullmatch(entry)
         assert match is not None
-        name, address = match[1], match[2].removeprefix("[").removesuffix("]")
+        name = match[1]
+        address = match[2].removeprefix("[").removesuffix("]")
         if address != _HOST_GATEWAY and not _is_address(address):
             problem = f"{shown(match[2])} is not an IP address"
             _reject_item(table, "extra_hosts", position, problem, EXTRA_HOST_ACCEPTED)

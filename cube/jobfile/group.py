@@ -243,7 +243,8 @@ def _on_partition(at_most_one: bool) -> OnPartition:
 
 
 def _lost_after(table: Table) -> int:
-    key, default_ms = "lost_after", _DEFAULT.lost_after_ms
+    key = "lost_after"
+    default_ms = _DEFAULT.lost_after_ms
     value_ms: int = GROUP.read(table, key)
     if table.ok(key) and value_ms > LOST_AFTER_MS_MAX:
         table.error(key, f"must be at most {format_duration(LOST_AFTER_MS_MAX)}")
@@ -331,7 +332,8 @@ def _resources(table: Table, driver: DriverName) -> tuple[Resources, dict[str, A
     memory_max = RESOURCES.read(table, "memory_max")
     fields = RESOURCES.read_all(table, cpu_max=cpu_max, memory_max=memory_max)
     # An assumed amount must not exceed the limit.
-    cpu, memory = ASSUMED.assumed_cpu_milli, ASSUMED.assumed_memory_bytes
+    cpu = ASSUMED.assumed_cpu_milli
+    memory = ASSUMED.assumed_memory_bytes
     resources = Resources(
         cpu_milli=fields.pop("resources.cpu_milli"),
         memory_bytes=fields.pop("resources.memory_bytes"),
@@ -401,7 +403,8 @@ def _check_delays(table: Table, delay_ms: int, max_delay_ms: int) -> None:
 
 def _update(group: Table, count: int | None, checks: tuple[CheckSpec, ...]) -> UpdatePolicy:
     """Read the update policy. `count` is None if the group runs on every node."""
-    table, default = group.table("update"), _DEFAULT.update
+    table = group.table("update")
+    default = _DEFAULT.update
     min_healthy_ms = UPDATE.read(table, "min_healthy")
     # The default deadline is twice as long as the longest startup time that the health checks
     # allow.

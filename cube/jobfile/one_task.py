@@ -159,7 +159,9 @@ def _published(
                 continue
             errors.add("publish", f"{shown(text)} is not accepted", "write 8080:80, 80 or 53/udp")
             continue
-        host, target, protocol = match[1], int(match[2]), match[3] or "tcp"
+        host = match[1]
+        target = int(match[2])
+        protocol = match[3] or "tcp"
         port: dict[str, object] = {"target": target, "protocol": protocol}
         if host is not None:
             port["host"] = int(host)

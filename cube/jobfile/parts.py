@@ -61,9 +61,11 @@ def read_checks(group: Table, ports: dict[str, PortSpec]) -> tuple[CheckSpec, ..
     for table in tables:
         check = _check(table, ports, group)
         if not check.name:
-            name, number = check.type.value, 2
+            name = check.type.value
+            number = 2
             while name in taken or name in explicit_names:
-                name, number = f"{check.type.value}-{number}", number + 1
+                name = f"{check.type.value}-{number}"
+                number = number + 1
             check = msgspec.structs.replace(check, name=name)
         elif check.name in taken:
             table.error("name", f"the group already has a check named {shown(check.name)}")
@@ -155,7 +157,8 @@ def _check_copy(table: Table, mount: MountSpec, mounts: list[MountSpec]) -> None
     Each copied file needs a volume, and each single-file volume needs a file to copy.
     """
     if mount.copy_to:
-        volume, target = volume_at(mount.copy_to, mounts), plain_path(mount.target)
+        volume = volume_at(mount.copy_to, mounts)
+        target = plain_path(mount.target)
         if volume is None or not f"{target}/".startswith(f"{plain_path(volume.target)}/"):
             table.error("copy_to", "must be the target of a volume that contains this file")
         elif volume.subpath:

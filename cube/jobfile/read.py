@@ -358,7 +358,9 @@ def _check_shared_networks(groups: dict[str, GroupSpec], tables: dict[str, Table
     for name, group in groups.items():
         if not group.partner:
             continue
-        partner, problem, hint = groups.get(group.partner), "", ""
+        partner = groups.get(group.partner)
+        problem = ""
+        hint = ""
         spelling = tables[name].spelling
         mode = "service" if spelling.is_compose else PARTNER_MODE
         if partner is None:

@@ -15,7 +15,8 @@ from cube.model.units import exact_duration
 
 # The range of the default lease. A shorter one would stop the database during a slow election, and
 # a longer one would add too much to the loss.
-LOST_AFTER_MS_LOW, LOST_AFTER_MS_HIGH = 10_000, 30_000
+LOST_AFTER_MS_LOW = 10_000
+LOST_AFTER_MS_HIGH = 30_000
 # The server is asked for its settings too. This only lets `cube run` refuse the obvious cases.
 _UNSAFE_OPTION = re.compile(
     r"\b(?:(?:fsync|synchronous[_-]commit)=(?:off|false|no|0|local|remote_write)\b"
@@ -80,7 +81,8 @@ def _check_coverage(job: JobSpec, declared: DeclaredSet, errors: Errors) -> None
 
 def _database_problems(job: JobSpec, declared: DeclaredSet) -> Iterator[tuple[str, str]]:
     """Yield each reason why PostgreSQL could not replicate the set, with a hint."""
-    name, group = declared.groups[0], job.groups[declared.groups[0]]
+    name = declared.groups[0]
+    group = job.groups[declared.groups[0]]
     if len(declared.groups) > 1:
         others = ", ".join(declared.groups)
         yield (

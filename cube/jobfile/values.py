@@ -294,7 +294,8 @@ class Either(ValueType):
         return self.usual.render(value)
 
     def schema(self) -> Schema:
-        usual, other = self.usual.schema(), self.other.schema()
+        usual = self.usual.schema()
+        other = self.other.schema()
         return usual | other | {"type": sorted(json_types(usual) + json_types(other))}
 
     def describe(self) -> str:

@@ -24,7 +24,8 @@ from cube.model.units import format_duration
 
 VOLUME_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{1,127}")
 VOLUMES_MAX = 256
-OFF, POSTGRES = "off", "postgres"
+OFF = "off"
+POSTGRES = "postgres"
 # All jobs share the repository and their node's time for backups, so no job may use up either.
 BACKUP_MS_MIN = 15 * 60_000
 PAUSE_MS_MAX = 10 * 60_000
@@ -215,7 +216,8 @@ def read_volumes(table: Table, groups: Mapping[str, GroupSpec]) -> dict[str, Vol
 
 
 def _options(table: Table) -> VolumeOptions:
-    keep, defaults = table.table("keep"), _keep_tree(VolumeOptions())
+    keep = table.table("keep")
+    defaults = _keep_tree(VolumeOptions())
     counts = {
         f"keep_{name}": type_.read(keep, name, defaults[name]) for name, type_ in _KEEP.items()
     }

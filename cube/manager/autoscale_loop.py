@@ -63,10 +63,13 @@ class AutoscaleLoop:
     async def run(self) -> None:
         term = 0
         while True:
-            state, status = self._states.state, self._log_status()
+            state = self._states.state
+            status = self._log_status()
             groups = _autoscaled(state) if status.leads else []
             if not groups or status.term != term:
-                self._samples, self._histories, term = {}, {}, status.term
+                self._samples = {}
+                self._histories = {}
+                term = status.term
             started_ms = self._clock.monotonic_ms()
             if groups:
                 await self._round(state, groups, term)
@@ -77,8 +80,10 @@ class AutoscaleLoop:
 
     async def _round(self, state: ClusterState, groups: list[_Group], term: int) -> None:
         samples = await self._measure(state, groups)
-        used_milli, self._samples = autoscale.rates(self._samples, samples), samples
-        state, now_ms = self._states.state, self._clock.monotonic_ms()
+        used_milli = autoscale.rates(self._samples, samples)
+        self._samples = samples
+        state = self._states.state
+        now_ms = self._clock.monotonic_ms()
         known, self._histories = self._histories, {}
         commands = []
         for job_id, name in _autoscaled(state):

@@ -65,7 +65,9 @@ def forecast(
             unchecked=(host.node,) if after.cut else (),
             effects=effects(before.state, after, after.serving),
         )
-    hosts, unchecked, work = [], [], 0
+    hosts = []
+    unchecked = []
+    work = 0
     failovers: set[tuple[NodeId, str]] = set()
     for node in sorted(state.nodes.values(), key=lambda node: node.name):
         if is_gone(state, node.id):
@@ -206,7 +208,8 @@ def _group(
     before: HostLoss, after: HostLoss, job: Job, name: str, keeps_quorum: bool
 ) -> GroupForecastView:
     """Return the fate of a group that is up until the host dies."""
-    group, key = job.spec.groups[name], (job.id, name)
+    group = job.spec.groups[name]
+    key = (job.id, name)
     if not keeps_quorum:
         cause = causes.without_quorum(after, job, name, is_interrupted=key in after.interrupted)
         return cause.view(name) if cause else GroupForecastView(group=name, outcome=STAYS_UP)

@@ -74,7 +74,8 @@ class HostLoss(Simulation):
         self._begin(None)
 
     def _begin(self, lost: NodeId | None) -> None:
-        self.lost, self.died_at_ms = lost, self.now_ms
+        self.lost = lost
+        self.died_at_ms = self.now_ms
         self.touched = set()
         self.serving: dict[JobId, set[str]] = {}
         self.interrupted: set[GroupKey] = set()
@@ -212,7 +213,8 @@ class HostLoss(Simulation):
         return next((MissingPath(path) for path in host_paths(group) if path in missing), None)
 
     def _report(self, task: Task) -> c.TaskReport | None:
-        job, group = self.state.jobs[task.job_id], self.state.group_of(task)
+        job = self.state.jobs[task.job_id]
+        group = self.state.group_of(task)
         is_new = task.live and task.state is TaskState.SCHEDULED
         lack = self.lacks(task.node_id, job, task.group, group) if is_new and group else None
         # A failover has checked the image already.
@@ -284,7 +286,8 @@ class HostLoss(Simulation):
         """Return when a lease or a delay ends, or a failover is due. Rollouts no longer matter."""
         if self.lost is None:
             return super()._next_wake_ms(job_ids)
-        state, silent_ms = self.state, self._silent_ms()
+        state = self.state
+        silent_ms = self._silent_ms()
         wakes = [
             waiting.until_ms
             for job_id in self.serving

@@ -80,7 +80,8 @@ class LevelWatch:
         """
         supported = min((node.facts.level for node in state.nodes.values()), default=0)
         if supported != self._supported:
-            self._supported, self._since_ms = supported, now_ms
+            self._supported = supported
+            self._since_ms = now_ms
         is_settled = now_ms - self._since_ms >= SETTLED_MS
         return (
             supported
@@ -300,8 +301,10 @@ class LeaderLoop:
 
         Jumps are caused by a suspended host or an outage. Return True if a correction was needed.
         """
-        state, now_ms = self._feed.state, self._leader_clock.now_ms()
-        (was_ms, at_ms), monotonic_ms = self._last_clock_check, self._clock.monotonic_ms()
+        state = self._feed.state
+        now_ms = self._leader_clock.now_ms()
+        (was_ms, at_ms) = self._last_clock_check
+        monotonic_ms = self._clock.monotonic_ms()
         self._last_clock_check = (now_ms, monotonic_ms)
         ahead_ms = state.now_ms - now_ms
         if ahead_ms <= TIME_OFF_MS:
@@ -366,8 +369,10 @@ class LeaderLoop:
                 break
             # Like a plan, a fence must be in the log before the next lease is confirmed.
             async with self._planning:
-                state, started_ms = self._feed.state, self._clock.monotonic_ms()
-                now_ms, silent_ms = self._leader_clock.now_ms(), self._silent_ms(state)
+                state = self._feed.state
+                started_ms = self._clock.monotonic_ms()
+                now_ms = self._leader_clock.now_ms()
+                silent_ms = self._silent_ms(state)
                 step = failovers.next_step(state, now_ms, term, self._new_seed(), silent_ms)
                 took_ms += self._clock.monotonic_ms() - started_ms
                 proposed = None if step is None else await self._try_propose(step)
@@ -385,7 +390,8 @@ class LeaderLoop:
         async with self._planning:
             plan = self._make_plan(planner)
             while plan.command is not None:
-                command, following = plan.command, None
+                command = plan.command
+                following = None
                 planner.has_proposed = True
                 proposing = asyncio.create_task(self._try_propose(command))
                 try:
@@ -411,7 +417,8 @@ class LeaderLoop:
         planner.index = state.index
         now_ms = self._leader_clock.now_ms()
         started_ms = self._clock.monotonic_ms()
-        silent_ms, seed = self._silent_ms(state), self._new_seed()
+        silent_ms = self._silent_ms(state)
+        seed = self._new_seed()
         with self._feed.large_entries, long_switch_interval():
             plan = planner.scheduler.plan(state, now_ms, planner.term, seed, silent_ms, ahead)
         took_ms = self._clock.monotonic_ms() - started_ms

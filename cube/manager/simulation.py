@@ -78,7 +78,8 @@ class Simulation:
         """Return an independent copy of the simulation."""
         other = type(self).__new__(type(self))
         other.__dict__.update(self.__dict__)
-        other.touched, other._awaiting_report = set(self.touched), set(self._awaiting_report)
+        other.touched = set(self.touched)
+        other._awaiting_report = set(self._awaiting_report)
         other.halted = dict(self.halted)
         return other
 
@@ -204,7 +205,8 @@ class Simulation:
         Return True if any node sent a report.
         """
         reports: dict[NodeId, list[c.TaskReport]] = {}
-        nodes, tasks = self.state.nodes, self.state.tasks
+        nodes = self.state.nodes
+        tasks = self.state.tasks
         for task_id in sorted(self._awaiting_report):
             task = tasks.get(task_id)
             node = None if task is None else nodes.get(task.node_id)

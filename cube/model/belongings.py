@@ -118,7 +118,8 @@ class _Survey:
     """The uses of names by one job and by all others, in every version that is kept."""
 
     def __init__(self, state: ClusterState, job: str) -> None:
-        self.state, self.job = state, job
+        self.state = state
+        self.job = job
         self.owners = owners(state.apps)
         self.app = self.owners.get(NameKind.JOB.of(job), "")
         self.shared = {
@@ -172,7 +173,8 @@ class _Survey:
             is_alone = has_prefix(self.job, name) and name not in self.users
             if name not in self.names and not (is_alone and self._is_apps(name)):
                 continue
-            own, others = by_job.get(repository.name, {}), by_others.get(repository.name, {})
+            own = by_job.get(repository.name, {})
+            others = by_others.get(repository.name, {})
             for image in repository.versions():
                 item = Belonging(Kind.IMAGE, f"{repository.name}@{image.digest}")
                 if proxy is not None and proxy[0] == repository.name:

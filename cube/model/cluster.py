@@ -450,7 +450,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
         old, new = self.entry_of(version), self.entry_of(other)
         if old is None or new is None:
             return False
-        old_group, new_group = old.spec.groups.get(group), new.spec.groups.get(group)
+        old_group = old.spec.groups.get(group)
+        new_group = new.spec.groups.get(group)
         if old_group is None or new_group is None or not same_container(old_group, new_group):
             return False
         image = new_group.image

@@ -186,7 +186,8 @@ def _places(state: ClusterState, name: str) -> set[NodeId]:
 
 def _is_new(state: ClusterState, spec: JobSpec, found: Found) -> bool:
     """Return True if the cluster has no data of its own in the place of this volume."""
-    node_id, volume = found.node.id, found.volume
+    node_id = found.node.id
+    volume = found.volume
     if state.storage.is_adopted(volume.name, node_id):
         return False
     if not found.name:
@@ -214,7 +215,8 @@ def _without_outdated(offers: list[Found]) -> list[Found]:
 def _by_task(spec: JobSpec, offers: list[Found]) -> Iterator[list[Found]]:
     """Yield the volumes of each task, except in groups that have their own on every node."""
     for name, group in sorted(spec.groups.items()):
-        mounted, slots = _mounted(spec, name), {0, *(one.volume.slot for one in offers)}
+        mounted = _mounted(spec, name)
+        slots = {0, *(one.volume.slot for one in offers)}
         for slot in () if spec.is_everywhere(group) else sorted(slots):
             yield [
                 one

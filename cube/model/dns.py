@@ -14,7 +14,8 @@ RFC2136 = "rfc2136"  # the provider for name servers that accept dynamic updates
 PROVIDER = re.compile(r"[a-z][a-z0-9]{0,31}")
 _LABEL = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
 ZONE = re.compile(rf"(?=.{{1,253}}$){_LABEL}(\.{_LABEL})*")
-TTL_S_MIN, TTL_S_MAX = 1, 600
+TTL_S_MIN = 1
+TTL_S_MAX = 600
 DNS_NAMES_MAX = 1_000  # same as the limit on certificates
 _OPTION = re.compile(r"[A-Za-z][A-Za-z0-9_-]{0,63}")
 

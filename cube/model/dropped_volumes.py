@@ -28,7 +28,8 @@ DROPS_LEVEL = SINCE["Volume.is_dropped"]
 
 def dropped_volumes_of(state: ClusterState, task: Task) -> list[Volume]:
     """Return the slot's dropped volumes on the task's node, which it mounts if they are declared."""
-    job, group = state.jobs.get(task.job_id), state.group_of(task)
+    job = state.jobs.get(task.job_id)
+    group = state.group_of(task)
     if job is None or group is None or not (retired := state.volumes.get(retired_id(job.name))):
         return []
     is_everywhere = job.spec.is_everywhere(group)
@@ -59,7 +60,8 @@ def after_mounting(
     state: ClusterState, task: Task, records: Iterable[Volume], targets: Container[str]
 ) -> list[tuple[Volume, Volume]]:
     """Return the records that change because the task has volumes at `targets`, as (old, new)."""
-    job, group = state.jobs[task.job_id], state.group_of(task)
+    job = state.jobs[task.job_id]
+    group = state.group_of(task)
     if group is None or not task.live:
         return []
     changes = []
@@ -83,7 +85,8 @@ def is_due_back(state: ClusterState, job: Job, record: Volume) -> bool:
 
     Otherwise the slot starts without the volume, as it would under Docker Compose.
     """
-    group, node = job.spec.groups.get(record.group), state.nodes.get(record.node_id)
+    group = job.spec.groups.get(record.group)
+    node = state.nodes.get(record.node_id)
     if group is None or node is None or not _may_mount(state, group, record):
         return False
     is_open = node.eligible and node.status in (NodeStatus.READY, NodeStatus.SUSPECT)

@@ -73,7 +73,8 @@ def public_addresses(node: Node) -> tuple[str, ...]:
 
 def proxy_addresses(state: ClusterState, node_id: NodeId) -> list[str]:
     """Return the addresses that the node's proxies have in the network between tasks, sorted."""
-    job, node = state.job_named(INGRESS_JOB), state.nodes.get(node_id)
+    job = state.job_named(INGRESS_JOB)
+    node = state.nodes.get(node_id)
     if job is None or node is None or not node.number:
         return []
     return sorted(

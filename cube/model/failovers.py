@@ -151,7 +151,8 @@ def failover_obstacle(
 
 def _exceeded_share(state: ClusterState, volume_set: VolumeSet) -> str:
     """Describe the owner's limit that another automatic failover would exceed, or return ""."""
-    owners, storage = owners_of_set(state, volume_set), state.storage
+    owners = owners_of_set(state, volume_set)
+    storage = state.storage
     requests = (one.request for one in storage.active() if one.request.is_automatic)
     running = filter(None, (set_of(state, one.source, one.names[0]) for one in requests))
     own = sum(not owners.isdisjoint(owners_of_set(state, one)) for one in running)

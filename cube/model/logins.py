@@ -51,7 +51,8 @@ def parse_users(data: bytes) -> Users:
 
 def users_of(state: ClusterState, job: str, secret: str, read: ReadSecret) -> Users:
     """Return the users of one of a job's logins. Raise BadPacket with the reason if it has none."""
-    app, name = owner_of(state.apps, NameKind.JOB.of(job)), NameKind.SECRET.of(secret)
+    app = owner_of(state.apps, NameKind.JOB.of(job))
+    name = NameKind.SECRET.of(secret)
     if app and not state.apps[app].may_use(name):
         raise BadPacket(f"an operator must first run `cube app grant {app} {name}`")
     if (data := read(secret)) is None:

@@ -36,7 +36,8 @@ class Pull(NamedTuple):
 
 def wanted_pull(state: ClusterState, task: Task) -> Pull | None:
     """Return the pull whose result the task is waiting for, if any."""
-    job, found = state.jobs.get(task.job_id), task.next_image
+    job = state.jobs.get(task.job_id)
+    found = task.next_image
     if job is not None and awaits_image(state, job, task) and failed_pull(job, task) is None:
         return Pull(task.node_id, job.id, task.group, job.version)
     if found is not None and task.awaits_pull:
@@ -48,7 +49,8 @@ def awaits_image(state: ClusterState, job: Job, task: Task) -> bool:
     """Return True if the task serves, and its node has yet to pull the image that replaces it."""
     if task.version == job.version or not (task.live and task.serving):
         return False
-    deployment, group = job.deployment, job.spec.groups.get(task.group)
+    deployment = job.deployment
+    group = job.spec.groups.get(task.group)
     if deployment is None or deployment.holds or group is None or not group.image:
         return False
     found = task.next_image
@@ -79,7 +81,8 @@ def node_with_image(task: Task, group: str, version: int) -> NodeId | None:
 
 def failed_pull(job: Job, task: Task) -> NextImage | None:
     """Return the failure to pull the newest version's image, unless a user has resumed since."""
-    found, deployment = task.next_image, job.deployment
+    found = task.next_image
+    deployment = job.deployment
     if found is None or deployment is None or found.version != job.version or not found.has_failed:
         return None
     return found if found.at_ms >= deployment.clock_at_ms else None

@@ -26,7 +26,8 @@ from cube.model.units import DURATION_MS_MAX
 
 ONE_OFFS_ACTIVE_MAX = 10  # per job
 # The output of finished detached commands is kept this long, for this many commands per job.
-ONE_OFFS_KEPT, ONE_OFF_KEPT_MS = 10, 24 * 3_600_000
+ONE_OFFS_KEPT = 10
+ONE_OFF_KEPT_MS = 24 * 3_600_000
 # An application's token chooses its group's stop_timeout, and could use it to outlast its removal.
 APP_STOP_TIMEOUT_MS_MAX = 60_000
 

@@ -10,7 +10,9 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
-COMMAND, API, FILES = "command", "api", "files"
+COMMAND = "command"
+API = "api"
+FILES = "files"
 ORIGIN_CHARS_MAX = 200  # long enough for a few directory names
 # Generic directory names, which describe a project's layout or a machine but do not identify the
 # project.

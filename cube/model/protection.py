@@ -14,7 +14,8 @@ from cube.model.network.ingress import SiteName, covering_site, sites_of
 from cube.model.spelling import Spelling
 from cube.model.units import listed
 
-_NO_LOGIN, _NO_ALLOW_LIST = "removes the login of", "removes the allow list of"
+_NO_LOGIN = "removes the login of"
+_NO_ALLOW_LIST = "removes the allow list of"
 
 
 def removals(

@@ -5,7 +5,8 @@ from __future__ import annotations
 import msgspec
 
 # The attribute and value that a driver reports when there is too little disk space for more tasks.
-DISK_FACT, DISK_SHORT = "disk", "short"
+DISK_FACT = "disk"
+DISK_SHORT = "short"
 
 
 class Resources(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):

@@ -128,7 +128,8 @@ def program_of(order: ExecOrder) -> str:
     if order.files is None:
         # By mistake, the first word may be `NAME=VALUE` or a whole quoted command line.
         return one_line(_AFTER_PROGRAM.sub(r"\1…", order.argv[0]), PROGRAM_CHARS_MAX)
-    name, path = order.argv[0][:_COPY_PROGRAM_CHARS_MAX], order.files.path
+    name = order.argv[0][:_COPY_PROGRAM_CHARS_MAX]
+    path = order.files.path
     description = f"{name} (cube cp {order.files.action} {path}"
     return one_line(description, PROGRAM_CHARS_MAX - 1) + ")"
 

@@ -14,7 +14,8 @@ from cube.model.storage.volumes import volumes_of
 
 INTERVAL_MS_MAX = 24 * 3_600_000
 MAX_LOSS_MS_MAX = 7 * 24 * 3_600_000
-FAILOVER_AFTER_MS_MIN, FAILOVER_AFTER_MS_MAX = 10_000, 24 * 3_600_000
+FAILOVER_AFTER_MS_MIN = 10_000
+FAILOVER_AFTER_MS_MAX = 24 * 3_600_000
 POSTGRES_FAILOVER_AFTER_MS = 5_000  # the default and the minimum; nothing is lost by failing over
 POSTGRES_NODES_MIN = 3  # the nodes that remain after a failure must be a quorum
 _POSTGRES_TAG = re.compile(r"(?:(?:^|/)(?:postgres|postgis):|[:-]pg)(\d\d)(?![^-.@])[^/]*$")
@@ -72,7 +73,8 @@ def standby_sets(spec: JobSpec) -> list[DeclaredSet]:
         return []
     linked: list[tuple[set[str], set[str]]] = []
     for name, group in spec.groups.items():
-        volumes, groups = set(volumes_of(group)), {name, group.partner or name}
+        volumes = set(volumes_of(group))
+        groups = {name, group.partner or name}
         for other in [one for one in linked if one[0] & volumes or one[1] & groups]:
             linked.remove(other)
             volumes |= other[0]

@@ -47,7 +47,8 @@ class GroupTally(msgspec.Struct):
 
     def count(self, task: Task, by: int) -> None:
         """Add the task to the counts if `by` is 1, or subtract it if `by` is -1."""
-        health, state = task.shown_health, task.state
+        health = task.shown_health
+        state = task.state
         self.tasks += by
         if task.desired is not Desired.RUN or state in ENDED:
             self.off += by
@@ -82,7 +83,9 @@ def _tally_of_group(tasks: list[Task]) -> GroupTally:
     """
     running = [task for task in tasks if task.state is TaskState.RUNNING]
     reachable = [task for task in running if task.closed_port is None]
-    none, healthy, unhealthy = Health.NONE, Health.HEALTHY, Health.UNHEALTHY
+    none = Health.NONE
+    healthy = Health.HEALTHY
+    unhealthy = Health.UNHEALTHY
     return GroupTally(
         tasks=len(tasks),
         off=sum([task.desired is not Desired.RUN or task.state in ENDED for task in tasks]),

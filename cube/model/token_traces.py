@@ -79,7 +79,8 @@ def readable_secrets(state: ClusterState, token: TokenRecord) -> list[str]:
     names = sorted(one.name for one in state.stored.values() if one.kind is StoredKind.SECRET)
     if token.app:
         # Tasks keep a secret after its grant has been revoked.
-        app, used = state.apps.get(token.app, App()), _secrets_of(controlled_jobs(state, token))
+        app = state.apps.get(token.app, App())
+        used = _secrets_of(controlled_jobs(state, token))
         return [name for name in names if name in used or app.may_use(NameKind.SECRET.of(name))]
     if token.role is TokenRole.OPERATOR:
         return [name for name in names if not name.startswith(NOTIFY)]

@@ -20,7 +20,8 @@ from cube.model.units import whole_number
 
 DATA_BYTES_MAX = 128 * 1024  # the largest binary message that Cube sends
 # Response headers that name the task and the port that were chosen.
-TASK_HEADER, PORT_HEADER = "X-Cube-Task", "X-Cube-Port"
+TASK_HEADER = "X-Cube-Task"
+PORT_HEADER = "X-Cube-Port"
 
 
 class TunnelControl(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -21,7 +21,8 @@ from cube.model.volume_sets import copies_in, set_or_alone
 
 def is_loose(state: ClusterState, record: Volume) -> bool:
     """Return True if the volume's node takes no tasks, and nothing in its set has been changed."""
-    node_id, storage = record.node_id, state.storage
+    node_id = record.node_id
+    storage = state.storage
     if not is_gone(state, node_id):
         node = state.nodes[node_id]
         if node.eligible and node.drain_deadline_ms is None and not node.engine_down_at_ms:

@@ -56,7 +56,8 @@ def parse_duration_ms(value: object) -> int:
         text = value.strip(" ")
         if not text or len(text) > TEXT_CHARS_MAX:
             raise ValueError("must be a duration such as '500ms', '10s', '5m' or '1h'")
-        total, position = 0.0, 0
+        total = 0.0
+        position = 0
         for part in _DURATION_PART.finditer(text):
             if part.start() != position:
                 break

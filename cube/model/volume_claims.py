@@ -41,7 +41,8 @@ def claims_of(state: ClusterState, node_id: NodeId, name: str) -> tuple[str, ...
     one host may share a container engine and its data, so a claim on one node applies to every node
     on that host.
     """
-    host_nodes, storage = _on_same_host(state, node_id), state.storage
+    host_nodes = _on_same_host(state, node_id)
+    storage = state.storage
     claims = {
         f"{volume.job}.{volume.group}.{volume.slot}"
         for volume in all_volumes(state)

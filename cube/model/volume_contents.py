@@ -95,7 +95,8 @@ def may_keep_data(state: ClusterState, task: Task) -> bool:
 
     Batch and cron jobs and one-off commands keep nothing, like `docker compose run --rm`.
     """
-    job, group = state.jobs.get(task.job_id), state.group_of(task)
+    job = state.jobs.get(task.job_id)
+    group = state.group_of(task)
     if job is None or group is None or job.deleted or job.name == INGRESS_JOB:
         return False
     return job.spec.type in (JobType.SERVICE, JobType.SYSTEM) and not group.disposable
@@ -238,11 +239,13 @@ def may_be_emptying(state: ClusterState, data: VolumeData, started: Container[Ta
 def _after_seeing_at_level_5(
     state: ClusterState, data: VolumeData, seen: SeenVolume, now_ms: int, is_missing: bool
 ) -> VolumeData:
-    since_ms, may_be_empty = data.missing_since_ms, data.may_be_empty
+    since_ms = data.missing_since_ms
+    may_be_empty = data.may_be_empty
     if seen.contents is not Contents.ABSENT and data.contents > Contents.EMPTY:
         is_outlived = since_ms and (not is_missing or now_ms >= since_ms + EMPTY_RUN_MS)
         if (is_missing and seen.is_left_by_task) or (is_outlived and _carries_on(state, data)):
-            is_missing, may_be_empty = False, True
+            is_missing = False
+            may_be_empty = True
     return msgspec.structs.replace(
         data,
         contents=Contents.EMPTY if may_be_empty else max(data.contents, seen.contents),
@@ -321,7 +324,8 @@ def _runs_to_completion(state: ClusterState, task: Task) -> bool:
 
 def launch_copies(state: ClusterState, task: Task) -> dict[str, LaunchCopy]:
     """Return the Docker volumes to mount, except for those that the engine may simply create."""
-    job, group = state.jobs.get(task.job_id), state.group_of(task)
+    job = state.jobs.get(task.job_id)
+    group = state.group_of(task)
     if job and group and job.one_off and job.one_off.standby_volume:
         copy = LaunchCopy(job.one_off.standby_volume, must_exist=True, expected=Contents.EMPTY)
         return dict.fromkeys(volumes_of(group), copy)

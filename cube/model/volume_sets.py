@@ -274,7 +274,8 @@ def active_backups(state: ClusterState, node_id: NodeId) -> list[tuple[VolumeOpe
 
 def may_freeze(state: ClusterState, task: Task) -> bool:
     """Return True if a running backup or a standby may freeze the task."""
-    storage, job = state.storage, state.jobs.get(task.job_id)
+    storage = state.storage
+    job = state.jobs.get(task.job_id)
     backed_up = {
         name
         for operation in storage.active()

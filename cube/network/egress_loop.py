@@ -93,11 +93,13 @@ class EgressLoop:
                 if wanted != self._applied or (is_in_doubt and not await self._egress.is_applied()):
                     self._applied = None
                     await self._egress.apply(*wanted)
-                    self._applied, self._has_failed = wanted, False
+                    self._applied = wanted
+                    self._has_failed = False
             except Unavailable as error:
                 if not self._has_failed:
                     _log.warning("egress_not_filtered cause=%s", error)
-                self._applied, self._has_failed = None, True
+                self._applied = None
+                self._has_failed = True
 
     async def refusals(self, tasks: Sequence[TaskId]) -> set[tuple[TaskId, Refused]]:
         """Return the refusals of these tasks in the last hour."""

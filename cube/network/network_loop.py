@@ -25,7 +25,8 @@ from cube.ports.host_ports import PortUser
 BATCH_DELAY_S = 0.05  # delay after a change, so that later changes join the same transaction
 POLL_INTERVAL_S = 0.25  # how often to check gossip for unresponsive nodes
 # initial and maximum retry delay; the delay doubles after each failure
-RETRY_S, RETRY_MAX_S = 0.5, 30.0
+RETRY_S = 0.5
+RETRY_MAX_S = 30.0
 READY_TIMEOUT_S = (
     # how long a starting task waits for its network; after that, the start fails and is retried
     20.0

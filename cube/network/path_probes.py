@@ -65,7 +65,8 @@ class PathProbes:
         0 for a target that answers only small probes. This node's own number stands for the local
         DNS resolver.
         """
-        network, state = self._network(), self._state()
+        network = self._network()
+        state = self._state()
         if network is None:
             self._probe.close()
             return None
@@ -111,7 +112,9 @@ class PathProbes:
 
     async def _limit_paths(self, network: NodeNetwork) -> dict[int, int]:
         """Limit each route to what its path and its node can take. Return the narrow paths' MTUs."""
-        limits, narrow, nodes = {}, {}, self._state().nodes
+        limits = {}
+        narrow = {}
+        nodes = self._state().nodes
         for peer in network.peers:
             node = nodes.get(peer.node_id)
             mtu = network.mtu if node is None else _full_bytes(network, node)

@@ -91,7 +91,8 @@ class Resolver:
         reply = answer(packet, client, self._table[1], is_tcp=is_tcp)
         if not isinstance(reply, Forward):
             return reply
-        table, task = self._table[1], network.clients.get(client)
+        table = self._table[1]
+        task = network.clients.get(client)
         public = None
         # As in Docker, an internal task's queries stay here, since a name could carry data out.
         if task is None or not task.is_internal:

@@ -39,14 +39,16 @@ def build(architecture: str, sources: Mapping[str, bytes], out: Path, report: Re
 
 def pack(files: Mapping[str, staging.File], level: int = GZIP_LEVEL) -> tuple[bytes, Sizes]:
     """Return a gzipped tar of the files, which holds no times or owners of this machine."""
-    payload, sizes = io.BytesIO(), Sizes(collections.Counter(), collections.Counter())
+    payload = io.BytesIO()
+    sizes = Sizes(collections.Counter(), collections.Counter())
     with (
         gzip.GzipFile("", "wb", level, payload, mtime=0) as zipped,
         tarfile.open(fileobj=zipped, mode="w", format=tarfile.GNU_FORMAT) as tar,
     ):
         for name, (package, data) in sorted(files.items()):
             entry = tarfile.TarInfo(name)
-            entry.mode, entry.size = 0o755 if data.startswith(elf.MAGIC) else 0o644, len(data)
+            entry.mode = 0o755 if data.startswith(elf.MAGIC) else 0o644
+            entry.size = len(data)
             before = payload.tell()
             tar.addfile(entry, io.BytesIO(data))
             sizes.packed[package] += payload.tell() - before

@@ -179,8 +179,10 @@ def _debian_data(package: bytes) -> bytes:
         why = "this Python was built without the lzma module"
         hint = "uv tool install --managed-python --force .    in a clone of Cube"
         raise BuildError("cannot unpack a package from Debian", why, hint) from None
-    start, size = _AR_MAGIC_BYTES, 0
+    start = _AR_MAGIC_BYTES
+    size = 0
     for _ in range(3):
         header = start + size + size % 2
-        start, size = header + _AR_HEADER_BYTES, int(package[header + 48 : header + 58])
+        start = header + _AR_HEADER_BYTES
+        size = int(package[header + 48 : header + 58])
     return lzma.decompress(package[start : start + size])

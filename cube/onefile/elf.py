@@ -10,7 +10,8 @@ import struct
 from collections.abc import Iterator
 
 MAGIC = b"\x7fELF\x02\x01"
-_SECTION_DYNAMIC, _SECTION_DYNSYM = 6, 11
+_SECTION_DYNAMIC = 6
+_SECTION_DYNSYM = 11
 _NEEDED, _IGNORED = 1, 21  # dynamic tags: DT_NEEDED, and DT_DEBUG, which only debuggers read
 _GLOBAL, _WEAK = 1, 2  # ELF symbol bindings; a weak symbol is allowed to be missing at run time
 
@@ -46,7 +47,8 @@ def forget_library(data: bytes, name: bytes) -> bytes:
                     struct.pack_into("<Q", patched, at, _IGNORED)
         elif kind == _SECTION_DYNSYM:
             for at in range(offset, offset + size, 24):
-                binding, section = data[at + 4] >> 4, struct.unpack_from("<H", data, at + 6)[0]
+                binding = data[at + 4] >> 4
+                section = struct.unpack_from("<H", data, at + 6)[0]
                 text = _text(data, strings + struct.unpack_from("<I", data, at)[0])
                 if section == 0 and binding == _GLOBAL and text.startswith(b"scipy_"):
                     patched[at + 4] = _WEAK << 4 | data[at + 4] & 15

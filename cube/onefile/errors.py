@@ -8,4 +8,6 @@ class BuildError(Exception):
 
     def __init__(self, what: str, why: str, hint: str) -> None:
         super().__init__(what)
-        self.what, self.why, self.hint = what, why, hint
+        self.what = what
+        self.why = why
+        self.hint = hint

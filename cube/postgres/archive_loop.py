@@ -151,7 +151,9 @@ class _Archiver:
     """The archiving of one copy of a volume."""
 
     def __init__(self, loop: ArchiveLoop, name: str, store: WalStore) -> None:
-        self._loop, self._name, self._store = loop, name, store
+        self._loop = loop
+        self._name = name
+        self._store = store
         state = loop.states.state
         self._lineage = state.storage.data_of(loop.node_id, name).lineage
         volume_set = set_of(state, loop.node_id, name)
@@ -190,7 +192,8 @@ class _Archiver:
         async with self._uploading:
             if self._awaits_base and self._is_backup_running():
                 return None
-            last, unless = self._uploaded, ""
+            last = self._uploaded
+            unless = ""
             if last and not is_forced and self._loop.clock.now_ms() < last.at_ms + IDLE_MS:
                 unless = last.activity
             position = await self._store.position(unless) if self._is_on else None

@@ -77,7 +77,9 @@ class HomeLoop:
         }
 
     async def _keep_watching(self, name: str) -> None:
-        began_ms, failures, is_released = self.clock.monotonic_ms(), 0, False
+        began_ms = self.clock.monotonic_ms()
+        failures = 0
+        is_released = False
         while task := database_task(self.states.state, self.node_id, name):
             mounted_at = mount_point(self.states.state, task, name)
             watch = _Watch(self, name, task, self.primary(task, mounted_at), mounted_at)
@@ -90,7 +92,8 @@ class HomeLoop:
                     )
             except VolumeFailed as error:
                 if watch.is_inspected:  # a login alone does not show that its answers are usable
-                    failures, is_released = 0, False
+                    failures = 0
+                    is_released = False
                 failures += 1
                 if failures <= FAILURES_MAX:
                     _log.info("database_not_watched volume=%s cause=%r", name, str(error))
@@ -110,7 +113,10 @@ class _Watch:
     def __init__(
         self, loop: HomeLoop, name: str, task: Task, primary: Primary, mounted_at: str
     ) -> None:
-        self._loop, self._name, self._task, self._mounted_at = loop, name, task, mounted_at
+        self._loop = loop
+        self._name = name
+        self._task = task
+        self._mounted_at = mounted_at
         self.primary = primary
         self.is_preparing = False
         self.is_inspected = False
@@ -140,7 +146,8 @@ class _Watch:
         return self._standby is not None and self._standby.in_sync
 
     async def run(self) -> None:
-        now_ms, inspect_at_ms = self._loop.clock.monotonic_ms, 0
+        now_ms = self._loop.clock.monotonic_ms
+        inspect_at_ms = 0
         name = standby_name(self._standby_id) if self._standby_id else ""
         checkpoints: asyncio.Task[None] | None = None
         try:
@@ -213,7 +220,8 @@ class _Watch:
         if (password := self._loop.password(standby.id)) != self._password:
             self.is_preparing = True
             await self.primary.prepare(password)
-            self._password, self.is_preparing = password, False
+            self._password = password
+            self.is_preparing = False
         database = Database(
             system_id=server.system_id,
             directory=server.directory,
@@ -227,7 +235,8 @@ class _Watch:
             )
 
     async def report_refusal(self, failure: VolumeFailure) -> None:
-        stream, version = self._standby and self._standby.stream, self._version
+        stream = self._standby and self._standby.stream
+        version = self._version
         if stream and (stream.refusal, stream.checked_version) != (failure, version):
             step = StreamStep.REFUSED
             await self._propose(

@@ -29,7 +29,8 @@ from cube.volumes.moves import check_space
 
 POLL_S = 1.0
 IN_SYNC_POLL_S = 10.0  # also how often the configuration files are copied
-RETRY_MS_MIN, RETRY_MS_MAX = 1_000, 60_000
+RETRY_MS_MIN = 1_000
+RETRY_MS_MAX = 60_000
 FAILURES_MAX = 3  # in a row, before the first is recorded; the primary may just be restarting
 STUCK_MS = 300_000  # a copy that cannot follow a reachable primary for this long is seeded again
 START_TIMEOUT_S = 120.0
@@ -75,7 +76,8 @@ class TargetLoop:
         }
 
     async def _keep_following(self, id_: str) -> None:
-        failures, streamed_ms = 0, self.clock.monotonic_ms()
+        failures = 0
+        streamed_ms = self.clock.monotonic_ms()
         while standby := self.states.state.storage.standby(id_):
             try:
                 is_stuck = self.clock.monotonic_ms() - streamed_ms >= STUCK_MS
@@ -150,12 +152,14 @@ class TargetLoop:
         """Return the standby's copy, after starting its task if necessary."""
         if standby.stream is None or standby.stream.database is None:
             raise VolumeFailed(FailureCode.REPLICATION, "the standby has no database yet")
-        state, task_id = self.states.state, standby.stream.task_id
+        state = self.states.state
+        task_id = standby.stream.task_id
         if (task := state.tasks.get(task_id)) is None or not task.live:
             task_id = await self._place_task(standby, standby.stream.database, task_id)
 
         def is_settled(now: ClusterState) -> bool:
-            task, current = now.tasks.get(task_id), now.storage.standby(standby.id)
+            task = now.tasks.get(task_id)
+            current = now.storage.standby(standby.id)
             return not (task and task.live and current) or bool(standby_task(now, current))
 
         await within(START_TIMEOUT_S, until(self.states, is_settled))

@@ -39,7 +39,8 @@ from cube.volumes.moves import check_space, pull_images
 from cube.volumes.operation_loop import RunningOperation
 
 UPLOAD_TIMEOUT_S = 3_600.0
-_DATA, _WAL = f"{VOLUMES}/data", f"{VOLUMES}/wal"
+_DATA = f"{VOLUMES}/data"
+_WAL = f"{VOLUMES}/wal"
 # Ordinary pieces are staged in memory, so that they neither wear the disk nor need space on it.
 MEMORY_BYTES_MAX = 2 * archive.PIECE_BYTES
 # Copy up to $2 bytes of each of the files $3... in the directory $1. Only their contents leave the
@@ -100,15 +101,19 @@ class NodeArchives:
 
     async def restore(self, operation: RunningOperation) -> BackupRecord:
         """Fill the operation's new copy with the database as it was at the requested time."""
-        request, databases, restic = operation.request, self.databases, self.repository()
-        name, at_ms = request.names[0], request.until_ms
+        request = operation.request
+        databases = self.databases
+        restic = self.repository()
+        name = request.names[0]
+        at_ms = request.until_ms
         is_uploaded = request.source != request.target or await self.loop.flush(name)
         found = await _read(restic, _owner_tag(operation.state, request.source, name))
         if (replay := archive.replay_to(found, at_ms)) is None:
             is_pending = not is_uploaded and all(one.at_ms <= at_ms for one in found.pieces)
             code = FailureCode.NOT_UPLOADED if is_pending else FailureCode.NOT_ARCHIVED
             raise VolumeFailed(code, str(archive.last_covered_ms(found, at_ms) or ""))
-        image, disk = await self._image(operation.state, request), databases.disk()
+        image = await self._image(operation.state, request)
+        disk = databases.disk()
         record = await backup_runners.restore(operation, restic, disk, replay.base.snapshot)
         await check_space(disk, sum(one.end - one.start for one in replay.pieces))
         data = ToolMount(engine_name(written_names(request)[0], request.id), "data", True)
@@ -158,7 +163,9 @@ class _Store:
     """The implementation of cube.postgres.archive_loop.WalStore."""
 
     def __init__(self, archives: NodeArchives, name: str, cache: ToolMount) -> None:
-        self._repository, self._name, self._cache = archives.repository, name, cache
+        self._repository = archives.repository
+        self._name = name
+        self._cache = cache
         self._databases = databases = archives.databases
         self._volume = databases.states.state.storage.data_of(databases.node_id, name).engine_name
         self._path = ""  # of the data directory in the volume
@@ -172,7 +179,8 @@ class _Store:
         async with self._databases.connect(self._name) as connection:
             if connection is None:
                 return None
-            self._path, psql = connection.path, connection.primary.psql
+            self._path = connection.path
+            psql = connection.primary.psql
             position = await wal_position(psql)
             self._segment_bytes = position.segment_bytes
             return position if position.activity == unless else await commit_marker(psql)

@@ -35,14 +35,17 @@ class Workers:
         wanted: Callable[[ClusterState], Mapping[str, Hashable]],
         work: Callable[[str], Coroutine[None, None, None]],
     ) -> None:
-        self._states, self._wanted, self._work = states, wanted, work
+        self._states = states
+        self._wanted = wanted
+        self._work = work
         self._running: dict[str, tuple[Hashable, asyncio.Task[None]]] = {}
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as group:
             while True:
                 state = self._states.state
-                wanted, is_stopping = self._wanted(state), False
+                wanted = self._wanted(state)
+                is_stopping = False
                 for key, (value, task) in list(self._running.items()):
                     if task.done():
                         del self._running[key]

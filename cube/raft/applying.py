@@ -80,7 +80,9 @@ class Applier:
         """
         if self.is_loading and not self._finish_loading():
             return False
-        member, journal, waiting = self._member, self._journal, self._waiting
+        member = self._member
+        journal = self._journal
+        waiting = self._waiting
         first = member.applied_index + 1
         count = min(member.commit_index + 1 - first, APPLY_BATCH_MAX)
         if count <= 0:
@@ -114,7 +116,8 @@ class Applier:
 
         If OSError is raised, nothing has changed.
         """
-        member, header = self._member, self._snapshots.header
+        member = self._member
+        header = self._snapshots.header
         if header is None or header.index <= member.commit_index:
             return
         # wait for any older snapshot to load; only one thread may use the replica
@@ -140,7 +143,8 @@ class Applier:
             self._is_loaded = True
             self._member.wake()
 
-        self._loading_index, self._is_loaded = index, False
+        self._loading_index = index
+        self._is_loaded = False
         self._loader = threading.Thread(target=load, name="cube-raft-load", daemon=True)
         self._loader.start()
 
@@ -186,7 +190,8 @@ class Compaction:
         self._is_forced = True
 
     def step(self) -> None:
-        snapshots, applied_index = self._snapshots, self._member.applied_index
+        snapshots = self._snapshots
+        applied_index = self._member.applied_index
         if snapshots.is_encoding:
             try:
                 finished = snapshots.finish()

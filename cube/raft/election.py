@@ -58,7 +58,8 @@ class Election:
 
         `is_late` means that there may still be unread messages from peers.
         """
-        member, now = self._member, monotonic()
+        member = self._member
+        now = monotonic()
         is_electable = member.is_voter and not member.journal.fault
         has_majority = len(self._pre_votes) + 1 >= member.quorum_size
         if member.is_leader:

@@ -98,7 +98,8 @@ def decode_answer(data: bytes) -> Answer:
     except (msgspec.MsgspecError, ValueError, TypeError, RecursionError) as error:
         raise BadPacket(f"cannot decode the response: {error}") from None
     if isinstance(answer, Entries):
-        index, term = answer.previous_index, answer.previous_term
+        index = answer.previous_index
+        term = answer.previous_term
         for command, entry_index, entry_term in answer.entries:
             index += 1
             if entry_index != index or entry_term < term or kind_of(command) not in _KINDS:

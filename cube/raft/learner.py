@@ -66,7 +66,8 @@ class Learner:
 
         Raise BadPacket for an invalid response, and OSError if a snapshot piece cannot be stored.
         """
-        member, office = self._member, answer.office
+        member = self._member
+        office = answer.office
         if office.cluster != self._transport.cluster:
             raise BadPacket("the response is from another cluster, or from before a recovery")
         if member.is_leader or (member.is_voter and self._election.has_leader_contact()):
@@ -76,7 +77,8 @@ class Learner:
             is_more = True
         else:
             self._take_entries(source, answer)
-            resumed, is_more = 0, answer.commit_index > member.commit_index
+            resumed = 0
+            is_more = answer.commit_index > member.commit_index
         self._observe_leadership(office)
         self._stretch = stretch
         position = self.position()
@@ -90,8 +92,10 @@ class Learner:
         return Taken(position, office.is_current, is_more)
 
     def _take_entries(self, source: str, answer: Entries) -> None:
-        journal, committed = self._journal, self._member.commit_index
-        index, term = answer.previous_index, answer.previous_term
+        journal = self._journal
+        committed = self._member.commit_index
+        index = answer.previous_index
+        term = answer.previous_term
         if index > journal.last_index:
             # The entries were requested before a restart, so they do not continue from the end of
             # this journal.
@@ -156,7 +160,8 @@ class Learner:
         cluster, connect only when a command `needs_leader`. If hundreds of learners dialled a new
         leader at once, their handshakes would time out and start again.
         """
-        member, transport = self._member, self._transport
+        member = self._member
+        transport = self._transport
         if not member.is_voter and monotonic() - member.heard_at > self.confirmation_timeout_s:
             member.set_leader(None)
         is_needed = needs_leader or self._stretch == 1 or member.leader == self._dialled_leader

@@ -319,7 +319,8 @@ class PySyncObjLog:
         if self.status().fault:
             raise Unavailable(self.status().fault)
         pending = self._new_pending()
-        submission, queue = Submission(command, pending.settle), node.proposals.queue
+        submission = Submission(command, pending.settle)
+        queue = node.proposals.queue
         pending.withdraw = functools.partial(queue.withdraw, submission)
         if not queue.put(submission):
             self._pending.discard(pending)

@@ -71,7 +71,9 @@ class Membership:
 
     def step(self) -> None:
         """Advance the first queued change, if possible."""
-        member, changes, now = self._member, self._changes, monotonic()
+        member = self._member
+        changes = self._changes
+        now = monotonic()
         while changes:
             change = changes[0]
             if not change.is_settled and (not member.is_leader or now > change.deadline):
@@ -127,10 +129,12 @@ class Membership:
 
         The result is empty unless this member is the leader.
         """
-        member, now = self._member, monotonic()
+        member = self._member
+        now = monotonic()
         if not member.is_leader:
             return ()
-        last_index, matched = member.journal.last_index, member.match_index
+        last_index = member.journal.last_index
+        matched = member.match_index
         return tuple(
             Progress(
                 peer.id,

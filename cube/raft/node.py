@@ -107,7 +107,8 @@ class RaftNode:
             self._is_joining = False  # the snapshot or the log may be newer than the `member` file
 
     def _create_components(self, replica: Replica, stamp: Callable[[], int]) -> None:
-        member, snapshots = self.member, self.snapshots
+        member = self.member
+        snapshots = self.snapshots
         self._recovered_index = member.commit_index
         self._listened_at = 0.0  # when peers' messages were last read
         self._disk_retry_at = 0.0
@@ -266,7 +267,9 @@ class RaftNode:
 
     def on_message(self, peer: Peer, message: Message) -> None:
         """Dispatch a message, or drop it if `peer` is not allowed to send it."""
-        member, election, kind = self.member, self.election, message["type"]
+        member = self.member
+        election = self.election
+        kind = message["type"]
         roles = 0
         if peer in member.peers:
             roles |= Roles.VOTER
@@ -308,7 +311,8 @@ class RaftNode:
 
         A follower must have heard from the leader recently, and a leader from a majority.
         """
-        member, now = self.member, monotonic()
+        member = self.member
+        now = monotonic()
         window = member.settings.election_max_ms / 1000
         if self.journal.fault:
             return False

@@ -139,9 +139,11 @@ class Proposals:
 
     def append(self, command: bytes, settle: Callback | None) -> int:
         """Append a command and return the index of the new entry. Only the leader may call this."""
-        member, journal = self._member, self._journal
+        member = self._member
+        journal = self._journal
         assert member.is_leader
-        index, term = journal.last_index + 1, member.term
+        index = journal.last_index + 1
+        term = member.term
         journal.add(command, index, term)
         if settle is not None:
             self._applier.wait_for(index, term, settle)
@@ -175,7 +177,8 @@ class Proposals:
     # -- follower and learner side -----------------------------------------------------------------
 
     def _forward(self, submission: Submission) -> None:
-        member, leader = self._member, self._member.leader
+        member = self._member
+        leader = self._member.leader
         if leader is None:
             submission.settle(None, Reason.MISSING_LEADER)
             return

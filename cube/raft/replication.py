@@ -64,7 +64,8 @@ class Replication:
     # --- the follower's side
 
     def on_append_entries(self, peer: Peer, message: Message) -> None:
-        member, term = self._member, message["term"]
+        member = self._member
+        term = message["term"]
         if term < member.term:
             self._transport.send(peer, {"type": "term_hint", "term": member.term})
             return
@@ -79,7 +80,8 @@ class Replication:
             self._on_entries(peer, message)
 
     def _on_entries(self, peer: Peer, message: Message) -> None:
-        journal, committed = self._journal, self._member.commit_index
+        journal = self._journal
+        committed = self._member.commit_index
         previous, previous_term = message["prevLogIdx"], message["prevLogTerm"]
         entries: list[Entry] = message["entries"]
         verified = previous + len(entries)
@@ -117,7 +119,8 @@ class Replication:
 
     def store(self, index: int, entries: list[Entry], sender: Peer) -> None:
         """Append the entries that the journal lacks. The first of `entries` belongs at `index`."""
-        journal, member = self._journal, self._member
+        journal = self._journal
+        member = self._member
         skip = 0
         while skip < len(entries) and index + skip <= journal.last_index:
             if journal.term_at(index + skip) != entries[skip][2]:
@@ -195,7 +198,8 @@ class Replication:
 
     def advance_commit(self) -> None:
         """Commit the entries that a majority has on disk, counting the leader itself."""
-        member, journal = self._member, self._journal
+        member = self._member
+        journal = self._journal
         reached = [member.match_index[peer] for peer in member.peers]
         if member.is_voter:
             reached.append(journal.synced_index)
@@ -217,8 +221,10 @@ class Replication:
             self._send_to(peer, {}, is_heartbeat=True)
 
     def on_ack(self, peer: Peer, message: Message) -> None:
-        member, last_index = self._member, self._journal.last_index
-        matched, following = member.match_index, member.next_index
+        member = self._member
+        last_index = self._journal.last_index
+        matched = member.match_index
+        following = member.next_index
         if not member.is_leader or message["term"] != member.term or peer not in matched:
             return
         next_index = min(message["next_node_idx"], last_index + 1)
@@ -261,7 +267,8 @@ class Replication:
 
         `frames` caches the messages already encoded in this round.
         """
-        journal, transport = self._journal, self._transport
+        journal = self._journal
+        transport = self._transport
         following = self._member.next_index
         while True:
             next_index = following[peer]
@@ -314,5 +321,6 @@ class Replication:
             self._transport.send(peer, self._append_message(serialized=[]))
 
     def _append_message(self, **content: object) -> Message:
-        term, commit_index = self._member.term, self._member.commit_index
+        term = self._member.term
+        commit_index = self._member.commit_index
         return {"type": "append_entries", "term": term, "commit_index": commit_index, **content}

@@ -60,7 +60,8 @@ class LeadershipTransfer:
         """Advance the transfer: find a follower that has caught up, then wait for a new leader."""
         if not self._waiting:
             return
-        member, now = self._member, monotonic()
+        member = self._member
+        now = monotonic()
         is_too_late = now > max(transfer.deadline for transfer in self._waiting)
         if not member.is_leader:
             # Finish only once the new leader is known, because the caller may need it immediately.

@@ -76,7 +76,8 @@ class Agenda:
         self._full_at: int | None = None
         # Work budgets for this plan. Jobs revisited within a round use the second budget, which is
         # half the size of the first.
-        self._first_budget, self._second_budget = _Budget(0), _Budget(0)
+        self._first_budget = _Budget(0)
+        self._second_budget = _Budget(0)
         self._examined_in_plan: list[JobId] = []
         self._newly_idle: set[JobId] = set()
 
@@ -114,13 +115,14 @@ class Agenda:
         """
         queue = self._catch_up(state)
         busy = frozenset[JobId]() if ahead is None else _jobs_of(state, ahead)
-        full_at, self._full_at = None if ahead is None else self._full_at, None
-        self._first_budget, self._second_budget = (
-            _Budget(PLAN_COST_MAX),
-            _Budget(PLAN_COST_MAX // 2),
-        )
-        self._examined_in_plan, self._newly_idle = [], set()
-        schedules, is_cut = 0, False
+        full_at = None if ahead is None else self._full_at
+        self._full_at = None
+        self._first_budget = _Budget(PLAN_COST_MAX)
+        self._second_budget = _Budget(PLAN_COST_MAX // 2)
+        self._examined_in_plan = []
+        self._newly_idle = set()
+        schedules = 0
+        is_cut = False
         for key in queue:
             job = state.jobs[key[-1]]
             if full_at is not None and job.spec.priority < full_at:

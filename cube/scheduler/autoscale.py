@@ -123,7 +123,8 @@ def load_of(group: GroupSpec, tasks: Sequence[Task], used_milli: Mapping[TaskId,
 
 def recommend(policy: Autoscale, load: Load) -> ScaleDecision:
     """Return the count that this round's figures call for, regardless of earlier rounds."""
-    count, measured = load.count, len(load.used_milli)
+    count = load.count
+    measured = len(load.used_milli)
     used = 1000 * sum(load.used_milli.values())  # in millionths of a core, like `target`
     target = max(1, load.reserved_milli * policy.cpu_permille)
     wanted = -(-used // target)

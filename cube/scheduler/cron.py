@@ -97,7 +97,9 @@ def due_since(spec: CronSpec, after_ms: int, now_ms: int) -> Due:
 
     Raise KeyError, ValueError or OSError if the time zone is unknown.
     """
-    count, last_ms, before_last_ms = 0, 0, 0
+    count = 0
+    last_ms = 0
+    before_last_ms = 0
     for at_ms in times_after(spec, after_ms):
         if at_ms > now_ms:
             return Due(count, last_ms, before_last_ms, at_ms)

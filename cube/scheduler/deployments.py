@@ -150,7 +150,8 @@ def _are_databases_accepted(
     state = draft.state
     for group_pass in (one for one in passes if one.phase.is_changed):
         for standby in state.storage.standbys:
-            stream, name = standby.stream, standby.names[0]
+            stream = standby.stream
+            name = standby.names[0]
             if stream is None or stream.database is None or not asks_for_stream(draft.job, name):
                 continue
             task = database_task(state, standby.source, name)
@@ -290,7 +291,8 @@ def _watch_deadline(
     behind = [group_pass for group_pass in passes if group_pass.progress.unsettled]
     if not behind or all(_is_waiting_for_promotion(group_pass) for group_pass in behind):
         return
-    state, job = draft.state, draft.job
+    state = draft.state
+    job = draft.job
     tasks = [state.tasks[task_id] for task_id in state.ids_of_job(job.id)]
     due_ms = deadline_ms(job, progress_ms(state, job, tasks))
     if due_ms is not None and draft.now_ms >= due_ms:
@@ -442,7 +444,8 @@ def untried_until_ms(draft: WorkDraft) -> int:
     newest version and can be filled now, the result is therefore the current time, so that the wait
     does not count towards the progress deadline.
     """
-    state, job = draft.state, draft.job
+    state = draft.state
+    job = draft.job
     leases = [entry for entry in draft.waiting if entry.cause is WaitCause.ON_PARTITION]
     until_ms = max([entry.until_ms for entry in leases], default=0)
     writers = Writers(state, draft.now_ms, draft.silent_ms)

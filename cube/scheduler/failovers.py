@@ -80,7 +80,8 @@ def failover_outlook(
     estimate. The fence checks the loss again without any estimate, and records a refusal in the
     state, so that all nodes then report it.
     """
-    storage, options = state.storage, options_of_set(state, volume_set)
+    storage = state.storage
+    options = options_of_set(state, volume_set)
     standby = storage.standby_of(volume_set.node_id, volume_set.names[0])
     if standby is not None and (running := storage.failover_of(standby)):
         return Outlook(Blocker.IN_PROGRESS, running.id)
@@ -106,7 +107,9 @@ def failover_outlook(
     wait_ms = max(options.failover_after_ms, leases.wait_ms)
     due_ms = last_seen_ms + wait_ms
     if (given_up_ms := given_up_at_ms(state, volume_set)) is not None:
-        is_down, estimate_ms, last_seen_ms = True, given_up_ms, given_up_ms
+        is_down = True
+        estimate_ms = given_up_ms
+        last_seen_ms = given_up_ms
         due_ms = given_up_ms + wait_ms
         if not tasks_of_set(state, volume_set):  # otherwise the node has waited for its engine
             due_ms = max(due_ms, node.engine_down_at_ms + GIVE_UP_MS)
@@ -136,7 +139,8 @@ def next_step(
     if fence := next(_fences(state, term, silent_ms), None):
         return fence
     for node_id in sorted({one.source for one in state.storage.standbys}):
-        node, node_silent_ms = state.nodes.get(node_id), silent_ms.get(node_id)
+        node = state.nodes.get(node_id)
+        node_silent_ms = silent_ms.get(node_id)
         if node is None or (node_silent_ms is None and not node.engine_down_at_ms):
             continue
         for volume_set in sets_on(state, node_id):

@@ -160,7 +160,8 @@ def constraints(selector: NodeSelector, node: Node) -> Reason | None:
 def _unmet(node: Node, conditions: Iterable[Constraint]) -> Reason | None:
     for constraint in conditions:
         if not satisfies(node, constraint):
-            have, never = attribute(node, constraint.attribute), unsatisfiable_reason(constraint)
+            have = attribute(node, constraint.attribute)
+            never = unsatisfiable_reason(constraint)
             return Reason(
                 Obstacle.CONSTRAINT,
                 f"constraint {format_condition(constraint)} "
@@ -312,7 +313,8 @@ def static_ports(context: Context, node: Node) -> Reason | None:
 
 
 def dynamic_ports(context: Context, node: Node) -> Reason | None:
-    facts, used = node.facts, context.state.ports.get(node.facts.advertise)
+    facts = node.facts
+    used = context.state.ports.get(node.facts.advertise)
     published = context.state.published
     span = range(facts.port_first, facts.port_last + 1)
     for protocol in Protocol:

@@ -113,7 +113,8 @@ class GroupPass:
         task whose node has reached its drain deadline is always stopped, even if its replacement is
         a canary that has not been promoted.
         """
-        draft, staying = self.draft, []
+        draft = self.draft
+        staying = []
         for task in slot.live:
             node = draft.state.nodes.get(task.node_id)
             draft.wake(rollout.drain_deadline_ms(draft.job, node))
@@ -185,7 +186,8 @@ class GroupPass:
 
         Return True if the task is up to date and has served long enough for the next replacement.
         """
-        now_ms, progress = self.draft.now_ms, self.progress
+        now_ms = self.draft.now_ms
+        progress = self.progress
         times = self._watch.milestones(task) if up_to_date(self.draft.job, task) else None
         if times is None:
             progress.unsettled += 1
@@ -205,7 +207,8 @@ class GroupPass:
 
     def _handle_live_task(self, task: Task) -> None:
         """Decide what to do with a slot's only live task."""
-        draft, backlog = self.draft, self._backlog
+        draft = self.draft
+        backlog = self._backlog
         node = draft.state.nodes.get(task.node_id)
         is_current = up_to_date(draft.job, task)
         is_trusted = self._record_progress(task)
@@ -273,7 +276,8 @@ class GroupPass:
         If the newest version made such a task's node unsuitable, the task prevents that version's
         deployment from succeeding.
         """
-        deployment, backlog = self.draft.job.deployment, self._backlog
+        deployment = self.draft.job.deployment
+        backlog = self._backlog
         found = backlog.misplaced
         homeless = self._unfilled_count + len(self._vacant) + len(self.fresh)
         movable = self._misplaced_tasks.movable_tasks(found, homeless, count_by_node(self.tasks))
@@ -288,7 +292,8 @@ class GroupPass:
 
     def _failed_before(self, task: Task) -> bool:
         """Return True if the newest version failed in this task's slot and must not be retried yet."""
-        ended, job = self.slots[task.slot].ended, self.draft.job
+        ended = self.slots[task.slot].ended
+        job = self.draft.job
         if not ended or not up_to_date(job, ended[-1]):
             return False
         if up_to_date(job, task) and ended[-1].created_at_ms < task.created_at_ms:
@@ -316,7 +321,8 @@ class GroupPass:
 
     def _keeps_data(self, number: int) -> bool:
         """Return True if the slot's next task mounts an anonymous volume."""
-        state, job = self.draft.state, self.draft.job
+        state = self.draft.state
+        job = self.draft.job
         return bool(anonymous_volumes(state, job, self.name, self.group, number))
 
     def _is_rechecked(self, task: Task) -> bool:
@@ -360,7 +366,8 @@ class GroupPass:
         If the rollout has not reached the slot yet, the slot must have lost its task for another
         reason. In that case, the slot gets the last healthy version.
         """
-        newest, phase = self.draft.job.version, self.phase
+        newest = self.draft.job.version
+        phase = self.phase
         if phase.base is None or (last is not None and up_to_date(self.draft.job, last)):
             return newest
         if self._is_everywhere:  # a newly joined node does not wait for the rollout
@@ -434,7 +441,8 @@ class GroupPass:
         draft.progress[self.name] = self.progress
 
     def _depends_on_unmet(self) -> bool:
-        draft, outdated = self.draft, self._backlog.outdated
+        draft = self.draft
+        outdated = self._backlog.outdated
         if not outdated or self.phase.is_held:
             return False
         unmet = dependencies.missing_services(draft.state, draft.job, self.group)
@@ -449,7 +457,8 @@ class GroupPass:
         self.draft.waiting.append(Waiting(self.name, slots, WaitCause.DEPENDS_ON, 0, detail))
 
     def _step(self, is_waiting: bool) -> None:
-        draft, backlog = self.draft, self._backlog
+        draft = self.draft
+        backlog = self._backlog
         waiting = (*backlog.outdated, *backlog.drained, *backlog.misplaced)
         backlog.stateful = {
             task.id
@@ -525,7 +534,8 @@ class GroupPass:
 
     def may_start(self) -> bool:
         """Return True if the group has empty slots that are not blocked by `depends_on` or by a lease."""
-        draft, numbers = self.draft, tuple(sorted((*self.fresh, *self.empty)))
+        draft = self.draft
+        numbers = tuple(sorted((*self.fresh, *self.empty)))
         if not numbers:
             return False
         unmet = dependencies.missing_services(draft.state, draft.job, self.group)

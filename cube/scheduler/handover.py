@@ -62,12 +62,14 @@ class Writers:
         A stopping task blocks the request if it still writes to storage that the requested tasks
         need.
         """
-        declared, anonymous = self._of_declared(request), self._of_namesakes(request)
+        declared = self._of_declared(request)
+        anonymous = self._of_namesakes(request)
         return anonymous | declared if anonymous else declared
 
     def _of_namesakes(self, request: PlacementRequest) -> dict[NodeId, Writer]:
         """Find the tasks of removed jobs of the same name that still use an anonymous volume."""
-        state, job = self._state, request.job
+        state = self._state
+        job = request.job
         if not (removed := state.removed.get(job.name)) or job.volumes_id not in state.volumes:
             return {}
         ids = [id_ for id_ in (job.volumes_id, retired_id(job.name)) if id_ in state.volumes]
@@ -125,7 +127,8 @@ class Writers:
         known = self._writers.get(source)
         if known is not None:
             return known
-        state, found = self._state, self._writers.setdefault(source, {})
+        state = self._state
+        found = self._writers.setdefault(source, {})
         jobs = self._jobs.setdefault(source, set())
         for task_id in sorted(state.ending.get(source, ())):
             task = state.tasks[task_id]

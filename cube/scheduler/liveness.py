@@ -217,7 +217,8 @@ class Liveness:
         if self._expected is not nodes or len(self._last_ms) > len(nodes):
             self._expect(nodes, mono_ms)
         changes: list[tuple[NodeId, NodeStatus, str]] = []
-        heard_ms, gap_ms = self._last_ms.get, self._gap_ms
+        heard_ms = self._last_ms.get
+        gap_ms = self._gap_ms
         ready, alive = NodeStatus.READY, GossipStatus.ALIVE  # looking up an enum member is slow
         for node_id, node in nodes.items():
             if (  # fast path for healthy nodes, which `_evaluate` would leave unchanged

@@ -87,7 +87,8 @@ class MisplacedTasks:
         Otherwise, record why the task stays on its node. `ended` holds the finished tasks of the
         same slot.
         """
-        draft, stay_reason = self._draft, self._pin_reason(task, obstacle)
+        draft = self._draft
+        stay_reason = self._pin_reason(task, obstacle)
         if not stay_reason:
             until_ms = _cooldown_until_ms(draft.job, ended)
             if until_ms <= draft.now_ms:
@@ -104,7 +105,8 @@ class MisplacedTasks:
 
         Its replacement could then run nowhere, so record why the task stays.
         """
-        draft, obstacle = self._draft, self.obstacle(task)
+        draft = self._draft
+        obstacle = self.obstacle(task)
         if obstacle is None or self.obstacle(task, task.version) is not None:
             return False
         homes = local_volumes(draft.state, draft.job, self._name, self._group, task.slot)
@@ -113,7 +115,8 @@ class MisplacedTasks:
 
     def _pin_reason(self, task: Task, obstacle: Reason) -> str:
         """Return the reason why the task is tied to its node, or "" if it is not."""
-        draft, group = self._draft, self._group
+        draft = self._draft
+        group = self._group
         if draft.job.spec.type is not JobType.SERVICE or group.one_shot:
             return "tasks that run to completion are not moved"
         if group.partner:
@@ -164,7 +167,8 @@ class MisplacedTasks:
         Ports used by the tasks in `leaving` count as free.
         """
         places: list[NodeId] = []
-        need, state = context.group.resources, context.state
+        need = context.group.resources
+        state = context.state
         has_fixed = any(port.host or port.publish for port in context.group.ports.values())
         limit = context.group.placement.max_per_node
         addresses: set[str] = set()  # nodes with the same address share their ports
@@ -240,7 +244,8 @@ class WellPlaced:
         """Return True if all of the job's tasks are on suitable nodes, or would never be moved anyway."""
         if job.spec.type is not JobType.SERVICE or job.stopped or job.deleted:
             return True
-        ids, known = state.ids_of_job(job.id), self._known.get(job.id)
+        ids = state.ids_of_job(job.id)
+        known = self._known.get(job.id)
         if known is not None and known[0] is job and ids.has_same(known[1]):
             return True
         if ids and not self._are_well_placed(state, job, ids):
@@ -265,7 +270,8 @@ class WellPlaced:
         tasks = state.tasks
         for task_id in ids:
             task = tasks[task_id]
-            name, node_id = task.group, task.node_id
+            name = task.group
+            node_id = task.node_id
             known = eligibility.get(name)
             if known is None:
                 continue

@@ -98,7 +98,8 @@ def best_target(
         for job, name, group in slots:
             points += score.SAME_GROUP_POINTS * _count_on(state, node.id, job.id, name)
             points -= sum(one.weight for one in affinities_of(group) if satisfies(node, one))
-        used, capacity = _reserved(state, volume_set, node.id).expected, node.facts.capacity
+        used = _reserved(state, volume_set, node.id).expected
+        capacity = node.facts.capacity
         utilisation = max(
             score.share(used.cpu_milli, capacity.cpu_milli),
             score.share(used.memory_bytes, capacity.memory_bytes),

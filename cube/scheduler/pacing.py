@@ -16,7 +16,8 @@ def tasks_at_once(state: ClusterState, job: Job, group: GroupSpec) -> int:
 
     Return the group's count if that is less, if it assumes nothing, or if no node suits it.
     """
-    need, total = group.resources, 0
+    need = group.resources
+    total = 0
     if not (need.assumed_cpu_milli or need.assumed_memory_bytes):
         return group.count
     platforms = state.platforms_of(job, group)

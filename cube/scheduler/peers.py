@@ -179,11 +179,13 @@ def moved_by(state: ClusterState, job: Job, operations: Iterable[VolumeOperation
 
 def spread(draft: WorkDraft) -> None:
     """Tell each of the draft's requests where the other groups with its image are."""
-    state, job = draft.state, draft.job
+    state = draft.state
+    job = draft.job
     families = _families(job.spec)
     known: dict[_Family, dict[Member, NodeId]] = {}
     for at, request in enumerate(draft.requests):
-        name, family = request.group, families.get(request.group)
+        name = request.group
+        family = families.get(request.group)
         if family is None or request.spec.placement.policy in _DENSE:
             continue
         if family not in known:
@@ -204,7 +206,8 @@ def _destined(state: ClusterState, job: Job, names: Sequence[str]) -> dict[Membe
     for name in names:
         group = job.spec.groups[name]
         if group.placement.constraints and (name, 0) not in homes:
-            nodes, platforms = state.nodes.values(), state.platforms_of(job, group)
+            nodes = state.nodes.values()
+            platforms = state.platforms_of(job, group)
             fit = [one.id for one in nodes if filters.is_suitable_for(group, one, platforms)]
             if len(fit) == 1:
                 homes[name, 0] = fit[0]
@@ -247,7 +250,8 @@ def take_turns(draft: WorkDraft, by_group: Mapping[str, Sequence[Task]]) -> None
     A task that does not serve never waits, and neither does a first start. Among a group's own
     replicas, `update.parallelism` decides.
     """
-    state, job = draft.state, draft.job
+    state = draft.state
+    job = draft.job
     updated = [state.tasks[id_] for id_, reason in draft.stops if reason is StopReason.UPDATE]
     for names in peer_sets(state, job) if updated else ():
         tasks = [task for name in names for task in by_group.get(name, ())]
@@ -270,7 +274,8 @@ def _awaited(
     draft: WorkDraft, names: list[str], tasks: Sequence[Task], leaving: set[Member], name: str
 ) -> Member | None:
     """Return a member of another group that must be ready before a task of this group may stop."""
-    job, deployment = draft.job, draft.job.deployment
+    job = draft.job
+    deployment = draft.job.deployment
     newest = {(task.group, task.slot): task for task in sorted(tasks, key=lambda one: one.live)}
     serving = {key for key, task in newest.items() if task.live and task.serving} - leaving
     # A new member may be unable to join until the others have been told about it.
@@ -284,7 +289,8 @@ def _awaited(
     up, size = len(quorum & serving), len(quorum)
     since_ms = 0 if deployment is None else deployment.created_at_ms
     for member in members:
-        task, group = newest.get(member), job.spec.groups[member[0]]
+        task = newest.get(member)
+        group = job.spec.groups[member[0]]
         if member[0] == name:
             continue
         if member in leaving:

@@ -84,7 +84,8 @@ class Scheduler:
         """
         self._promised.keep(state, () if ahead is None else {stop.task_id for stop in ahead.stops})
         draft = PlanDraft(term, seed, state.index)
-        placer, preemption = None, None
+        placer = None
+        preemption = None
         writers = Writers(state, now_ms, silent_ms)
         pulls: list[PullRequest] = []
         for job, is_well_placed in self._agenda.due(state, now_ms, draft, ahead):

@@ -200,11 +200,9 @@ class PortAllocator:
         size = facts.port_last - facts.port_first + 1
         if size <= 0:
             return None
-        domain, requested, published = (
-            facts.advertise,
-            self._requested_keys(),
-            self._state.published,
-        )
+        domain = facts.advertise
+        requested = self._requested_keys()
+        published = self._state.published
         used = self._state.ports.get(domain)
         at = self._cursor.get(domain)
         if at is None:

@@ -35,7 +35,9 @@ def quick_check(
     The JobWork may have a wake-up time. The caller must already know that the job's tasks are on
     suitable nodes (misplaced.WellPlaced). `draining` holds the ids of the draining nodes.
     """
-    ids, groups, deployment = state.ids_of_job(job.id), job.spec.groups, job.deployment
+    ids = state.ids_of_job(job.id)
+    groups = job.spec.groups
+    deployment = job.deployment
     is_rolling = deployment is not None and deployment.may_be_decided
     if (
         job.stopped
@@ -76,7 +78,8 @@ def tally_if_one_task_per_slot(state: ClusterState, job: Job) -> JobTally | None
 
     Return None otherwise. Slots may be empty, and versions may be outdated.
     """
-    groups, found = job.spec.groups, state.tally_of_job(job.id)
+    groups = job.spec.groups
+    found = state.tally_of_job(job.id)
     for name, tally in found.items():
         if name not in groups or not tally.has_one_task_per_slot(groups[name].count):
             return None
@@ -104,7 +107,9 @@ def _one_task_per_slot(
     state: ClusterState, job: Job, draining: frozenset[NodeId]
 ) -> list[Task] | None:
     """Return the job's tasks if each slot has a live, up-to-date task on a non-draining node."""
-    tasks, groups, version = state.tasks, job.spec.groups, job.version
+    tasks = state.tasks
+    groups = job.spec.groups
+    version = job.version
     slot_tasks: list[Task] = []
     slots: set[tuple[str, int]] = set()
     for task_id in state.ids_of_job(job.id):

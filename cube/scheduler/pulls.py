@@ -63,7 +63,8 @@ def wait_for_images(draft: WorkDraft, tasks: Sequence[Task]) -> None:
 
     `tasks` holds all of the job's tasks. A stop at a drain's deadline is never withdrawn.
     """
-    state, job = draft.state, draft.job
+    state = draft.state
+    job = draft.job
     if not draft.stops or job.spec.type is JobType.BATCH:
         return
     live = Counter((task.group, task.slot) for task in tasks if task.live)
@@ -95,15 +96,18 @@ def wait_for_images(draft: WorkDraft, tasks: Sequence[Task]) -> None:
 
 def _must_wait(draft: WorkDraft, task: Task, reason: StopReason, tasks: Sequence[Task]) -> bool:
     """Return True unless the replacement's node has the image. Request a pull if none is under way."""
-    job, now_ms = draft.job, draft.now_ms
+    job = draft.job
+    now_ms = draft.now_ms
     name = draft.successors.get(task.group, task.group)
     if name not in job.spec.groups:
         return False
     phase = rollout.phase_of(job, name)
-    group, version = job.spec.groups[name], job.version
+    group = job.spec.groups[name]
+    version = job.version
     is_move = reason in (StopReason.DRAIN, StopReason.NOT_ELIGIBLE)
     if is_move and phase.base is not None and not up_to_date(job, task):
-        group, version = phase.base, phase.base_version
+        group = phase.base
+        version = phase.base_version
     if not group.image or (is_move and (group.partner or job.spec.is_everywhere(group))):
         return False
     home = None if is_move else _home(draft, task, name, group)
@@ -131,7 +135,8 @@ def _must_wait(draft: WorkDraft, task: Task, reason: StopReason, tasks: Sequence
             return False
         failure = None
         if _is_recent_failure(draft, pull):
-            failure, tried = pull, (*pull.tried, pull.node_id)
+            failure = pull
+            tried = (*pull.tried, pull.node_id)
         others = (one for one in draft.state.nodes if one not in tried and is_candidate(one))
         is_last = failure is not None and (len(tried) >= REJECTING_NODES_MAX or not any(others))
         if pull.code == PULLING or is_last:
@@ -157,7 +162,8 @@ def _must_wait(draft: WorkDraft, task: Task, reason: StopReason, tasks: Sequence
 
 def _home(draft: WorkDraft, task: Task, name: str, group: GroupSpec) -> NodeId | None:
     """Return the node on which the updated task will run, or None if one has to be chosen."""
-    state, job = draft.state, draft.job
+    state = draft.state
+    job = draft.job
     if volumes := local_volumes(state, job, name, group, task.slot):
         return volumes[0].node_id
     node = state.nodes.get(task.node_id)

@@ -65,7 +65,8 @@ def _is_replacement_done(draft: WorkDraft) -> bool:
     This is the case if the new version is healthy, or if the job is stopped, is deleted or has no
     deployment.
     """
-    job, deployment = draft.job, draft.job.deployment
+    job = draft.job
+    deployment = draft.job.deployment
     if deployment is None or job.stopped or job.deleted:
         return True
     if deployment.status is DeploymentStatus.SUCCESSFUL:
@@ -93,7 +94,8 @@ def _may_stay(draft: WorkDraft, tasks: Sequence[Task]) -> int:
     if spec is None or old is None:
         return may_stay
     for name, progress in draft.progress.items():
-        new, before = draft.job.spec.groups[name], spec.groups.get(name)
+        new = draft.job.spec.groups[name]
+        before = spec.groups.get(name)
         if _excludes(old, new, before) or any(_hands_over(draft, one, name, new) for one in tasks):
             draft.successors[tasks[0].group] = name
             return 0
@@ -155,7 +157,8 @@ def free_capacity(draft: WorkDraft) -> None:
     Tasks are stopped at the same rate as in an update. No task is stopped while other tasks are
     about to free capacity.
     """
-    job, state = draft.job, draft.state
+    job = draft.job
+    state = draft.state
     _defer_blocked_requests(draft)
     if not draft.requests or (job.deployment is not None and job.deployment.holds):
         return
@@ -205,7 +208,8 @@ def _context_and_nodes(
 
 
 def _has_place(context: filters.Context, nodes: Sequence[Node]) -> bool:
-    need, state = context.group.resources, context.state
+    need = context.group.resources
+    state = context.state
     return any(need.fits_in(state.free(node)) and filters.fits(context, node) for node in nodes)
 
 
@@ -216,7 +220,8 @@ def _defer_blocked_requests(draft: WorkDraft) -> None:
     removed. For a published port or other writable data, the request waits only if the other task
     is stopping.
     """
-    job, to_stop = draft.job, {task_id for task_id, _ in draft.stops}
+    job = draft.job
+    to_stop = {task_id for task_id, _ in draft.stops}
     ending = [
         task
         for task in draft.state.tasks_of_job(job.id)
@@ -246,7 +251,8 @@ def _blocks_request(
     spec = job.spec_of(task.version)
     if spec is None or task.group == request.group or task.group not in spec.groups:
         return False
-    old, before = spec.groups[task.group], spec.groups.get(request.group)
+    old = spec.groups[task.group]
+    before = spec.groups.get(request.group)
     is_ending = task.id in to_stop or not task.live
     had = () if before is None else written_by(before)
     if is_ending and set(written_by(old)).intersection(written_by(request.spec)).difference(had):
@@ -280,7 +286,8 @@ def blocking_tasks(context: filters.Context, node: Node, old: Sequence[Task]) ->
 
     Return an empty list if stopping them would not be enough.
     """
-    need, free = context.group.resources, context.state.free(node)
+    need = context.group.resources
+    free = context.state.free(node)
     ports = {(port.host, port.protocol) for port in context.group.ports.values() if port.host}
     used = context.state.ports.get(node.facts.advertise)
     holders = {

@@ -72,7 +72,9 @@ PEER_REPLICA_POINTS = PEER_POINTS * (PEER_RANK_MAX + 1)
 FAILED_HERE_POINTS = 100_000
 
 _LOG = math.log(BASE) / STEPS
-C1, C2, C3 = _LOG, _LOG * _LOG / 2, _LOG * _LOG * _LOG / 6
+C1 = _LOG
+C2 = _LOG * _LOG / 2
+C3 = _LOG * _LOG * _LOG / 6
 TABLE: tuple[float, ...] = tuple(BASE ** (i / STEPS) for i in range(int(SHARE_MAX * STEPS) + 1))
 
 

@@ -53,7 +53,8 @@ def probes_of(state: ClusterState, own: Node, node: Node) -> list[Probe]:
     """
     if node.restarting_until_ms or node.shutdown is not None:
         return []
-    network, is_linked = state.settings.network, _are_linked(state, own, node)
+    network = state.settings.network
+    is_linked = _are_linked(state, own, node)
     databases = dict(_database_ports(state, node.id))
     live = [task for task in state.tasks_of_node(node.id) if task.live]
     probes = []

@@ -53,7 +53,9 @@ def reap_surplus(draft: WorkDraft, slot: Slot) -> None:
     The newest task and the newest successfully completed task are kept, because they show whether
     the slot is waiting or done. Recently failed tasks are also kept.
     """
-    ended, settings, now_ms = slot.ended, draft.state.settings, draft.now_ms
+    ended = slot.ended
+    settings = draft.state.settings
+    now_ms = draft.now_ms
     if len(ended) <= 1:
         return
     last = ended[-1]

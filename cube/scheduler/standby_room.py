@@ -53,7 +53,8 @@ class Room:
         A task that replaces another must not be left out for the sake of a failover that may never
         happen. Nor must a task that is tied to its node, because it may be the one that failed over.
         """
-        is_new, priority = not request.reason, request.job.spec.priority
+        is_new = not request.reason
+        priority = request.job.spec.priority
         if request.only_on and not is_new:
             return {}
         if (is_new, priority) not in self._firm:

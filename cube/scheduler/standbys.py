@@ -61,7 +61,8 @@ def next_change(
 def _changes(
     state: ClusterState, node_id: NodeId, now_ms: int, seed: str
 ) -> Iterator[AssignStandby | EndStandby]:
-    unwanted, wanted = [], set()
+    unwanted = []
+    wanted = set()
     for volume_set in sets_on(state, node_id):
         standby = _standby_of(state, volume_set)
         if not options_of_set(state, volume_set).standby_ms:

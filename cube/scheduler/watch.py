@@ -64,7 +64,8 @@ class GroupWatch:
         if not self._may_shorten:
             full_ms = max(full_ms, self._recovered_ms(task))
             return Milestones(full_ms, full_ms, full_ms)
-        is_checked, since_ms = task.health is Health.HEALTHY, task.serving_since_ms
+        is_checked = task.health is Health.HEALTHY
+        since_ms = task.serving_since_ms
         if self._is_new_release:
             settled_ms = max(self._proven_ms, since_ms + PROVEN_WATCH_MS)
         else:
@@ -136,7 +137,8 @@ def mounts_data(state: ClusterState, group: GroupSpec, task: Task) -> bool:
 
 def _longest_uptime_ms(task: Task, since_ms: int) -> int:
     """Return the longest run among the attempts that started since then and ended by themselves."""
-    start, longest_ms = None, 0
+    start = None
+    longest_ms = 0
     for entry in task.history:
         if entry.state is TaskState.RUNNING:
             start = start or entry

@@ -52,7 +52,9 @@ DECISION_INTERVAL_S = 1.0
 SLEEP_MAX_S = 60.0  # maximum time to sleep, in case the leader's clock is adjusted meanwhile
 # How long to wait for a host name to serve Cube's own test challenge (before an order) and the
 # authority's challenge (during an order), and the polling interval.
-PROBE_TIMEOUT_S, CHALLENGE_TIMEOUT_S, POLL_INTERVAL_S = 3.0, 20.0, 0.25
+PROBE_TIMEOUT_S = 3.0
+CHALLENGE_TIMEOUT_S = 20.0
+POLL_INTERVAL_S = 0.25
 # Cube's own test challenge is published again if it has less than this time left before it expires.
 PROBE_LEFT_MS = 60_000
 
@@ -134,7 +136,8 @@ class CertificateOrderer:
 
     async def step(self) -> None:
         """Process one certificate order, or sleep until an order may be due."""
-        state, now_ms = self._deps.states.state, self._deps.now_ms()
+        state = self._deps.states.state
+        now_ms = self._deps.now_ms()
         if not are_same(inputs := (state.jobs, state.settings), self._inputs):
             self._inputs, self._names = inputs, certified_names(state)
             wanted = set(self._names)
@@ -207,7 +210,8 @@ class CertificateOrderer:
 
     async def _start(self, name: str) -> None:
         """Order a certificate if the name can be validated now, or else record the reason."""
-        now_ms, state = self._deps.now_ms(), self._deps.states.state
+        now_ms = self._deps.now_ms()
+        state = self._deps.states.state
         before = self._known(name)
         certificate = machine.waiting(
             before, name, "" if before is None else before.message, now_ms
@@ -264,7 +268,8 @@ class CertificateOrderer:
 
     async def _order(self, name: str, *, by_dns: bool = False) -> None:
         """Start an order, or resume it with the method of validation that it began with."""
-        deps, settings = self._deps, self._deps.states.state.settings.certificates
+        deps = self._deps
+        settings = self._deps.states.state.settings.certificates
         before = self._known(name)
         certificate = machine.ordering(before, name, deps.now_ms(), by_dns=by_dns)
         if certificate != before:
@@ -277,7 +282,8 @@ class CertificateOrderer:
                 is_overdue=deps.now_ms() - certificate.since_ms >= machine.RECORD_WAIT_MS,
             )
         _log.info("certificate_ordering name=%s goes_on=%s", name, bool(order.order_url))
-        secrets, stolen = {}, self._stolen(f"{CERT}{name}")
+        secrets = {}
+        stolen = self._stolen(f"{CERT}{name}")
         try:
             issued = await deps.authority.order(
                 order, _ClusterOrderStore(self, certificate, settings.acme)
@@ -363,7 +369,8 @@ class CertificateOrderer:
 
     async def _no_dns(self, name: str) -> str:
         """Return the reason why the name cannot be validated through DNS now, or ""."""
-        settings, place = self._deps.states.state.settings.ingress.dns, challenge_name(name)
+        settings = self._deps.states.state.settings.ingress.dns
+        place = challenge_name(name)
         return listing_problem(name, (await self._deps.dns.read(settings, [place]))[place])
 
     async def _create_record(self, name: str, value: str) -> None:

@@ -81,7 +81,8 @@ class FloatingLoop:
 
     async def _act(self) -> tuple[int, int | None]:
         """Run steps until one is a Wait. Return the state's index and the wait's deadline."""
-        claimant, now_ms = self._claimant, self._clock.monotonic_ms
+        claimant = self._claimant
+        now_ms = self._clock.monotonic_ms
         async with self._acting:
             while True:
                 state = self._states.state  # read before the clock, as rule 3 needs

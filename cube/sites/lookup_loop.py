@@ -59,10 +59,13 @@ class LookupLoop:
         """Resolve a few of the names that are due, and propose the changes, if there are any."""
         state = self._states.state
         if not self._leads():  # old answers must not replace those of another leader
-            self._inputs, self._due_ms, self._answers = (), {}, {}
+            self._inputs = ()
+            self._due_ms = {}
+            self._answers = {}
             return
         inputs = (state.jobs, state.nodes, state.settings, state.lookups)
-        is_changed, self._inputs = not are_same(inputs, self._inputs), inputs
+        is_changed = not are_same(inputs, self._inputs)
+        self._inputs = inputs
         if is_changed:
             self._due_ms = {name: self._due_ms.get(name, 0) for name in queries(state)}
             self._answers = {n: found for n, found in self._answers.items() if n in self._due_ms}
@@ -76,12 +79,14 @@ class LookupLoop:
 
     async def _resolve_due(self) -> bool:
         """Resolve the names that have waited longest, and return True if an answer has changed."""
-        now_ms, is_changed = self._clock.monotonic_ms(), False
+        now_ms = self._clock.monotonic_ms()
+        is_changed = False
         due = [name for name, at_ms in self._due_ms.items() if at_ms <= now_ms]
         names = sorted(due, key=self._due_ms.__getitem__)[:QUERIES_PER_STEP_MAX]
         answers = await asyncio.gather(*map(self._resolve, names))
         for name, found in zip(names, answers, strict=True):
             self._due_ms[name] = self._clock.monotonic_ms() + REFRESH_MS
             if found is not None and found != self._answers.get(name):
-                self._answers[name], is_changed = found, True
+                self._answers[name] = found
+                is_changed = True
         return is_changed

@@ -33,14 +33,17 @@ async def keep_ingress(
 
     `leads` returns True if this node is the leader and its state is up to date.
     """
-    jobs, has_sites = None, False
+    jobs = None
+    has_sites = False
     idle_since_ms = clock.monotonic_ms()
     last_rejection = ""
     while True:
         await within(POLL_INTERVAL_S, states.changed(states.state.index))
-        state, now_ms = states.state, clock.monotonic_ms()
+        state = states.state
+        now_ms = clock.monotonic_ms()
         if state.jobs is not jobs:
-            jobs, has_sites = state.jobs, bool(owners(state.jobs))
+            jobs = state.jobs
+            has_sites = bool(owners(state.jobs))
         if has_sites or state.settings.ingress.dashboard_site or not leads():
             idle_since_ms = now_ms
         if not leads():

@@ -53,7 +53,8 @@ class RecordLoop:
 
     async def _step(self, term: int, planner: RecordPlanner) -> bool:
         """Read and change the names that are due. Return False if there are none."""
-        state, now_ms = self._states.state, self._clock.monotonic_ms()
+        state = self._states.state
+        now_ms = self._clock.monotonic_ms()
         settings = state.settings.ingress.dns
         planner.observe(state, now_ms)
         if forgotten := planner.forgotten(state):

@@ -107,7 +107,8 @@ class SiteLoop:
 
         A rejected configuration is not retried until the configuration or the proxy changes.
         """
-        wanted, challenges = self.document(state), dict(challenges_of(state))
+        wanted = self.document(state)
+        challenges = dict(challenges_of(state))
         is_passing = wants_visitors(state, self._node_id)
         try:
             if is_passing != self._is_passing:
@@ -201,7 +202,8 @@ class SiteLoop:
 
 
 def _is_trusted_task(state: ClusterState, task_id: TaskId) -> bool:
-    task, job = state.tasks.get(task_id), state.job_named(INGRESS_JOB)
+    task = state.tasks.get(task_id)
+    job = state.job_named(INGRESS_JOB)
     if task is None or job is None or task.job_id != job.id:
         return False
     version = job.entry_of(task.version)

@@ -57,7 +57,8 @@ class TrafficLoop:
         self._claims = SiteClaims(spool.load_claims())
         self._sites: set[SiteKey] = set()
         self._history = TrafficHistory()
-        self._is_started, self._has_changed = asyncio.Event(), asyncio.Event()
+        self._is_started = asyncio.Event()
+        self._has_changed = asyncio.Event()
         self._errors = LogThrottle()
 
     def on_sites(self, state: ClusterState, sites: Sequence[Site]) -> None:

@@ -305,7 +305,8 @@ def _check_specs_size(draft: Draft) -> Rejected | None:
 
     The leader's plans are exempt, because a rollback must not fail for this reason.
     """
-    current_bytes, limit = draft.base.specs_bytes, draft.specs_bytes_max
+    current_bytes = draft.base.specs_bytes
+    limit = draft.specs_bytes_max
     if not limit or draft.specs_bytes <= max(limit, current_bytes + COUNT_BYTES_MAX):
         return None
     return Rejected(

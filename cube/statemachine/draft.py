@@ -316,7 +316,8 @@ class Draft:
         """
         if not tasks:
             return
-        all_tasks, by_node = self._tasks.open(), self._by_node.add
+        all_tasks = self._tasks.open()
+        by_node = self._by_node.add
         for task in tasks:
             assert task.state is TaskState.SCHEDULED, "it has an index of its own otherwise"
             all_tasks[task.id] = task

@@ -121,7 +121,8 @@ class MapDraft(Generic[K, V]):
 
     def finish(self) -> immutables.Map[K, V]:
         if self._open is not None:
-            self._base, self._open = self._open.finish(), None
+            self._base = self._open.finish()
+            self._open = None
         return self._base
 
 
@@ -159,7 +160,8 @@ class _IdSets(Generic[K, S]):
         found = self._changed.get(key)
         if found is None:
             found = self._base.get(key, self._empty)
-        removed, added = self._removed.pop(key, None), self._added.pop(key, None)
+        removed = self._removed.pop(key, None)
+        added = self._added.pop(key, None)
         if removed is None and added is None:
             return found
         # Apply removals first, so that an id that was removed and then added again is present.

@@ -187,7 +187,8 @@ class CaRotations:
         Start this only when the state is up to date, because a stale state would bring old keys
         back.
         """
-        index, last_trust = -1, None
+        index = -1
+        last_trust = None
         while True:
             state = await feed.changed(index)
             index = state.index

@@ -60,7 +60,8 @@ class StoredValues:
         the fingerprint cannot be used to guess the value. Raise Unavailable if the node has no keys
         yet.
         """
-        keys, ref = self._keyring.known, StoredRef(StoredKind.SECRET, name)
+        keys = self._keyring.known
+        ref = StoredRef(StoredKind.SECRET, name)
         known = self._state().stored.get(ref.key)
         if known is not None and keys.other_cluster_key is not None:
             newest = known.newest
@@ -82,7 +83,8 @@ class StoredValues:
 
     def reseal(self, stored: Stored, version: StoredVersion) -> ResealedValue:
         """Re-encrypt a secret version with the current key. Raise BadPacket if it cannot be decrypted."""
-        keys, name = self._keyring.known, stored.name
+        keys = self._keyring.known
+        name = stored.name
         value = open_sealed(keys, self._open_envelope, stored.ref.key, version.data)
         return ResealedValue(
             name,
@@ -157,7 +159,8 @@ class StoredValues:
                 for stored in state.stored.values()
             )
             return HIDDEN if has_secrets else text
-        uses, sizes_bytes = state.uses_of(task), {}
+        uses = state.uses_of(task)
+        sizes_bytes = {}
         for ref in refs_in_tasks(spec.groups[task.group]):
             if ref.kind is StoredKind.SECRET:
                 stored = state.stored.get(ref.key)

@@ -46,9 +46,11 @@ async def back_up(
     for task, command in before_commands(operation.state, _set_of(operation)):
         if task.state is TaskState.RUNNING:
             await _run_before(execute, task, command)
-    state, volume_set = operation.state, _set_of(operation)
+    state = operation.state
+    volume_set = _set_of(operation)
     tasks = [task.id for task in tasks_of_set(state, volume_set)]
-    options, volumes = options_of_set(state, volume_set), _current_copies(state, volume_set)
+    options = options_of_set(state, volume_set)
+    volumes = _current_copies(state, volume_set)
     async with contextlib.AsyncExitStack() as stack:
         copy = None
         if base_backup is not None and options.is_postgres and len(volumes) == 1:
@@ -72,7 +74,8 @@ async def back_up_standby(
     restic reads a local copy of that round, so that later rounds need not wait for the upload.
     """
     await repository.ensure()
-    state, volume_set = operation.state, _set_of(operation)
+    state = operation.state
+    volume_set = _set_of(operation)
     missing = VolumeFailed(FailureCode.NO_DATA, volume_set.names[0])
     standby = state.storage.standby_of(volume_set.node_id, volume_set.names[0])
     if standby is None or not await _refresh(standbys, standby.id):
@@ -154,7 +157,8 @@ async def open_set_aside(operation: RunningOperation, disk: VolumeDisk) -> None:
 
 async def undo(operation: RunningOperation, disk: VolumeDisk, pull_image: PullImage) -> None:
     """Make sure that the tasks can start here with the data that was set aside."""
-    request, state = operation.request, operation.state
+    request = operation.request
+    state = operation.state
     for copy in state.storage.set_aside_with(request.target, request.set_aside).values():
         if copy.name not in request.names:
             continue

@@ -66,7 +66,8 @@ class BackupScheduleLoop:
     async def run_backups(self) -> None:
         while True:
             await self._wait_for_repository()
-            state, now_ms = self._states.state, self._clock.now_ms()
+            state = self._states.state
+            now_ms = self._clock.now_ms()
             due = schedule.next_backup(state, self._node_id, now_ms)
             if due is not None:
                 request = StartVolumeOperation(
@@ -94,7 +95,8 @@ class BackupScheduleLoop:
         still expire.
         """
         state = self._states.state
-        stage, failure = CheckStage.CHECK, None
+        stage = CheckStage.CHECK
+        failure = None
         volume = "" if state.storage.check is None else state.storage.check.volume
         try:
             repository = self._repository()

@@ -80,7 +80,8 @@ class ClusterBackupLoop:
         """Make a backup if one is due, and return the milliseconds until the next check."""
         state = self._state()
         if not self._is_wanted(state):
-            self._saved, self.fault = None, ""
+            self._saved = None
+            self.fault = ""
             return POLL_INTERVAL_MS
         if not is_due(self._saved, self._content(state), self._clock.monotonic_ms()):
             return POLL_INTERVAL_MS
@@ -97,7 +98,8 @@ class ClusterBackupLoop:
         except (VolumeFailed, Unavailable) as error:
             self._report(error, state)
             return RETRY_MS
-        self._saved, self.fault = SavedPart(self._content(state), self._clock.monotonic_ms()), ""
+        self._saved = SavedPart(self._content(state), self._clock.monotonic_ms())
+        self.fault = ""
         self.saved_at_ms = self._clock.now_ms()
         _log.info("cluster_saved part=%s index=%d", self._part.value, state.index)
         await self._forget_old(state)

@@ -44,7 +44,8 @@ class FailoverRunner:
 
     async def _check(self, operation: RunningOperation) -> None:
         present = await self._disk().names()
-        state, request = operation.state, operation.request
+        state = operation.state
+        request = operation.request
         volume_set = find_set(state, request)
         if (copy := usable_copy(state, volume_set)) is None:
             raise VolumeFailed(FailureCode.JOB_CHANGED)  # NO_DATA would forget an intact copy

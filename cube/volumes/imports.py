@@ -29,12 +29,14 @@ class ImportRunner:
     """The runner that fills a new copy from an upload. `disk` and `unpack` may raise VolumeFailed."""
 
     def __init__(self, disk: Callable[[], VolumeDisk], unpack: Unpack) -> None:
-        self._disk, self._unpack = disk, unpack
+        self._disk = disk
+        self._unpack = unpack
         self._waiting: dict[str, _Upload] = {}
         self._has_new = asyncio.Event()
 
     async def __call__(self, operation: RunningOperation) -> None:
-        id_, name = operation.request.id, operation.request.names[0]
+        id_ = operation.request.id
+        name = operation.request.names[0]
         upload = self._waiting[id_] = _Upload()
         self._has_new.set()
         self._has_new.clear()

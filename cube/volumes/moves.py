@@ -70,7 +70,8 @@ class MoveRunner:
         volume_set = _checked_set(operation.state, request)
         if self._promoter is not None and await self._swap(operation, self._promoter):
             return
-        disk, transfer = self._disk(), self._transfer(request)
+        disk = self._disk()
+        transfer = self._transfer(request)
         usages = await transfer.measure()
         await check_space(disk, sum(usage.size_bytes for usage in usages.values()))
         await pull_images(self._pull_image, operation.state, volume_set)
@@ -126,7 +127,8 @@ class MoveRunner:
 
     def _must_wait(self, operation: RunningOperation) -> bool:
         """Return True if a peer has failed or begun to move since a drain started this move."""
-        state, request = operation.state, operation.request
+        state = operation.state
+        request = operation.request
         turn = awaited_turn(state, find_set(state, request), self._clock.now_ms())
         return request.for_drain and turn is not None
 
@@ -183,7 +185,8 @@ async def _seed(disk: VolumeDisk, copy: StandbyCopy | None, request: StartVolume
 
 async def check_space(disk: VolumeDisk, size_bytes: int) -> None:
     """Raise VolumeFailed unless the disk has room for this much data."""
-    needed_bytes, free_bytes = moves.space_needed_bytes(size_bytes), await disk.free_bytes()
+    needed_bytes = moves.space_needed_bytes(size_bytes)
+    free_bytes = await disk.free_bytes()
     if needed_bytes > free_bytes:
         raise VolumeFailed(FailureCode.NO_SPACE, f"{needed_bytes} {free_bytes}")
 
@@ -213,7 +216,8 @@ class HoldWatchdog:
     async def run(self) -> None:
         idle_since_ms: dict[str, int] = {}
         while True:
-            state, now_ms = self._states.state, self._clock.monotonic_ms()
+            state = self._states.state
+            now_ms = self._clock.monotonic_ms()
             holding = [
                 operation.request
                 for operation in state.storage.operations

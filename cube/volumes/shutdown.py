@@ -72,7 +72,8 @@ class OrderlyShutdown:
             _log.warning("last_copies_not_sent cause=timeout")
 
     async def _send_last_copies(self) -> None:
-        state, tasks = self.states.state, tuple(task.id for task in self.anonymous.undecided())
+        state = self.states.state
+        tasks = tuple(task.id for task in self.anonymous.undecided())
         failures = {one.id: one.failures for one in self._standbys(state)}
         if not (failures or tasks):
             return

@@ -26,7 +26,8 @@ async def fetch_image(pull: PullImage, copy: CopyImage, state: ClusterState, tas
     The task must have started, so that its digest is known if it has one. Raise DriverFailed
     if it could not start on this node, or only with another image.
     """
-    group, home = state.group_of(task), state.nodes.get(task.node_id)
+    group = state.group_of(task)
+    home = state.nodes.get(task.node_id)
 
     async def copy_from_home() -> None:
         # A copy would lose its digest, and only a tag may be used in place of one.

@@ -78,9 +78,14 @@ class StandbyLoop:
         transfer: Callable[[Standby], StandbyTransfer],
         pull_image: PullImage,
     ) -> None:
-        self._node_id, self._states, self._caught_up = node_id, states, caught_up
-        self._clock, self._propose = clock, propose
-        self._disk, self._transfer, self._pull_image = disk, transfer, pull_image
+        self._node_id = node_id
+        self._states = states
+        self._caught_up = caught_up
+        self._clock = clock
+        self._propose = propose
+        self._disk = disk
+        self._transfer = transfer
+        self._pull_image = pull_image
         self._turns = Turns(
             recent_max=rounds.RECENT_ROUNDS_MAX,
             total_max=rounds.ROUNDS_MAX,
@@ -123,7 +128,8 @@ class StandbyLoop:
         standby = self._states.state.storage.standby(standby_id)
         if standby is None or standby.failure is not None or not self.is_running(standby_id):
             return False
-        pace, request = self._paces[standby_id], asyncio.get_running_loop().create_future()
+        pace = self._paces[standby_id]
+        request = asyncio.get_running_loop().create_future()
         pace.requests.append(request)
         pace.wake.set()
         ended = [request, self._tasks[standby_id]]
@@ -217,7 +223,8 @@ class StandbyLoop:
         self, standby: Standby, pace: _Pace, connect: Callable[[Standby], StandbyTransfer]
     ) -> int | None:
         """Fill the spare and record the result. Return the round's number if it was accepted."""
-        number, began_ms = standby.round + 1, self._clock.monotonic_ms()
+        number = standby.round + 1
+        began_ms = self._clock.monotonic_ms()
         requests, pace.requests = pace.requests, []
         try:
             async with self._turns.take(standby_owner(self._states.state, standby)):

@@ -110,7 +110,8 @@ class Attachments:
         client = self._clients.get(launch.task_id)
         if client is None or client.session.done():
             raise _client_gone()
-        order, command = client.order, client.order.argv or launch.command
+        order = client.order
+        command = client.order.argv or launch.command
         try:
             if isinstance(driver, AttachedStarter):
                 launch = msgspec.structs.replace(launch, command=command)
@@ -155,7 +156,9 @@ class _TaskSession(SessionWrapper):
 
     def __init__(self, owner: Attachments, driver: Driver, task: Task, session: Session) -> None:
         super().__init__(session)
-        self._owner, self._driver, self._task = owner, driver, task
+        self._owner = owner
+        self._driver = driver
+        self._task = task
 
     async def close(self) -> None:
         # Stop the task first, because closing the session ends the command's input.

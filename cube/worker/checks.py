@@ -41,7 +41,8 @@ class CheckAnswers:
         self._last: dict[tuple[TaskId, str], tuple[int, CheckAnswer]] = {}
 
     def note(self, probe: Probe, result: ProbeResult, took_ms: int) -> None:
-        check, message = probe.check, result.message
+        check = probe.check
+        message = result.message
         if check.type is CheckType.HTTP and message.isdecimal():
             message = f"{message} {responses.get(int(message), '')}".strip()
         if result.is_healthy:

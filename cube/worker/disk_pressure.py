@@ -13,7 +13,8 @@ from cube.model.units import format_size
 
 # A disk is short of inodes if fewer than this share of them are free, as in Kubernetes, and fewer
 # than INODES_ENOUGH.
-INODES_PERCENT, INODES_ENOUGH = 5, 20_000
+INODES_PERCENT = 5
+INODES_ENOUGH = 20_000
 
 
 class DiskPressure:

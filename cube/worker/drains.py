@@ -32,7 +32,9 @@ async def drain(
     tell: Callable[[Drained | HandingOver], None],
 ) -> None:
     """Tell the worker when to withdraw and stop the task. Return early if it has moved on."""
-    task, group, start_ms = local.task, local.group, clock.monotonic_ms()
+    task = local.task
+    group = local.group
+    start_ms = clock.monotonic_ms()
     if task is None:
         return
     meter = await meter_of(local, driver)
@@ -45,7 +47,8 @@ async def drain(
             await asyncio.sleep(POLL_INTERVAL_S)
         return None
 
-    limit_ms, proxies = group.request_wait_ms, _proxies(states.state)
+    limit_ms = group.request_wait_ms
+    proxies = _proxies(states.state)
     if local.is_last:
         # Only a task with its own address can be closed to the proxies alone.
         can_refuse = bool(group.ingress and task.number)

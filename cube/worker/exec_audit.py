@@ -81,8 +81,10 @@ class ExecTally:
             if len(self._windows) > TASKS_MAX:
                 self._drop_oldest_window()
         if now_ms - window.since_ms >= WINDOW_MS:
-            window.since_ms, window.written = now_ms, 0
-        window.about, window.actor = body, note.actor
+            window.since_ms = now_ms
+            window.written = 0
+        window.about = body
+        window.actor = note.actor
         if window.written >= NOTES_PER_TASK_MAX or self._written >= NOTES_MAX or not has_capacity:
             window.counted += 1
             return None
@@ -112,7 +114,8 @@ class ExecTally:
 
     def _roll_window(self, now_ms: int) -> None:
         if now_ms - self._since_ms >= WINDOW_MS:
-            self._since_ms, self._written = now_ms, 0
+            self._since_ms = now_ms
+            self._written = 0
 
     def _drop_oldest_window(self) -> None:
         """Drop the oldest rate-limit window.

@@ -207,7 +207,8 @@ class FailureArchive:
     async def _wait_for_removed_job(self) -> None:
         state = self._states.state
         while True:
-            names, state = state.job_names, await self._states.changed(state.index)
+            names = state.job_names
+            state = await self._states.changed(state.index)
             now = state.job_names
             if now is not names and any(now.get(name) != id_ for name, id_ in names.items()):
                 return

@@ -26,7 +26,8 @@ async def prefetch_image(
 
     Raise DriverFailed on failure.
     """
-    group, driver = state.group_of(task), drivers.get(task.driver)
+    group = state.group_of(task)
+    driver = drivers.get(task.driver)
     if group is None or driver is None or not group.image:
         return ""
     node = LocalNode(state.cluster_id, node_id, state.name_of_node(node_id), task.address)

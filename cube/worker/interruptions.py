@@ -19,7 +19,8 @@ class Watch:
     """The record of what interrupted an attempt while one session was open."""
 
     def __init__(self, task: Task) -> None:
-        self.task_id, self.attempt = task.id, task.attempt
+        self.task_id = task.id
+        self.attempt = task.attempt
         self.cause = ""
 
 
@@ -50,10 +51,12 @@ class WatchedSession(SessionWrapper):
 
     def __init__(self, session: Session, driver: Driver, watch: Watch) -> None:
         super().__init__(session)
-        self._driver, self._watch = driver, watch
+        self._driver = driver
+        self._watch = watch
 
     async def exit_code(self) -> int | None:
-        code, watch = await super().exit_code(), self._watch
+        code = await super().exit_code()
+        watch = self._watch
         cause = watch.cause
         if not cause and not code:
             # The worker may not have seen the exit yet. If it has, the attempt may be gone.

@@ -62,7 +62,8 @@ class LaunchNetworks:
         If the task has no address, return the spec without network settings.
         """
         state = self._states.state
-        node, task = state.nodes.get(self._node_id), state.tasks.get(launch.task_id)
+        node = state.nodes.get(self._node_id)
+        task = state.tasks.get(launch.task_id)
         settings = state.settings.network
         if node is None or task is None:
             return launch
@@ -131,7 +132,8 @@ class LaunchNetworks:
         where they would be exposed. An internal group would reach the internet from there.
         """
         state = self._states.state
-        node, task = state.nodes.get(self._node_id), state.tasks.get(launch.task_id)
+        node = state.nodes.get(self._node_id)
+        task = state.tasks.get(launch.task_id)
         job = None if task is None else state.jobs.get(task.job_id)
         group = None if job is None else job.spec.groups.get(launch.group)
         needs_isolation = bool(state.apps) or (group is not None and group.internal)
@@ -145,7 +147,8 @@ class LaunchNetworks:
     def _with_services(self, launch: Launch) -> Launch:
         """Return the launch spec with environment variables added for stable service addresses."""
         state = self._states.state
-        node, task = state.nodes.get(self._node_id), state.tasks.get(launch.task_id)
+        node = state.nodes.get(self._node_id)
+        task = state.tasks.get(launch.task_id)
         job = None if task is None else _whole_job(state, task)
         if node is None or task is None or job is None:
             return launch
@@ -174,7 +177,8 @@ def _whole_job(state: ClusterState, task: Task) -> Job | None:
 
 def _engine_names(state: ClusterState, task: Task) -> list[str]:
     """Return the aliases that stand in for links and SERVICE.NETWORK on the engine's networks."""
-    job, group = state.jobs.get(task.job_id), state.group_of(task)
+    job = state.jobs.get(task.job_id)
+    group = state.group_of(task)
     if job is None or group is None or task.one_off:
         return []
     links = [link.partition(":") for other in job.spec.groups.values() for link in other.links]
@@ -190,6 +194,7 @@ def _engine_names(state: ClusterState, task: Task) -> list[str]:
 
 def _partner_options(state: ClusterState, task: Task) -> DockerOptions:
     """Return the Docker options of the group whose network the task shares."""
-    job, group = _whole_job(state, task), state.group_of(task)
+    job = _whole_job(state, task)
+    group = state.group_of(task)
     partner = None if job is None or group is None else job.spec.groups.get(group.partner)
     return DockerOptions() if partner is None else partner.docker

@@ -46,7 +46,10 @@ class ListeningWatch:
         self._drivers = {
             name: one for name, one in drivers.items() if isinstance(one, TrafficWatcher)
         }
-        self._states, self._clock, self._tell, self._spawn = states, clock, tell, spawn
+        self._states = states
+        self._clock = clock
+        self._tell = tell
+        self._spawn = spawn
         self._prober = prober
         # By task, attempt, and the job's version or the site's address. Finished watches stay, so
         # that they are not repeated.
@@ -84,7 +87,8 @@ class ListeningWatch:
         )
 
     async def _watch(self, local: LocalTask, task: Task) -> None:
-        attempt, start_ms = local.attempt, self._clock.monotonic_ms()
+        attempt = local.attempt
+        start_ms = self._clock.monotonic_ms()
         if (task.state, task.attempt) == (TaskState.RUNNING, attempt):
             start_ms -= max(0, self._states.state.now_ms - task.started_at_ms)
         limit_ms = min(WATCH_MS_MAX, local.group.update.deadline_ms // 2)

@@ -194,7 +194,8 @@ class DriverTasks:
             raise
         self._on_exec(task, order, caller)
         self._session_number += 1
-        number, started_ms = self._session_number, self._clock.monotonic_ms()
+        number = self._session_number
+        started_ms = self._clock.monotonic_ms()
         log.info(
             "exec_started session=%d actor=%s task=%s task_id=%s tty=%s argv=%r files=%r",
             number,
@@ -260,13 +261,15 @@ class DriverTasks:
         raise DriverFailed("port_closed", why, transient=False)
 
     async def image_digest(self, image: str, secret: str, *, is_anonymous: bool = False) -> str:
-        store, login = self._image_store(), self._login_of(secret) if secret else ""
+        store = self._image_store()
+        login = self._login_of(secret) if secret else ""
         return await store.digest_of(image, login, is_anonymous=is_anonymous)
 
     async def image_platforms(
         self, image: str, secret: str, *, is_anonymous: bool = False
     ) -> tuple[str, ...]:
-        store, login = self._image_store(), self._login_of(secret) if secret else ""
+        store = self._image_store()
+        login = self._login_of(secret) if secret else ""
         return await store.platforms_of(image, login, is_anonymous=is_anonymous)
 
     def _image_store(self) -> ImageStore:

@@ -45,8 +45,12 @@ class NextImages:
         clock: Clock,
         propose: Callable[[ReportImage], Awaitable[object]],
     ) -> None:
-        self._node_id, self._states, self._drivers = node_id, states, drivers
-        self._values, self._clock, self._propose = values, clock, propose
+        self._node_id = node_id
+        self._states = states
+        self._drivers = drivers
+        self._values = values
+        self._clock = clock
+        self._propose = propose
         self._wanted: dict[Pull, Task] = {}
         self._changed = asyncio.Event()
 

@@ -66,7 +66,9 @@ class GarbageCollector:
             for name in self.images.drivers
             for verdict in await self._images(name, problems)
         ]
-        path, space, wanted_bytes = "", None, 0
+        path = ""
+        space = None
+        wanted_bytes = 0
         for name in self.images.drivers:
             path, space, wanted_bytes = self.images.space(name)
         return Waste(

@@ -39,7 +39,9 @@ class RegistryAnswers:
         clock: Clock,
     ) -> None:
         """Create the cache. `look_up` raises DriverFailed unless a reference can be pulled."""
-        self._look_up, self._login_of, self._clock = look_up, login_of, clock
+        self._look_up = look_up
+        self._login_of = login_of
+        self._clock = clock
         self._answers: dict[_Key, _Answer] = {}  # oldest first
         self._asking: dict[_Key, asyncio.Task[None]] = {}
         self._tasks = BackgroundTasks()

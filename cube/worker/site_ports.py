@@ -22,7 +22,8 @@ from cube.worker.drains import meter_of
 CONNECT_TIMEOUT_MS = 3_000  # as for the proxy
 CLOSED_MS_MIN = 3_000  # a server may close its port for a moment, for example to reload
 OPEN_PAUSE_MS = 5_000
-CLOSED_PAUSE_MS_MIN, CLOSED_PAUSE_MS_MAX = 100, 1_000
+CLOSED_PAUSE_MS_MIN = 100
+CLOSED_PAUSE_MS_MAX = 1_000
 
 
 async def watch_site_port(

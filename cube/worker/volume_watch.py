@@ -43,7 +43,8 @@ from cube.ports.clock import Clock
 from cube.ports.driver import Driver
 from cube.ports.volumes import FoundVolume, VolumeInspector
 
-POLL_S_MIN, POLL_S_MAX = 0.5, 10.0
+POLL_S_MIN = 0.5
+POLL_S_MAX = 10.0
 POLL_GROWTH = 1.25  # the interval grows by this factor with each look after a task has started
 STOP_DELAY_S_MAX = 3.0  # how long a look may delay a stop, or the news of it
 REST_FACTOR = 10  # a look at large volumes is followed by a pause this many times as long
@@ -67,7 +68,9 @@ class VolumeWatch:
         clock: Clock,
     ) -> None:
         self._clock = clock  # gives cluster time
-        self._node_id, self._states, self._propose = node_id, states, propose
+        self._node_id = node_id
+        self._states = states
+        self._propose = propose
         driver: object = drivers.get(DriverName.DOCKER)
         self._driver = driver if isinstance(driver, VolumeInspector) else None
         self._looking = asyncio.Lock()
@@ -81,7 +84,8 @@ class VolumeWatch:
         self._emptied: dict[str, SeenVolume] = {}
 
     async def run(self) -> None:
-        loop, pause_s = asyncio.get_running_loop(), POLL_S_MIN
+        loop = asyncio.get_running_loop()
+        pause_s = POLL_S_MIN
         while self._driver is not None:
             has_started = await within(pause_s, self._has_started.wait())
             self._has_started.clear()
@@ -102,7 +106,8 @@ class VolumeWatch:
         filled = {name: copy for name, copy in copies.items() if copy.expected > Contents.EMPTY}
         engine_names = [copy.engine_name for copy in filled.values()]
         found = await self._driver.volume_contents(engine_names) if filled else {}
-        state, is_complete = self._states.state, True
+        state = self._states.state
+        is_complete = True
         for name, copy in filled.items():
             data = state.storage.data_of(self._node_id, name)
             if data.engine_name == copy.engine_name and data.engine_name in found:
@@ -219,7 +224,8 @@ class VolumeWatch:
         found = await driver.anonymous_volumes({one.id for one in tasks}) if tasks else {}
         written: list[WrittenVolume] = []
         for task in tasks:
-            volumes, group = found.get(task.id), state.group_of(task)
+            volumes = found.get(task.id)
+            group = state.group_of(task)
             if volumes and group is not None:
                 volumes = [volume for volume in volumes if not is_scratch(group, volume.target)]
             new = [one for one in volumes or () if one.is_written][:ANONYMOUS_VOLUMES_MAX]
@@ -272,7 +278,8 @@ class VolumeWatch:
         copied = {name for one in sets for name in copies_in(state, one)}
         watched = [data.engine_name for data in records if data.name in copied]
         unchanged = await driver.unchanged_volumes(watched) if watched else set()
-        changed, now_ms = [], self._clock.now_ms()
+        changed = []
+        now_ms = self._clock.now_ms()
         for data in (one for one in records if one.engine_name in found):
             name = data.engine_name
             seen = self._as_seen(state, data, found[name], endings)
@@ -285,7 +292,8 @@ class VolumeWatch:
         self, state: ClusterState, data: VolumeData, found: FoundVolume, endings: Sequence[Ending]
     ) -> SeenVolume:
         """Return what to report about a volume: that it was emptied, or else what it holds now."""
-        name, now_ms = data.engine_name, self._clock.now_ms()
+        name = data.engine_name
+        now_ms = self._clock.now_ms()
         is_left = found.contents < data.contents and (
             may_be_emptying(state, data, self._started)
             or any(may_have_emptied(state, data, ending) for ending in endings)
@@ -314,10 +322,8 @@ class VolumeWatch:
         }
         if not copies:
             return []
-        found, unchanged = (
-            await driver.volume_contents(copies),
-            await driver.unchanged_volumes(copies),
-        )
+        found = await driver.volume_contents(copies)
+        unchanged = await driver.unchanged_volumes(copies)
         return [
             SeenVolume(
                 copies[name], name, held, False, name in unchanged or held is Contents.ABSENT

@@ -137,15 +137,24 @@ class WorkerLoop:
         soon. `on_checked` receives each health check result and its duration in milliseconds.
         `on_engine_changed` is called when an engine stops responding, and when it is back.
         """
-        self._on_started, self._on_engine_changed = on_started, on_engine_changed
-        self.attachments, self.interruptions = Attachments(states), Interruptions()
-        self._worker, self._node_id = worker, node_id
-        self._drivers, self._prober, self._clock = drivers, prober, clock
-        self._states, self._is_caught_up = states, is_caught_up
+        self._on_started = on_started
+        self._on_engine_changed = on_engine_changed
+        self.attachments = Attachments(states)
+        self.interruptions = Interruptions()
+        self._worker = worker
+        self._node_id = node_id
+        self._drivers = drivers
+        self._prober = prober
+        self._clock = clock
+        self._states = states
+        self._is_caught_up = is_caught_up
         self._propose = propose
         self._port_tests = PortTests(ports, drivers)
-        self._values, self._networks = values, networks
-        self._archive, self._volumes, self._next_images = archive, volumes, next_images
+        self._values = values
+        self._networks = networks
+        self._archive = archive
+        self._volumes = volumes
+        self._next_images = next_images
         self.on_lease_wanted = on_lease_wanted
         self.wants_lease = False
         self.on_checked = on_checked
@@ -276,7 +285,8 @@ class WorkerLoop:
         is_caught_up = self._is_caught_up()
         tasks = state.tasks_of_node(self._node_id)
         node = state.nodes.get(self._node_id)
-        last_queued, shutdown = self._last_queued, None if node is None else node.shutdown
+        last_queued = self._last_queued
+        shutdown = None if node is None else node.shutdown
         if (
             last_queued is None
             or is_caught_up != last_queued[1]
@@ -345,7 +355,8 @@ class WorkerLoop:
             self._set_cut_off(tuple(one for one in self._cut_off if one != name))
 
     def _set_cut_off(self, names: tuple[str, ...]) -> None:
-        self._cut_off, self._last_queued = names, None
+        self._cut_off = names
+        self._last_queued = None
         self._queue_assignments(self._states.state)
 
     def _update_holds(self) -> None:
@@ -390,7 +401,8 @@ class WorkerLoop:
             case do.Survey():
                 _ = self._spawn(self._survey(instruction))
             case do.Drain(name, task_id):
-                local, tell = self._worker.tasks[task_id], self._inputs.put_nowait
+                local = self._worker.tasks[task_id]
+                tell = self._inputs.put_nowait
                 _ = self._spawn(drain(local, self._drivers[name], self._states, self._clock, tell))
             case do.Probe() if instruction.hooks:
                 _ = self._spawn(self._post_start(instruction))
@@ -625,7 +637,8 @@ class WorkerLoop:
     async def _probe(self, probe: do.Probe) -> None:
         async with self._app_slot(probe), self._http_slot(probe):
             started_ms = self._clock.monotonic_ms()
-            driver, may_be_frozen = self._drivers[probe.driver], self._may_freeze(probe)
+            driver = self._drivers[probe.driver]
+            may_be_frozen = self._may_freeze(probe)
             result = await run_check(probe, driver, self._prober)
             if result.is_healthy is False and (may_be_frozen or self._may_freeze(probe)):
                 result = await reconsider(probe, result, driver, self._prober)
@@ -696,10 +709,12 @@ def assignments_of(
 def _assigned_task(state: ClusterState, task: Task) -> i.AssignedTask:
     job = state.jobs.get(task.job_id)
     job_type = JobType.SERVICE if job is None else job.spec.type
-    uses, digest = state.uses_of(task), state.digest_for(task)
+    uses = state.uses_of(task)
+    digest = state.digest_for(task)
     copies = {} if task.released else launch_copies(state, task)
     stays = task.may_serve_last and is_last(state, task)
-    group, is_starting = state.group_of(task), task.live and not task.serving
+    group = state.group_of(task)
+    is_starting = task.live and not task.serving
     may_wait = is_starting and group is not None and may_await_ports(group, job_type)
     waits = may_wait and bool(awaited_ports(state, task))
     is_database = group is not None and any(asks_for_stream(job, one) for one in volumes_of(group))

@@ -115,7 +115,8 @@ class Recovery:
         self._disk.close()
 
     def findings(self) -> Findings:
-        contents, state = self._contents, self._state
+        contents = self._contents
+        state = self._state
         here = state.nodes.get(self._record.node_id)
         by_address = {node.facts.member: node.name for node in state.nodes.values()}
         tasks = [task for task in state.tasks.values() if not task.ended]
@@ -225,7 +226,8 @@ def _describe_entry(entry: LoggedEntry) -> str:
 
 def free_path(path: Path) -> Path:
     """Return `path`, adding the lowest free numeric suffix if the path already exists."""
-    found, number = path, 1
+    found = path
+    number = 1
     while found.exists():
         number += 1
         found = path.with_name(f"{path.name}-{number}")

@@ -96,7 +96,8 @@ def _flatten(section: msgspec.Struct, prefix: str = "") -> dict[str, object]:
     """
     flat: dict[str, object] = {}
     for field in msgspec.structs.fields(section):
-        value, key = getattr(section, field.name), prefix + key_of(field.name)
+        value = getattr(section, field.name)
+        key = prefix + key_of(field.name)
         if isinstance(value, msgspec.Struct):
             flat |= _flatten(value, f"{key}.")
         elif prefix:

@@ -56,6 +56,7 @@ async def notify_service_manager(manager: ServiceManager, agent: WatchedAgent) -
             manager.notify(**last_status)
         if keepalive_interval_s and waited_s >= keepalive_interval_s and agent.raft_turns != turns:
             manager.notify(WATCHDOG="1")
-            turns, waited_s = agent.raft_turns or 0, 0.0
+            turns = agent.raft_turns or 0
+            waited_s = 0.0
         await asyncio.sleep(poll_interval_s)
         waited_s += poll_interval_s

@@ -64,7 +64,8 @@ def _reject_foreign_name(state: ClusterState, name: str, book_id: str) -> None:
 
 async def list_book_tasks(call: Call) -> Reply[list[Json]]:
     """List the tasks of all jobs in the format of the book "Build an Orchestrator in Go"."""
-    state, jobs = call.state, call.api.slots.ordered(call.state)
+    state = call.state
+    jobs = call.api.slots.ordered(call.state)
     return await call.in_thread(
         lambda: call.json([row for job in jobs if job.listed for row in _rows(state, job)])
     )

@@ -63,9 +63,11 @@ def _read_cursor(call: Call, topics: frozenset[str], *, follows: bool) -> Cursor
     otherwise.
     """
     tail = query.integer(call.query, "tail", 0 if follows else _END_OF_ENTRY, 0)
-    name, text = "Last-Event-ID", call.request.headers.get("Last-Event-ID", "")
+    name = "Last-Event-ID"
+    text = call.request.headers.get("Last-Event-ID", "")
     if not text:
-        name, text = "since", call.query.get("since", "")
+        name = "since"
+        text = call.query.get("since", "")
     if not text:
         now = call.state.index, _END_OF_ENTRY
         return min(now, _cursor_for_tail(call, topics, tail) or now)
@@ -116,7 +118,9 @@ async def _follow(
     *,
     follows: bool,
 ) -> None:
-    cluster, settings, clock = call.api.cluster, call.api.settings, call.api.clock
+    cluster = call.api.cluster
+    settings = call.api.settings
+    clock = call.api.clock
     written_ms = clock.monotonic_ms()
     # The event id may come from a node that is ahead of this one.
     await cluster.wait_index(cursor[0], settings.min_index_timeout_ms)
@@ -154,7 +158,8 @@ def _pieces(
     """Yield the batch as SSE text, in chunks of a suitable size. `state` is used to look up names."""
     piece = bytearray()
     for published in batch:
-        at, by = rfc3339(published.at_ms), name_of(state, published.actor)
+        at = rfc3339(published.at_ms)
+        by = name_of(state, published.actor)
         for number, event in enumerate(published.events):
             if (published.index, number) <= cursor or _topic(event) not in topics:
                 continue

@@ -67,7 +67,8 @@ REGISTRIES_LEVEL = 6  # older nodes ask no registries, and refuse the parameter 
 
 async def show_forecast(call: Call) -> Reply[ForecastView]:
     """Show which jobs would stay up, recover or stay down if any one host failed."""
-    is_brief, age_ms = query.flag(call.query, "brief"), 0
+    is_brief = query.flag(call.query, "brief")
+    age_ms = 0
     if not is_brief:
         facts = await surroundings(call, call.api.cluster.state(), is_fresh=True)
         async with call.api.plan_queue.turn(call.actor):
@@ -77,9 +78,11 @@ async def show_forecast(call: Call) -> Reply[ForecastView]:
     elif last := call.api.forecasts.last():
         found, age_ms = last
     else:
-        verdict, index = "not known yet", call.state.index
+        verdict = "not known yet"
+        index = call.state.index
         return call.json(ForecastView(survives=False, verdict=verdict, hosts=(), index=index))
-    state, is_app = call.state, bool(call.identity.app)
+    state = call.state
+    is_app = bool(call.identity.app)
 
     def reply() -> Reply[ForecastView]:
         view = _view(state, found, is_app, is_brief)
@@ -193,7 +196,8 @@ async def standby_views(
     call: Call, watched: Sequence[WatchedSet], now_ms: int
 ) -> list[StandbyView]:
     """Return the view of each set's standby, with the forecast's word on its failover."""
-    state, voters = call.state, voters_of(call.api.cluster)
+    state = call.state
+    voters = voters_of(call.api.cluster)
 
     def keeps_quorum(one: WatchedSet) -> bool:
         home = state.nodes.get(one.volume_set.node_id)
@@ -256,7 +260,8 @@ def _size(state: ClusterState) -> int:
 
 
 def _key(cluster: Cluster) -> Hashable:
-    state, voters = cluster.state(), voters_of(cluster)
+    state = cluster.state()
+    voters = voters_of(cluster)
     return None if _size(state) > LARGE else state.index, voters.voters, voters.silent
 
 
@@ -267,7 +272,8 @@ async def _compute(call: Call, facts: Surroundings | None = None) -> Forecast:
 
 def voters_of(cluster: Cluster) -> Surroundings:
     """Return the part of the surroundings that decides whether there is a quorum."""
-    status, own = cluster.log_status(), cluster.state().nodes.get(cluster.node_id())
+    status = cluster.log_status()
+    own = cluster.state().nodes.get(cluster.node_id())
     silent = silent_voters(status, cluster.members(), "" if own is None else own.facts.member)
     voters = frozenset(voter.address for voter in status.voters)
     # A firewall may block gossip alone, so a leader's word that a voter is ready counts for more.
@@ -281,7 +287,8 @@ async def surroundings(call: Call, state: ClusterState, *, is_fresh: bool = Fals
 
     With `is_fresh`, they ask the images' registries again, which takes longer.
     """
-    cluster, sole = call.api.cluster, await asyncio.to_thread(sole_copies, state)
+    cluster = call.api.cluster
+    sole = await asyncio.to_thread(sole_copies, state)
     absent: dict[NodeId, frozenset[str]] = {}
     turns = asyncio.Semaphore(ASKS_MAX)
 
@@ -318,7 +325,8 @@ def _local_needs(state: ClusterState, rare_digests: set[str]) -> Iterator[str]:
 
 async def show_absent(call: Call) -> Reply[AbsentView]:
     """List the host paths and images that jobs need, but that a node lacks and may not get."""
-    node, is_fresh = find_node(call.state, call.path("node")), query.flag(call.query, "fresh")
+    node = find_node(call.state, call.path("node"))
+    is_fresh = query.flag(call.query, "fresh")
     if not forwarding.is_here(call, node):
         return call.json(await _absent_there(call, node, is_fresh))
     return call.json(await _absent_here(call, call.state, is_fresh))
@@ -335,7 +343,8 @@ async def _absent_here(call: Call, state: ClusterState, is_fresh: bool) -> Absen
     def needs() -> set[str]:
         return set(_local_needs(state, {digest for digest, _ in sole_copies(state)}))
 
-    wanted, tasks = await asyncio.to_thread(needs), call.api.cluster.local_tasks
+    wanted = await asyncio.to_thread(needs)
+    tasks = call.api.cluster.local_tasks
     absent = set(await call.run_in_slot(call.api.tools.listings, lambda: tasks.absent(wanted)))
     sources = {
         (image_of(job, group), external_image(state, job, group))

@@ -156,7 +156,8 @@ def _find(call: Call) -> tuple[Repository, PushedImage | None]:
 
     Raise Problem if either does not exist.
     """
-    known, text = call.state.repositories, call.path("image")
+    known = call.state.repositories
+    text = call.path("image")
     name, reference = split(text)
     repository = known.get(name)
     if repository is None:

@@ -86,7 +86,8 @@ async def send_task_image(call: Call) -> web.StreamResponse:
 
     With `compare`, answer 204 instead of sending the image.
     """
-    state, here = call.state, call.api.cluster.node_id()
+    state = call.state
+    here = call.api.cluster.node_id()
     task = state.tasks.get(TaskId(call.path("task")))
     group = None if task is None else state.group_of(task)
     is_node = call.identity.kind is CallerKind.NODE

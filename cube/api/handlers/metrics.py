@@ -36,7 +36,9 @@ EXPLAINED_MAX = 10
 USAGE_TASKS_MAX = 500
 USAGE_TIMEOUT_S = 5.0
 
-WAITING, FAILING, OTHER = "waiting", "failing", "other"
+WAITING = "waiting"
+FAILING = "failing"
+OTHER = "other"
 PENDING_REASONS = (*(obstacle.value for obstacle in Obstacle), WAITING, FAILING, OTHER)
 
 
@@ -64,7 +66,8 @@ class _ResponseCollector(Collector):
 
 async def show_metrics(call: Call) -> web.Response:
     """Return this node's metrics in Prometheus text format."""
-    cluster, use = call.api.cluster, await _task_usage(call)
+    cluster = call.api.cluster
+    use = await _task_usage(call)
     log = cluster.log_status()
     is_leader = log.role is RaftRole.LEADER
     listed = [job for job in call.api.slots.ordered(call.state) if job.listed] if is_leader else []

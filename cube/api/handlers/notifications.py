@@ -72,7 +72,9 @@ async def show_attention(call: Call) -> Reply[AttentionView]:
 
 async def problems(call: Call) -> list[Finding]:
     """Return the problems that the caller may see."""
-    cluster, state, now_ms = call.api.cluster, call.state, call.api.now_ms()
+    cluster = call.api.cluster
+    state = call.state
+    now_ms = call.api.now_ms()
     # Warnings could reveal other applications' jobs and sites.
     warnings = {} if call.identity.app else cluster.warnings_by_topic()
     lost = lost_quorum(state, cluster.node_id(), cluster.log_status(), cluster.members(), now_ms)
@@ -130,7 +132,8 @@ async def add_target(call: Call) -> Reply[NotifyTargetChanged]:
         if failure.error in (SendError.INVALID, SendError.LOCAL):
             raise Problem("invalid", f"url: {failure}", hint=_EXAMPLES)
         raise Unavailable(f"the URL cannot be checked: {failure}")
-    secret, value = secret_name(body.name), body.url.encode()
+    secret = secret_name(body.name)
+    value = body.url.encode()
     data, fingerprint = call.api.seal(secret, value)
     url = c.OwnSecret(secret, data, len(value), fingerprint)
     # A plain digest of the body would let an attacker guess the URL.
@@ -162,7 +165,8 @@ def _scheme(body: TargetBody) -> str:
 
 async def remove_target(call: Call) -> Reply[NotifyTargetChanged]:
     """Remove a notification target and its URL."""
-    sent, name = await read_empty_body(call), call.path("name")
+    sent = await read_empty_body(call)
+    name = call.path("name")
     if not call.is_repeatable or not TARGET_NAME.fullmatch(name):
         await call.find(_find, name)
     proposed = await call.propose(c.RemoveNotifyTarget(name), sent)

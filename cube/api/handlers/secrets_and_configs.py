@@ -173,7 +173,8 @@ async def _store(
     if len(value) > kind.bytes_max:
         raise invalid("value", f"is {len(value)} bytes; the limit is {kind.bytes_max}")
     expected = call.expected_version()
-    data, fingerprint = value, b""
+    data = value
+    fingerprint = b""
     if kind is StoredKind.SECRET:
         if not value:
             raise invalid("value", "is empty")

@@ -69,7 +69,8 @@ class _Services:
             self._answers.setdefault((external.group, external.port), []).append(external)
 
     def views(self, now_ms: int) -> Iterator[ServiceView]:
-        job, range_ = self._job, self._state.settings.network.range
+        job = self._job
+        range_ = self._state.settings.network.range
         groups = {**reported_groups(self._state, job), **self._dropped_groups()}
         names = names_of(job, groups)
         for group, spec in groups.items():
@@ -129,7 +130,8 @@ class _Services:
         return dropped
 
     def _by_address(self, tasks: list[Task]) -> tuple[EndpointView, ...]:
-        nodes, range_ = self._state.nodes, self._state.settings.network.range
+        nodes = self._state.nodes
+        range_ = self._state.settings.network.range
         return tuple(
             EndpointView(task.id, task.name, self._state.name_of_node(task.node_id), address)
             for task in tasks
@@ -138,7 +140,8 @@ class _Services:
 
     def _at_port(self, tasks: list[Task], name: str) -> tuple[EndpointView, ...]:
         def address(task: Task, port: TaskPort) -> str:
-            node, range_ = self._state.nodes.get(task.node_id), self._state.settings.network.range
+            node = self._state.nodes.get(task.node_id)
+            range_ = self._state.settings.network.range
             is_private = not port.address and name not in public_ports_of(self._state, task)
             if is_private and (own := task_ip(task, node, range_)):
                 return join_address(own, port.target)
@@ -163,7 +166,8 @@ def site_views(state: ClusterState, group: GroupSpec, now_ms: int) -> tuple[Site
 
 def _site_view(state: ClusterState, site: str, now_ms: int) -> SiteView:
     host = site_name(site).host
-    view, known = site_view(state, host, now_ms), state.certificates.get(host)
+    view = site_view(state, host, now_ms)
+    known = state.certificates.get(host)
     until = rfc3339(known.until_ms) if known is not None and view.state == "valid" else None
     return replace(view, name=site, until=until)
 
@@ -174,7 +178,9 @@ async def list_services(call: Call) -> Reply[Page[ServiceView]] | Reply[list[Tar
     With `format=prometheus`, return Prometheus scrape targets.
     """
     formats = query.words(call.query, "format", query.LIST_FORMATS) or frozenset({"json"})
-    state, job, asked = call.state, call.query.get("job"), call.api.cluster.node_id()
+    state = call.state
+    job = call.query.get("job")
+    asked = call.api.cluster.node_id()
     now_ms = call.api.now_ms()
     services = await call.in_thread(lambda: services_of(state, now_ms, job, asked))
     if "prometheus" in formats:
@@ -206,7 +212,9 @@ def _http_sd(service: ServiceView, cluster: str) -> list[TargetGroup]:
 async def show_service(call: Call) -> Reply[ServiceView]:
     """Show a service and the addresses of its healthy tasks."""
     name = call.path("service")
-    state, asked, now_ms = call.state, call.api.cluster.node_id(), call.api.now_ms()
+    state = call.state
+    asked = call.api.cluster.node_id()
+    now_ms = call.api.now_ms()
     job = name.partition(".")[0]
     found = await call.in_thread(lambda: services_of(state, now_ms, job, asked))
     services = {service.name: service for service in found}

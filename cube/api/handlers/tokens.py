@@ -113,7 +113,9 @@ async def remove_token(call: Call) -> Reply[TokenRemoved]:
     token = call.state.trust.tokens.get(id_, unknown)
     proposed = await call.propose(commands.RemoveToken(id_), data)
     assert isinstance(proposed.outcome, Done), proposed.outcome
-    state, actor, now_ms = call.state, f"token:{id_}", call.api.now_ms()
+    state = call.state
+    actor = f"token:{id_}"
+    now_ms = call.api.now_ms()
     tasks = [task for by, task in token_traces.one_offs_by_token(state) if by == id_]
     join_tokens = (one for one in state.trust.join_tokens if not one.is_expired(now_ms))
     absent = (NodeStatus.SUSPECT, NodeStatus.DOWN)

@@ -239,7 +239,8 @@ async def remove_volume(call: Call) -> Reply[VolumeRemoved]:
     # and this node may be unable to catch up if its disk is full.
     if not call.request.get(PASSED_ON):
         await call.catch_up()
-    node, name = find_node(call.state, call.path("node")), call.path("name")
+    node = find_node(call.state, call.path("node"))
+    name = call.path("name")
     if not name or len(name) > NAME_CHARS_MAX or "/" in name:
         raise Problem("not_found", f"{shown(name)} is not a valid volume name")
     if call.request.get(PASSED_ON):

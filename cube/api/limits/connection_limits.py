@@ -95,7 +95,8 @@ class ConnectionLimits:
         Return None if there is enough room. The result may be the new connection itself. `is_tight`
         means that file descriptors are scarce.
         """
-        holder, bounds = (False, address_key(address)), self.bounds
+        holder = (False, address_key(address))
+        bounds = self.bounds
         self._put(number, holder)
         if len(self._held[holder]) > bounds.per_address:
             return next(iter(self._held[holder]))

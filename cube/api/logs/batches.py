@@ -26,7 +26,8 @@ async def in_batches(
     """
     ready: list[LogChunk | None] = []
     size_bytes = 0
-    is_ready, is_wanted = asyncio.Event(), asyncio.Event()
+    is_ready = asyncio.Event()
+    is_wanted = asyncio.Event()
 
     async def read() -> None:
         nonlocal size_bytes

@@ -104,7 +104,8 @@ async def show_job_logs(call: Call) -> web.StreamResponse:
 
 def read_wanted(call: Call, job: Job, *, has_failures: bool = True) -> Wanted:
     """Parse the query of a job log request. Raise Problem if it is invalid."""
-    parameters, log = call.query, read_query(call, LINES_MAX)
+    parameters = call.query
+    log = read_query(call, LINES_MAX)
     total = log.tail
     if not any(parameters.get(name) for name in ("tail", "task_tail", "since")):
         total = TAIL_DEFAULT
@@ -165,10 +166,13 @@ class Sources(Protocol):
 class _TaskSources:
     """The tasks of a job, and the output that nodes keep of their failed attempts."""
 
-    resource, content = "logs", "the output of its tasks"
+    resource = "logs"
+    content = "the output of its tasks"
 
     def __init__(self, call: Call, job: Job, wanted: Wanted) -> None:
-        self._call, self._job, self._wanted = call, job, wanted
+        self._call = call
+        self._job = job
+        self._wanted = wanted
         self._cluster = call.api.cluster
         self._here = self._cluster.node_id()
         self._is_for_node = FORWARDED in call.request.headers
@@ -239,7 +243,8 @@ class _TaskSources:
 
     def _expired(self) -> list[LogLine]:
         """Return a notice if the request covers a time whose tasks have been deleted."""
-        wanted, log = self._wanted, self._wanted.log
+        wanted = self._wanted
+        log = self._wanted.log
         is_recent = not log.since_ms and (wanted.current_at_ms or log.tail is not None)
         if self._is_for_node or is_recent or wanted.failed is Failed.ONLY:
             return []
@@ -254,7 +259,8 @@ class _TaskSources:
 
     async def _find_failures(self, merged: MergedLines) -> list[Failure]:
         """Return the wanted failures of this node, and find the other nodes that have any."""
-        wanted, state = self._wanted, self._cluster.state()
+        wanted = self._wanted
+        state = self._cluster.state()
         if wanted.failed is Failed.OMIT:
             return []
         if not self._is_for_node:
@@ -306,7 +312,9 @@ class JobOutput:
     """The merged output for one request. A request from another node covers only local sources."""
 
     def __init__(self, call: Call, job: Job, wanted: Wanted, sources: Sources) -> None:
-        self._call, self._job, self._wanted = call, job, wanted
+        self._call = call
+        self._job = job
+        self._wanted = wanted
         self._sources = sources
         self._cluster = call.api.cluster
         self._here = self._cluster.node_id()
@@ -324,7 +332,8 @@ class JobOutput:
         return await relay(self._call, response, self._pieces(), follow=True, heartbeat=heartbeat)
 
     async def _pieces(self) -> AsyncGenerator[bytes, None]:
-        merged, log = self._merged, self._wanted.log
+        merged = self._merged
+        log = self._wanted.log
         try:
             notices = await self._sources.prepare(merged)
             self._update_sources(log, is_first=True)
@@ -352,7 +361,8 @@ class JobOutput:
                 async for lines in batches:
                     yield lines
                 return
-            newest, is_large = Newest(self._wanted.total), False
+            newest = Newest(self._wanted.total)
+            is_large = False
             with contextlib.ExitStack() as slot:
                 async for lines in batches:
                     newest.add(lines)
@@ -402,7 +412,8 @@ class JobOutput:
 
     def _is_done(self, state: ClusterState) -> bool:
         """Return True if the selected tasks have ended and no more matching tasks are expected."""
-        job, selection = state.jobs[self._job.id], self._wanted.tasks
+        job = state.jobs[self._job.id]
+        selection = self._wanted.tasks
         if selection.expects_tasks(job, self._call.api.slots.summary(state, job).status):
             return False
         return all(task.ended for task in state.tasks_under(job) if selection.takes(task))
@@ -412,7 +423,8 @@ class JobOutput:
 
     def _update_sources(self, log_query: LogQuery, *, is_first: bool = False) -> bool:
         """Start reading any new sources of output. Return False if one must wait for a free slot."""
-        state, merged = self._cluster.state(), self._merged
+        state = self._cluster.state()
+        merged = self._merged
         nodes = {} if self._is_for_node else self._sources.other_nodes(state)
         self._known = {one for one in self._known if one in nodes or merged.is_reading(one)}
         for node_id, extra in nodes.items():

@@ -81,13 +81,17 @@ class Lines:
     """
 
     def __init__(self, task: str, task_id: str, node: str) -> None:
-        self._task, self._task_id, self._node = task, task_id, node
+        self._task = task
+        self._task_id = task_id
+        self._node = node
         # maps each stream to its incomplete last line
         self._open: dict[str, tuple[str | None, bytes]] = {}
 
     def of(self, chunk: LogChunk) -> list[LogLine]:
         """Add a chunk and return the lines that it completes."""
-        at, found, data = rfc3339(chunk.at_ms), [], chunk.data
+        at = rfc3339(chunk.at_ms)
+        found = []
+        data = chunk.data
         is_one_line = 0 <= data.find(b"\n") == len(data) - 1 < LINE_BYTES_MAX
         if is_one_line and not (self._open or chunk.dropped_bytes):  # the usual case
             return [self._line(at, chunk.stream, data[:-1])]
@@ -123,9 +127,11 @@ class Lines:
 
     def _line(self, at: str | None, stream: str, data: bytes) -> LogLine:
         try:
-            text, raw = data.decode(), b""
+            text = data.decode()
+            raw = b""
         except UnicodeDecodeError:
-            text, raw = data.decode(errors="replace"), data
+            text = data.decode(errors="replace")
+            raw = data
         return LogLine(at, self._task, self._task_id, self._node, stream, text, raw)
 
 
@@ -199,5 +205,7 @@ class Newest:
     def take(self) -> list[LogLine]:
         """Remove and return all lines, oldest first."""
         found = [*self._lines, *self._node_notices]
-        self._lines, self._node_notices, self.size_bytes = deque(), [], 0
+        self._lines = deque()
+        self._node_notices = []
+        self.size_bytes = 0
         return found

@@ -29,7 +29,8 @@ LINES_PER_CHUNK = 500  # small batches are combined into chunks of up to this ma
 # Maximum number of lines with the same timestamp that are remembered. Any further lines are sent
 # again after a reconnect.
 REMEMBERED_LINES_MAX = 5_000
-RETRY_S, RETRY_S_MAX = 1.0, 15.0
+RETRY_S = 1.0
+RETRY_S_MAX = 15.0
 
 Source = Callable[[LogQuery], AsyncGenerator[Batch, None]]
 # a source's name, its lines, and the event that resumes the source if it is paused
@@ -173,13 +174,17 @@ class MergedLines:
         A failure is reported only if the retry also fails, because a restarted agent comes back
         quickly and the second error is more informative.
         """
-        position, pause_s, is_over, is_healthy = Place(), RETRY_S, False, False
+        position = Place()
+        pause_s = RETRY_S
+        is_over = False
+        is_healthy = False
         while not is_over:
             try:
                 async with contextlib.aclosing(source(log_query)) as batches:
                     async for lines in batches:
                         self._failing.pop(name, None)
-                        pause_s, is_healthy = RETRY_S, True
+                        pause_s = RETRY_S
+                        is_healthy = True
                         await self._put(name, lines and position.fresh(lines))
                 is_over = True
             except (CubeError, Problem, aiohttp.ClientError) as error:
@@ -246,7 +251,8 @@ class Place:
         )
         latest = max((line.at or "" for line in found), default="")
         if latest > self._at:
-            self._at, self._delivered = latest, Counter()
+            self._at = latest
+            self._delivered = Counter()
         if len(self._delivered) < REMEMBERED_LINES_MAX:
             self._delivered.update(hash(line) for line in found if line.at == self._at)
         return found

@@ -43,10 +43,13 @@ async def show_requests(call: Call) -> web.StreamResponse:
 class _RequestSources:
     """The nodes' request logs. See cube.api.logs.job_logs.Sources."""
 
-    resource, content = "requests", "its requests"
+    resource = "requests"
+    content = "its requests"
 
     def __init__(self, call: Call, job: Job, wanted: Wanted) -> None:
-        self._call, self._job, self._wanted = call, job, wanted
+        self._call = call
+        self._job = job
+        self._wanted = wanted
         self._cluster = call.api.cluster
         self._here = self._cluster.node_id()
 
@@ -75,7 +78,8 @@ class _RequestSources:
         self, log: RequestLog, node: str, wanted: LogQuery
     ) -> AsyncGenerator[Batch, None]:
         """Yield this node's requests. May raise Problem or Unavailable."""
-        job_id, group = self._job.id, self._wanted.tasks.group
+        job_id = self._job.id
+        group = self._wanted.tasks.group
         with reserve(self._call, Lane.READERS):
             find = partial(log.find, job_id, group=group, since_ms=wanted.since_ms)
             position = await asyncio.to_thread(find, tail=wanted.tail)

@@ -35,7 +35,8 @@ from cube.model.views.tasks import LogLine
 STREAMS = ("stdout", "stderr")
 TAIL_MAX = 1_000_000  # maximum value of `tail`; more lines than a node ever keeps
 FORMATS = ("text", "json")
-TEXT, NDJSON = "text/plain; charset=utf-8", "application/x-ndjson"
+TEXT = "text/plain; charset=utf-8"
+NDJSON = "application/x-ndjson"
 # A heartbeat is an empty line in the JSON stream. The first heartbeat also marks the end of past
 # output.
 HEARTBEAT = b"\n"
@@ -256,7 +257,8 @@ async def _past_then_live(
     async with contextlib.aclosing(from_driver(call, task, past)) as chunks:
         async for chunk in chunks:
             if chunk.at_ms > latest_ms:
-                latest_ms, sent = chunk.at_ms, Counter()
+                latest_ms = chunk.at_ms
+                sent = Counter()
             if chunk.at_ms == latest_ms:
                 sent[chunk.stream] += len(chunk.data)
             yield chunk

@@ -52,7 +52,8 @@ _CHUNK = re.compile(r"(\d{1,18})-(\d{1,18})")
 async def show_blob(call: Call) -> web.StreamResponse:
     """Serve a blob or a byte range of it (GET and HEAD /v2/{name}/blobs/{digest})."""
     name_of(call)  # called only to validate the repository name
-    digest, blobs = check_digest(call.path("digest")), blobs_of(call)
+    digest = check_digest(call.path("digest"))
+    blobs = blobs_of(call)
     if not call.may_read_blob(digest):
         raise Refusal("BLOB_UNKNOWN", f"this cluster has no blob {digest}")
     found = await blobs.find(digest)
@@ -85,9 +86,11 @@ def byte_range(header: str, size: int) -> tuple[int, int] | None:
     if match is None or not (match[1] or match[2]):
         return None
     if match[1]:
-        first, end = int(match[1]), min(int(match[2]) + 1 if match[2] else size, size)
+        first = int(match[1])
+        end = min(int(match[2]) + 1 if match[2] else size, size)
     else:
-        first, end = max(size - int(match[2]), 0), size
+        first = max(size - int(match[2]), 0)
+        end = size
     if first >= end:
         raise Refusal(
             "SIZE_INVALID",
@@ -173,7 +176,9 @@ async def begin_upload(call: Call) -> web.StreamResponse:
 
     With `mount`, an existing blob is reused. With `digest`, the request's body is the whole blob.
     """
-    name, blobs, parameters = name_of(call), blobs_of(call), call.request.query
+    name = name_of(call)
+    blobs = blobs_of(call)
+    parameters = call.request.query
     algorithm = parameters.get("digest-algorithm", "sha256")
     if algorithm != "sha256":
         raise Refusal("DIGEST_INVALID", f"unsupported digest algorithm: {algorithm[:30]!r}")
@@ -194,13 +199,15 @@ async def begin_upload(call: Call) -> web.StreamResponse:
 
 async def show_upload(call: Call) -> web.StreamResponse:
     """Report how many bytes have been received (GET /v2/{name}/blobs/uploads/{upload})."""
-    name, (upload, size) = name_of(call), _upload(call)
+    name = name_of(call)
+    (upload, size) = _upload(call)
     return _upload_response(name, upload, size, 204)
 
 
 async def continue_upload(call: Call) -> web.StreamResponse:
     """Append a chunk to an upload (PATCH /v2/{name}/blobs/uploads/{upload})."""
-    name, (upload, _) = name_of(call), _upload(call)
+    name = name_of(call)
+    (upload, _) = _upload(call)
     with _exclusive(call, upload):
         size = await _append(call, upload)
     return _upload_response(name, upload, size, 202)
@@ -208,7 +215,8 @@ async def continue_upload(call: Call) -> web.StreamResponse:
 
 async def finish_upload(call: Call) -> web.StreamResponse:
     """Append any final data and complete the upload (PUT /v2/{name}/blobs/uploads/{upload})."""
-    name, (upload, _) = name_of(call), _upload(call)
+    name = name_of(call)
+    (upload, _) = _upload(call)
     digest = check_digest(call.request.query.get("digest", ""))
     with _exclusive(call, upload):
         if call.request.can_read_body:
@@ -294,7 +302,8 @@ async def received(call: Call) -> AsyncIterator[bytes]:
 
     Raise Problem if the sender stalls or is no longer authorised.
     """
-    content, timeout_s = call.request.content, call.api.settings.body_timeout_ms / 1000
+    content = call.request.content
+    timeout_s = call.api.settings.body_timeout_ms / 1000
     enlarge_receive_buffer(call.request.transport)
     parts: list[bytes] = []
     missing = PIECE_BYTES
@@ -321,7 +330,8 @@ async def received(call: Call) -> AsyncIterator[bytes]:
             yield b"".join(parts)
         if not part:
             return
-        parts, missing = [], PIECE_BYTES
+        parts = []
+        missing = PIECE_BYTES
 
 
 def _upload_response(name: str, upload: str, size: int, status: int) -> web.Response:

@@ -155,7 +155,9 @@ async def _is_listed(blobs: ClusterBlobs, repository: Repository, part: Blob) ->
 
 async def show_manifest(call: Call) -> web.StreamResponse:
     """Serve a manifest (GET and HEAD /v2/{name}/manifests/{reference})."""
-    name, reference, blobs = name_of(call), reference_of(call), blobs_of(call)
+    name = name_of(call)
+    reference = reference_of(call)
+    blobs = blobs_of(call)
     found = await find_or_catch_up(
         call, lambda: _entry(call.state.repositories.get(name), reference)
     )
@@ -248,7 +250,9 @@ class _Referrer(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True)
 
 async def list_referrers(call: Call) -> web.StreamResponse:
     """List signatures and other artifacts that refer to a digest (GET /v2/{name}/referrers/{digest})."""
-    name, subject, blobs = name_of(call), check_digest(call.path("digest")), blobs_of(call)
+    name = name_of(call)
+    subject = check_digest(call.path("digest"))
+    blobs = blobs_of(call)
     parameters = call.request.query
     last, wanted = parameters.get("last", ""), parameters.get("artifactType", "")
     repository = call.state.repositories.get(name)

@@ -39,7 +39,9 @@ CONFIG_BYTES_MAX = 1 << 20  # the config is read to find the platform; real conf
 
 async def put_manifest(call: Call) -> web.StreamResponse:
     """Store a manifest and add its image to the cluster (PUT /v2/{name}/manifests/{reference})."""
-    name, reference, blobs = name_of(call), reference_of(call), blobs_of(call)
+    name = name_of(call)
+    reference = reference_of(call)
+    blobs = blobs_of(call)
     data = await read_body(call, MANIFEST_BYTES_MAX)
     digest = digest_of(data)
     is_tag = ":" not in reference
@@ -70,7 +72,8 @@ async def put_manifest(call: Call) -> web.StreamResponse:
 
 async def delete_manifest(call: Call) -> web.StreamResponse:
     """Remove a tag, or an image with all its tags (DELETE /v2/{name}/manifests/{reference})."""
-    name, reference = name_of(call), reference_of(call)
+    name = name_of(call)
+    reference = reference_of(call)
     try:
         await call.propose(c.RemoveImage(name, reference))
     except Problem as problem:

@@ -23,7 +23,8 @@ def _route(method: str, path: str, role: Role, answer: Answer, lane: Lane = Lane
     return Route(method, path, role, kind, answer, lane=lane, any_query=True)
 
 
-_READ, _WRITE = Role.VIEWER, Role.DEPLOYER
+_READ = Role.VIEWER
+_WRITE = Role.DEPLOYER
 REGISTRY_ROUTES = (
     _route("GET", ROOT, _READ, manifests.answer_version),
     _route("GET", "/v2/_catalog", _READ, manifests.list_repositories),

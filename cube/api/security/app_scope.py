@@ -84,7 +84,8 @@ def view_for(state: ClusterState, app: str) -> ClusterState:
     result is built up from an empty state, so a new field stays hidden until it is added here.
     """
     record = state.apps.get(app, App())
-    owned, usable = set(record.owned), {*record.owned, *record.granted}
+    owned = set(record.owned)
+    usable = {*record.owned, *record.granted}
     granted = {
         site_name(text).host for kind, text in map(split_name, usable) if kind is NameKind.SITE
     }

@@ -209,7 +209,8 @@ def successor_of(request: web.BaseRequest) -> ApiToken | None:
     The successor depends on nothing in the cluster, so any node can give it to a retry, even after
     a rotation. Raise Problem if the request's token is malformed.
     """
-    authorization, key = authorization_of(request), request.headers.get(IDEMPOTENCY_KEY)
+    authorization = authorization_of(request)
+    key = request.headers.get(IDEMPOTENCY_KEY)
     if authorization is None or key is None:
         return None
     seed = f"{request.path}\0{key}".encode(errors="replace")
@@ -220,7 +221,8 @@ def successor_of(request: web.BaseRequest) -> ApiToken | None:
 
 def _after_replacement(request: web.BaseRequest, trust: TrustState) -> str | None:
     """Return the request's credentials, or their successor if the request has replaced them."""
-    authorization, successor = authorization_of(request), successor_of(request)
+    authorization = authorization_of(request)
+    successor = successor_of(request)
     if authorization is None or successor is None or successor.id not in trust.tokens:
         return authorization
     is_replaced = token_of(authorization).id not in trust.tokens

@@ -115,7 +115,8 @@ def _answer(shell: str) -> None:
 
         *words, word = sys.stdin.read().removesuffix("\n").split("\n")
         if shell == "bash":
-            (line,), part = words, word
+            (line,) = words
+            part = word
             words, word, quote = split(line)
             candidates = answer(words[1:], word)
             values = _for_bash(
@@ -132,7 +133,9 @@ def _answer(shell: str) -> None:
 
 def split(line: str) -> tuple[list[str], str, str]:
     """Split a partly typed line into its complete words, the current word and any open quote."""
-    words, word, quote = [], "", ""
+    words = []
+    word = ""
+    quote = ""
     is_begun = False
     letters = iter(line)
     for letter in letters:
@@ -141,17 +144,21 @@ def split(line: str) -> tuple[list[str], str, str]:
         elif quote == "'":
             word += letter
         elif letter == "\\":
-            word, is_begun = word + next(letters, ""), True
+            word = word + next(letters, "")
+            is_begun = True
         elif quote:
             word += letter
         elif letter in "'\"":
-            quote, is_begun = letter, True
+            quote = letter
+            is_begun = True
         elif letter.isspace():
             if is_begun:
                 words.append(word)
-            word, is_begun = "", False
+            word = ""
+            is_begun = False
         else:
-            word, is_begun = word + letter, True
+            word = word + letter
+            is_begun = True
     return words, word, quote
 
 

@@ -106,7 +106,8 @@ def context_rm(settings: Settings, name: str, yes: bool) -> None:
 @command("show")
 def context_show(settings: Settings) -> None:
     """Show the cluster in use and how it was selected."""
-    target, credentials = settings.target, settings.credentials
+    target = settings.target
+    credentials = settings.credentials
     ca_file = credentials.ca_file
     digits = ""
     if ca_file is not None:

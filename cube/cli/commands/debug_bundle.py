@@ -120,7 +120,8 @@ class Bundle:
         return [{"id": event.id, "event": event.name, "data": event.data} for event in events]
 
     def _node(self, node: dict[str, Any]) -> dict[str, Any]:
-        name, path = node["name"], f"/v1/nodes/{node['id']}"
+        name = node["name"]
+        path = f"/v1/nodes/{node['id']}"
         if node["status"] in ("down", "left"):
             self.missing.append(f"node {name}, which is {node['status']}")
             return {}
@@ -164,5 +165,7 @@ def write(target: BinaryIO, directory: str, files: Sequence[tuple[str, str]], no
         for name, text in files:
             data = text.encode(errors="replace")
             member = tarfile.TarInfo(f"{directory}/{name}")
-            member.size, member.mode, member.mtime = len(data), 0o600, now_s
+            member.size = len(data)
+            member.mode = 0o600
+            member.mtime = now_s
             archive.addfile(member, io.BytesIO(data))

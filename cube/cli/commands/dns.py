@@ -84,13 +84,15 @@ def _describe_foreign(one: DnsNameView) -> list[str]:
 
 def wait_for_visitors(client: Client, node_id: str, timeout_s: float | None) -> None:
     """Wait until DNS no longer sends visitors to a draining node. The cluster bounds the wait."""
-    shown, started_at = None, time.monotonic()
+    shown = None
+    started_at = time.monotonic()
     while (node := client.node(node_id)).draining and node.dns_wait:
         if timeout_s is not None and time.monotonic() - started_at > timeout_s:
             what = f"timed out: DNS may still send visitors to {node.name}"
             raise CommandError(TIMED_OUT, what, hint="cube dns ls")
         if shown is not node.in_dns:
-            shown, left = node.in_dns, format_duration(math.ceil(node.dns_wait) * 1000)
+            shown = node.in_dns
+            left = format_duration(math.ceil(node.dns_wait) * 1000)
             note(
                 f"  removing {node.name} from the DNS records"
                 if node.in_dns

@@ -74,7 +74,8 @@ def events(
             state = str(data.get(kind) or state)
         # For these kinds of event, show the new state instead of the event kind.
         if kind in ("", "state", "status", "health", "desired"):
-            kind, state = state or kind, ""
+            kind = state or kind
+            state = ""
         happened = f"{clean(kind):<{KIND_CHARS}}"
         head = f"{_clock_time(data.get('at'))}  {event.name:<{TOPIC_CHARS}}  {clean(subject):<{NAME_CHARS}}"
         out_with_comment(f"{head}  {happened.replace(kind, style.state(kind), 1)}", clean(reason))

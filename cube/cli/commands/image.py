@@ -173,7 +173,8 @@ def push(settings: Settings, names: tuple[str, ...], file: str | None) -> None:
     With - or --file, read the images from an archive: docker save shop/web:1 | cube image push -
     """
     if names[:1] == ("-",) and file is None:
-        names, file = names[1:], "-"
+        names = names[1:]
+        file = "-"
     if file is None and not names:
         raise CommandError(
             USAGE, "no image specified", hint="cube image push NAME:TAG\ndocker image ls"

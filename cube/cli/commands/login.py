@@ -109,7 +109,8 @@ def _log_in_directly(settings: Settings, host: str, expected: str | None, *, yes
             "nothing was sent to it",
             f"cube login {introduction.address}    to send the token unencrypted",
         )
-    addresses, ca_pem = [introduction.address], introduction.ca_pem
+    addresses = [introduction.address]
+    ca_pem = introduction.ca_pem
     return save_context(Contexts(os.environ), addresses, ca_pem, token, settings.context, yes=yes)
 
 

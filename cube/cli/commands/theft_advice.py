@@ -53,7 +53,8 @@ def hand_over_token(settings: Settings, theft: TheftView, stolen_node_id: str = 
     """Save or print the user's new token, and return the view without it if it was saved."""
     if theft.token is None:
         return theft
-    source, token = settings.token_source(), theft.token.token
+    source = settings.token_source()
+    token = theft.token.token
     if source is not None and _save(Path(source).resolve(), token, stolen_node_id):
         note(f"saved your new API token in {source}")
         return msgspec.structs.replace(theft, token=None)

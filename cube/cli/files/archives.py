@@ -86,7 +86,8 @@ def pack(source: Path, name: str, out: IO[bytes], owner: FileOwner | None = None
     owner = owner or FileOwner()
 
     def note(info: tarfile.TarInfo) -> tarfile.TarInfo | None:
-        info.uid, info.gid = owner.uid, owner.gid
+        info.uid = owner.uid
+        info.gid = owner.gid
         info.uname = info.gname = ""
         if not (info.isreg() or info.isdir() or info.issym() or info.islnk()):
             counts.skipped += 1
@@ -151,7 +152,8 @@ def rejecting_malformed_archives() -> Iterator[None]:
 def _unpack_member(
     tar: tarfile.TarFile, member: tarfile.TarInfo, destination: Destination, counts: Counts
 ) -> None:
-    directory, target = destination.directory, _target(destination, member.name)
+    directory = destination.directory
+    target = _target(destination, member.name)
     _check_parents(directory, target)
     if member.isdir():
         # leave the permissions of an existing directory unchanged

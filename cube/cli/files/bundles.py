@@ -31,7 +31,8 @@ def make_bundle(
     """Hash the named entries below `top`. Raise OSError if one of them cannot be read."""
     entries: list[Entry] = []
     packs: list[Blob] = []
-    pack, pack_bytes = hashlib.sha256(), 0
+    pack = hashlib.sha256()
+    pack_bytes = 0
     for name, info in found:
         if stat.S_ISDIR(info.st_mode):
             entries.append(Entry(name, EntryKind.DIRECTORY, _directory_mode(info.st_mode)))
@@ -48,7 +49,8 @@ def make_bundle(
             # Each file decides by itself whether it ends a pack, so a change moves no other border.
             if int(hashlib.sha256(os.fsencode(name)).hexdigest(), 16) % PACK_BYTES < info.st_size:
                 packs.append(Blob(f"sha256:{pack.hexdigest()}", pack_bytes))
-                pack, pack_bytes = hashlib.sha256(), 0
+                pack = hashlib.sha256()
+                pack_bytes = 0
     if pack_bytes:
         packs.append(Blob(f"sha256:{pack.hexdigest()}", pack_bytes))
     listing = Listing(tuple(entries), tuple(packs), _directory_mode(mode))
@@ -65,7 +67,8 @@ def _directory_mode(mode: int) -> int:
 
 def _link_target(top: Path, name: str) -> str:
     """Return a link's target in a form that does not depend on where the directory is."""
-    target, parent = os.readlink(top / name), os.path.dirname(name)
+    target = os.readlink(top / name)
+    parent = os.path.dirname(name)
     if os.path.normpath(os.path.join(parent, target)).partition("/")[0] in ("", ".."):
         return os.path.relpath(os.path.realpath(top / name), top / parent)
     return target

@@ -60,7 +60,8 @@ def describe_checkout(
     kept: Roots = {}
     questions: list[str] = []
     for volume in sorted(wanted.keys() & had.keys()):
-        entries, place = had[volume].entries, wanted[volume]
+        entries = had[volume].entries
+        place = wanted[volume]
         gone = {name for name in entries if place.entries.get(name) != entries[name]}
         if not gone:
             continue
@@ -163,7 +164,8 @@ def _deployed(client: Client, name: str) -> tuple[JobSpec | None, Checkout]:
 def _listing(client: Client, source: str) -> Listing:
     """Download a bundle's listing. It is empty if it cannot be read, so that nothing is deleted."""
     repository, digest = bundles.split_source(source)
-    registry, bytes_max = client.registry(), bundles.LISTING_BYTES_MAX
+    registry = client.registry()
+    bytes_max = bundles.LISTING_BYTES_MAX
     try:
         manifest = registry.get(f"/v2/{repository}/manifests/{digest}", bytes_max)
         _, listing, *packs = (layer.blob for layer in parse_manifest(manifest, OCI_IMAGE).blobs)

@@ -106,7 +106,8 @@ def _mounted_files(path: Path, client: Client | None) -> LocalFiles | None:
 def _print_notes(composed: Composed, *, is_complete: bool) -> None:
     from cube.compose.notes import Weight, summarize_notes
 
-    warnings, remarks = composed.warnings, composed.remarks
+    warnings = composed.warnings
+    remarks = composed.remarks
     if is_complete:
         warnings = summarize_notes(composed.differences, is_complete=True)
         minor = summarize_notes(composed.differences, (Weight.NOTE, Weight.QUIET), is_complete=True)
@@ -184,7 +185,8 @@ def _check_directory(files: Sequence[str]) -> None:
 
 def _written_directory(file: str) -> Path:
     """Return a file's directory, resolving only the symlinks that lead to the current directory."""
-    path, logical_cwd = Path(os.path.normpath(file)), directory_of("-")
+    path = Path(os.path.normpath(file))
+    logical_cwd = directory_of("-")
     if path.is_relative_to(logical_cwd):
         path = path.relative_to(logical_cwd)
     return Path(os.path.abspath(path)).parent

@@ -29,7 +29,8 @@ Found = list[tuple[str, os.stat_result]]
 def files_at(path: Path) -> LocalFiles | None:
     """Read the file or directory at `path`, or return None if it does not exist."""
     try:
-        info, top = path.stat(), real_path(path)
+        info = path.stat()
+        top = real_path(path)
         pack = functools.cache(functools.partial(_pack, top))
         if stat.S_ISREG(info.st_mode):
             return LocalFiles({"": _file(path)}, kept_owners=_kept_owners([("", info)]), pack=pack)

@@ -29,7 +29,8 @@ def directory_of(file: str) -> Path:
     directory that contains the link. Like the shell, Compose also trusts $PWD if it refers to the
     current directory.
     """
-    cwd, logical = Path.cwd(), Path(os.environ.get("PWD", ""))
+    cwd = Path.cwd()
+    logical = Path(os.environ.get("PWD", ""))
     with contextlib.suppress(OSError):
         if logical.is_absolute() and logical.samefile(cwd):
             cwd = logical

@@ -84,9 +84,11 @@ def store(
     Raise ApiProblem with the code "conflict" if a value has changed since the comparison in `seen`.
     """
     versions = {item.value.ref: 0 if item.stored is None else item.stored.version for item in seen}
-    stored, redeployed_jobs = [], dict[str, None]()
+    stored = []
+    redeployed_jobs = dict[str, None]()
     for item in to_store:
-        ref, version = item.ref, versions.get(item.ref)
+        ref = item.ref
+        version = versions.get(item.ref)
         changed = client.store(
             ref.kind, ref.name, item.data, version, job, is_confidential=item.is_confidential
         )

@@ -149,7 +149,8 @@ def explaining_read(volume: str, path: str) -> Iterator[None]:
         yield
     except Unreadable as unreadable:
         error = unreadable.__cause__
-        why, hint = "it is truncated" if isinstance(error, EOFError) else str(error), ""
+        why = "it is truncated" if isinstance(error, EOFError) else str(error)
+        hint = ""
         if isinstance(error, OSError) and error.strerror:
             why = error.strerror.lower()
         if os.path.isdir(path) and os.strerror(errno.EACCES).lower() in why.lower():

@@ -34,7 +34,8 @@ def run_order(
     with contextlib.ExitStack() as stack:
         conversation = client.exec(task, order)
         stack.callback(conversation.close)
-        devnull, (wake, unused) = os.open(os.devnull, os.O_RDWR), os.pipe()
+        devnull = os.open(os.devnull, os.O_RDWR)
+        (wake, unused) = os.pipe()
         for fd in (devnull, wake, unused):
             stack.callback(os.close, fd)
         outs = {1: devnull if stdout is None else stdout, 2: devnull if stderr is None else stderr}

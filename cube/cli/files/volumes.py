@@ -110,7 +110,8 @@ def copy_conflicts(
             if mount.is_sticky and mount.source == volume
         }
         readers = {task.node_id: task for task in tasks if task.group in mounts}
-        files, bundle = wanted.get(volume, {}), bundled.get(volume)
+        files = wanted.get(volume, {})
+        bundle = bundled.get(volume)
         try:
             for task in readers.values():
                 conflicts += _conflicts_in(client, task, mounts[task.group], files, bundle)

@@ -33,7 +33,8 @@ MEMBERS_MAX = 5 * BLOBS_MAX  # the legacy archive format has four tar members pe
 # this compression level is twice as fast as level 6, and its output is only 5% larger
 GZIP_LEVEL = 3
 DEPTH_MAX = 3  # maximum nesting of image indexes
-_GZIP, _ZSTD = b"\x1f\x8b", b"\x28\xb5\x2f\xfd"
+_GZIP = b"\x1f\x8b"
+_ZSTD = b"\x28\xb5\x2f\xfd"
 _DOCKER = "application/vnd.docker."
 _CONFIG = f"{_DOCKER}container.image.v1+json"
 _LAYER = f"{_DOCKER}image.rootfs.diff.tar.gzip"
@@ -149,8 +150,11 @@ class _Sender:
         passed: Passed,
         progress: Progress,
     ) -> None:
-        self._saved, self._registry, self._repository = saved, registry, repository
-        self._passed, self._progress = passed, progress
+        self._saved = saved
+        self._registry = registry
+        self._repository = repository
+        self._passed = passed
+        self._progress = progress
 
     def image(self, image: Descriptor, reference: str, depth: int = 0) -> None:
         if "Config" in image:
@@ -164,7 +168,8 @@ class _Sender:
         if media_type in INDEXES:
             self._index(data, tree, media_type, reference, depth)
             return
-        config, layers = tree["config"], tree.get("layers") or ()
+        config = tree["config"]
+        layers = tree.get("layers") or ()
         if not depth and any(str(layer.get("mediaType")).endswith("tar") for layer in layers):
             self._legacy_image(_blob(config), [_blob(layer) for layer in layers], reference)
             return
@@ -322,7 +327,8 @@ def _send(settings: Settings, archive: IO[bytes], what: str, names: Sequence[str
         check_rights(registry, cluster_image_name(next(iter(chosen)))[0])
         for name, image in chosen.items():
             repository, tag = cluster_image_name(name)
-            passed, progress = Passed(), Progress(name)
+            passed = Passed()
+            progress = Progress(name)
             try:
                 _Sender(saved, registry, repository, passed, progress).image(image, tag)
             finally:

@@ -152,7 +152,8 @@ def _build_for(
     build: Build, platforms: Sequence[str], directory: Path, elsewhere: tuple[str, str]
 ) -> None:
     """Build an image, and check that it has the platform that was asked for."""
-    services, (cause, hint) = ", ".join(build.services), elsewhere
+    services = ", ".join(build.services)
+    (cause, hint) = elsewhere
     flags = ["--platform", ",".join(platforms)] if platforms else []
     note(f"building {services}" + (f" for {', '.join(platforms)}" if platforms else ""))
     built = ""

@@ -42,7 +42,8 @@ def check_build(build: Build, directory: Path, files: Sequence[str] = ()) -> Non
 def _check_route(path: Path) -> None:
     """Reject a path that could resolve to a different file when Docker opens it."""
     what = f"cannot build with {str(path)!r}"
-    current, links = Path("/"), 0
+    current = Path("/")
+    links = 0
     remaining = list(reversed(path.absolute().parts))
     while remaining:
         step = Path(os.path.normpath(current / remaining.pop()))

@@ -35,7 +35,8 @@ def send_bundles(client: Client, to_send: Sequence[BundleToSend]) -> None:
 
 def _send(registry: ClusterRegistry, item: BundleToSend) -> str:
     """Send one bundle, and return the cluster's warning."""
-    repository, listing = item.repository, item.bundle.listing
+    repository = item.repository
+    listing = item.bundle.listing
     # The blobs are always checked, so that `cube run` also replaces any that the cluster has lost.
     small = {
         digest_of(data): data for data in (bundles.EMPTY_CONFIG, bundles.encode_listing(listing))
@@ -48,8 +49,10 @@ def _send(registry: ClusterRegistry, item: BundleToSend) -> str:
     }
     if not small and not packs and is_last_sent(registry, item):
         return ""
-    total_bytes, sent = sum(pack.size_bytes for pack in packs), set[str]()
-    progress, sent_bytes = Progress(clean(item.origin), unit="part"), 0
+    total_bytes = sum(pack.size_bytes for pack in packs)
+    sent = set[str]()
+    progress = Progress(clean(item.origin), unit="part")
+    sent_bytes = 0
     progress.expect(len(packs), total_bytes)
 
     def pieces(files: Sequence[Entry]) -> Iterator[bytes]:
@@ -79,7 +82,8 @@ def _send(registry: ClusterRegistry, item: BundleToSend) -> str:
 def _files_by_pack(listing: Listing) -> Iterator[tuple[Blob, list[Entry]]]:
     files = (entry for entry in listing.entries if entry.size_bytes)
     for pack in listing.packs:
-        own, size_bytes = list[Entry](), 0
+        own = list[Entry]()
+        size_bytes = 0
         while size_bytes < pack.size_bytes:
             own.append(next(files))
             size_bytes += own[-1].size_bytes
@@ -88,7 +92,8 @@ def _files_by_pack(listing: Listing) -> Iterator[tuple[Blob, list[Entry]]]:
 
 def _unchanged(path: Path, file: Entry) -> Iterator[bytes]:
     """Yield a file's contents. Raise CommandError if they differ from those that were hashed."""
-    digest, why = hashlib.sha256(), "the file changed while it was being read"
+    digest = hashlib.sha256()
+    why = "the file changed while it was being read"
     try:
         for piece in read_pieces(path, file.size_bytes):
             digest.update(piece)

@@ -68,7 +68,8 @@ def _is_ignored(name: str, dockerignore: str) -> bool:
 def _is_copied(name: str, dockerfile: str, target: str) -> bool:
     stages: dict[str, _Stage] = {}
     labels: list[str] = []  # the number and name of the current stage
-    stage, numbers = _Stage(), itertools.count()
+    stage = _Stage()
+    numbers = itertools.count()
     for line in _CONTINUATION.sub(" ", _COMMENT.sub("", dockerfile)).splitlines():
         verb, *words = line.split() or [""]
         flags = list(itertools.takewhile(lambda word: word.startswith("--"), words))
@@ -111,7 +112,8 @@ def _copies(
 
 def _below(pattern: str, path: str) -> str | None:
     """Return the rest of `path` if the pattern matches it or one of its directories, or None."""
-    parts, depths = _parts(path), {0}
+    parts = _parts(path)
+    depths = {0}
     for glob in _parts(re.sub(r"\*\*(?=[^/])", "**/*", pattern).replace("[^", "[!")):
         if glob == "**":
             depths = set(range(min(depths), len(parts) + 1))

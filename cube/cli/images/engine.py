@@ -95,10 +95,8 @@ def no_engine(stderr: str) -> CommandError:
     what = "Docker Engine is not responding"
     hint = "docker info    shows which engine is used; DOCKER_HOST or `docker context use` selects another"
     if "permission denied" in why.lower():
-        what, why = (
-            "this user does not have permission to use Docker Engine",
-            why.rpartition("dial unix ")[2],
-        )
+        what = "this user does not have permission to use Docker Engine"
+        why = why.rpartition("dial unix ")[2]
         hint = "sudo usermod -aG docker $USER    and log in again; or run this command with sudo"
     return CommandError(FAILED, what, why, hint)
 
@@ -117,7 +115,8 @@ def _unknown(image: str) -> CommandError:
         ][:1]
     )
     if near:
-        why, hint = "", f"cube image push {near[0]}"
+        why = ""
+        hint = f"cube image push {near[0]}"
     else:
         why = (
             f"available images: {listed(local_images, IMAGES_SHOWN)}"

@@ -81,7 +81,9 @@ class Progress:
 
     def __init__(self, image: str, layers: int = 0, unit: str = "layer") -> None:
         self._unit = unit
-        self._image, self._layers, self._total_bytes = image, layers, 0
+        self._image = image
+        self._layers = layers
+        self._total_bytes = 0
         self._is_terminal = sys.stderr.isatty()
         self._last = ""
         self._done = -1
@@ -91,7 +93,8 @@ class Progress:
 
         `total_bytes` is 0 if the size is unknown because layers are compressed during the upload.
         """
-        self._layers, self._total_bytes = layers, total_bytes
+        self._layers = layers
+        self._total_bytes = total_bytes
 
     def show(self, passed: Passed) -> None:
         if passed.sent_bytes < PROGRESS_BYTES_MIN:

@@ -60,7 +60,8 @@ def sudo_prefix() -> str:
 
 def find_program() -> str:
     """Return the absolute path of the `cube` executable. Upgrades replace this file."""
-    invoked, sibling = Path(sys.argv[0]), Path(sys.executable).with_name("cube")
+    invoked = Path(sys.argv[0])
+    sibling = Path(sys.executable).with_name("cube")
     path = os.environ.get(PROGRAM) or (
         str(invoked) if invoked.name == "cube" and invoked.exists() else ""
     )

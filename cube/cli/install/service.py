@@ -169,7 +169,8 @@ def _start(before: systemd.Service, *, has_changed: bool) -> str:
     end = systemd.journal_end()
     if is_new:
         systemd.call("start", "--no-block", NAME)
-    shown, deadline = "", time.monotonic() + READY_TIMEOUT_S
+    shown = ""
+    deadline = time.monotonic() + READY_TIMEOUT_S
     while True:
         service = systemd.service_status()
         has_started = not is_new or service.run not in ("", before.run)

@@ -242,9 +242,11 @@ def state_of(operation: OperationView) -> str:
 
 
 def _operation_row(operation: OperationView) -> _Row:
-    source, target = operation.source, operation.target
+    source = operation.source
+    target = operation.target
     word = _OPERATION_STEPS.get((operation.kind, operation.step)) or state_of(operation)
-    done, amount = BAR_WIDTH if operation.step == "done" else 0, ""
+    done = BAR_WIDTH if operation.step == "done" else 0
+    amount = ""
     if operation.is_active and operation.total_bytes > 0:
         done = min(BAR_WIDTH, BAR_WIDTH * operation.done_bytes // operation.total_bytes)
         amount = f": {format_size(operation.done_bytes)} of {format_size(operation.total_bytes)}"

@@ -159,7 +159,8 @@ class Watch:
         if self._deployment is None:
             return is_done(job, tasks)
         deployment = self._client.deployment(self._deployment)
-        self._is_open, self._replaces = deployment.status == "running", deployment.replaces
+        self._is_open = deployment.status == "running"
+        self._replaces = deployment.replaces
         self._due_at = self._display.due_at = deployment.deadline_at
         if deployment.status == "successful":
             return self._is_steady(job, tasks)
@@ -306,7 +307,8 @@ class Watch:
             self._best_at = time.monotonic()  # a running batch task may take arbitrarily long
         score = sum(steps_of(task) for task in tasks)
         if score > self._best:
-            self._best, self._best_at = score, time.monotonic()
+            self._best = score
+            self._best_at = time.monotonic()
 
     def _check_time(self, job: JobView, tasks: Sequence[TaskView]) -> None:
         at = time.monotonic()

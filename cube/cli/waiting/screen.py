@@ -16,7 +16,8 @@ from collections.abc import Iterator, Sequence
 
 _SIZE_UNKNOWN = (80, 24)
 # Disable line wrapping, so that lines with double-width characters are cut off at the right edge.
-_NO_WRAP, _WRAP = "\x1b[?7l", "\x1b[?7h"
+_NO_WRAP = "\x1b[?7l"
+_WRAP = "\x1b[?7h"
 
 
 class Screen:
@@ -47,7 +48,8 @@ class Screen:
         text = "".join(f"{line}\x1b[K\n" for line in lines)
         with _deferring_ctrl_c():
             self._write(f"{_NO_WRAP}{self._up()}{text}\x1b[J{_WRAP}")
-            self._lines, self._columns = tuple(lines), columns
+            self._lines = tuple(lines)
+            self._columns = columns
 
     def clear(self) -> None:
         """Erase the drawn lines, so that the next output takes their place."""

@@ -26,7 +26,8 @@ from cube.model.encoding.saved_state import (
 )
 from cube.model.errors import BadPacket
 
-PREFIX, SUFFIX = "cube-", ".snapshot"
+PREFIX = "cube-"
+SUFFIX = ".snapshot"
 READ_BYTES = 1 << 20
 # Errors that affect a single file rather than the directory or its disk.
 _FILE_ERRORS = (errno.ENOENT, errno.EACCES, errno.EPERM, errno.ELOOP, errno.ENXIO, errno.EAGAIN)

@@ -159,7 +159,8 @@ class HttpPeers:
         return request.result()
 
     async def log(self, address: str, request: LogRequest) -> bytes:
-        wait_s, has_begun = request.wait_ms / 1000, asyncio.Event()
+        wait_s = request.wait_ms / 1000
+        has_begun = asyncio.Event()
         patience_s = wait_s + max(wait_s, LOG_LATE_S)
         fetch = self._requests.start(
             self._call(

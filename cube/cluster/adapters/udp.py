@@ -147,8 +147,10 @@ class UdpDatagrams:
         except OSError:
             acceptor.close()
             raise
-        self._transport, self._acceptor = transport, acceptor
-        self._family, self._port = acceptor.family, acceptor.port
+        self._transport = transport
+        self._acceptor = acceptor
+        self._family = acceptor.family
+        self._port = acceptor.port
 
     def _accept(self, connection: socket.socket, sender: str) -> None:
         allowed = ANSWERING_LOW_FDS_MAX if is_reserved(connection.fileno()) else ANSWERING_MAX

@@ -47,7 +47,8 @@ def nginx_proxy_routes(service: Service) -> Iterator[Route]:
         )
         for host in split_list(env["VIRTUAL_HOST"].lower()) or [""]
     )
-    guard, access = "", env.get("NETWORK_ACCESS", "external")
+    guard = ""
+    access = env.get("NETWORK_ACCESS", "external")
     if access not in ("external", "internal"):
         guard = "NETWORK_ACCESS is neither internal nor external"
     elif under(service.labels, "com.github.nginx-proxy.nginx-proxy.ssl_verify_client"):
@@ -56,8 +57,11 @@ def nginx_proxy_routes(service: Service) -> Iterator[Route]:
     problem = scheme_problem(scheme := _SCHEMES.get(scheme, scheme))
     if env.get("VIRTUAL_DEST"):
         problem = "Cube does not support path rewriting with VIRTUAL_DEST"
-    port, remark = service.port(env.get("VIRTUAL_PORT")), ""
+    port = service.port(env.get("VIRTUAL_PORT"))
+    remark = ""
     if not port and not env.get("VIRTUAL_PORT"):
-        port, remark = 80, "to use a different port, set VIRTUAL_PORT"
-    priority, steps = len(prefix.rstrip("/")), (_INTERNAL,) if access == "internal" else ()
+        port = 80
+        remark = "to use a different port, set VIRTUAL_PORT"
+    priority = len(prefix.rstrip("/"))
+    steps = (_INTERNAL,) if access == "internal" else ()
     yield Route(service.group, path, matches, port, priority, guard, problem, remark, scheme, steps)

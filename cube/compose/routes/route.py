@@ -39,11 +39,13 @@ class Match(msgspec.Struct, frozen=True):
     def overlaps(self, other: Match) -> bool:
         """Return True if a request for this site could match `other`, whatever its path's case."""
         if self.host is not None and other.host is not None:
-            host, other_host = self.host.removesuffix("."), other.host.removesuffix(".")
+            host = self.host.removesuffix(".")
+            other_host = other.host.removesuffix(".")
             is_shared = host in (other_host, wildcard_of(other_host))
             if not is_shared and not (other.pattern and re.search(other.pattern, host)):
                 return False
-        mine, theirs = self.site.path.lower(), other.site.path.lower()
+        mine = self.site.path.lower()
+        theirs = other.site.path.lower()
         return mine.startswith(theirs) or theirs.startswith(mine)
 
 

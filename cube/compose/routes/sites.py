@@ -41,7 +41,8 @@ _LOCAL_NAME = re.compile(r"[^.]*|.*\.(localhost|local|lan|home|internal|test|hom
 
 def add_sites(reading: Reading, spec: JobSpec) -> JobSpec:
     """Return the job with a site for each route that a site can replace. This never fails."""
-    trees, groups = reading.services, reading.groups
+    trees = reading.services
+    groups = reading.groups
     services = [_service(spec, *trees[name], group) for name, group in groups.items()]
     routes = [_with_storable_users(reading, route) for route in traefik_routes(services)]
     for service in services:
@@ -69,7 +70,9 @@ def add_sites(reading: Reading, spec: JobSpec) -> JobSpec:
 def _service(spec: JobSpec, path: str, tree: object, name: str) -> Service:
     """Collect what routes depend on. Malformed `deploy.labels` and `expose` entries are skipped."""
     assert isinstance(tree, dict), "the job is valid"
-    group, deploy, expose = spec.groups[name], tree.get("deploy"), tree.get("expose")
+    group = spec.groups[name]
+    deploy = tree.get("deploy")
+    expose = tree.get("expose")
     written = deploy.get("labels") if isinstance(deploy, dict) else None
     pairs = list(written.items()) if isinstance(written, dict) else []
     if isinstance(written, list):
@@ -161,7 +164,8 @@ def _with_sites(reading: Reading, spec: JobSpec, accepted: list[Choice]) -> JobS
     refusal = ""
     for name, port, scheme in dict.fromkeys(choice.backend for choice in accepted):
         own = [choice for choice in accepted if choice.route.group == name]
-        draft, origin = GroupDraft(reading, name), own[0].route.path
+        draft = GroupDraft(reading, name)
+        origin = own[0].route.path
         draft.put("ingress", sorted({str(choice.match.site) for choice in own}), origin)
         if scheme != "http":
             draft.put("ingress_tls" if scheme == "https" else "ingress_h2c", True, origin)

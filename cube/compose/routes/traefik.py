@@ -193,7 +193,8 @@ def _router(service: Service, options: _Options, middlewares: Definitions) -> Ro
     elif _has_service_middleware(service):
         guard = "Cube does not implement the middlewares of a Traefik service"
     backend, problem = _backend(service, options)
-    rule, port = options.get("rule"), backend.get("loadbalancer.server.port")
+    rule = options.get("rule")
+    port = backend.get("loadbalancer.server.port")
     return Route(
         service.group,
         service.labels_path,

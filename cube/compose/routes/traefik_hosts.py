@@ -31,7 +31,8 @@ def host_matches(text: str) -> list[Match]:
         return [Match(f"*.{name}", pattern=rf"^{_widened(found['label'])}\.{re.escape(name)}$")]
     if not (found := _REGEX.fullmatch(text)):
         return [ANYTHING]
-    start, rest = found["start"], found["name"].lower() + found["end"]
+    start = found["start"]
+    rest = found["name"].lower() + found["end"]
     name = found["name"].lower().replace("\\", "")
     matches = [] if found["label"] else [Match(name, pattern=start + rest)]
     if label := found["label"] or found["optional"]:

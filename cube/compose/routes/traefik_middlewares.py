@@ -84,7 +84,8 @@ def translate(used: Sequence[Options]) -> tuple[Middleware, ...] | None:
     """Return the equivalent middlewares of a site, or None if there are none."""
     steps = []
     for options in used:
-        tree, errors = _tree(options), Errors()
+        tree = _tree(options)
+        errors = Errors()
         step = read_middleware(Table(errors, "", tree or {}))
         if tree is None or errors.found:
             return None

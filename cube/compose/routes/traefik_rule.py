@@ -70,7 +70,8 @@ def _operand(tokens: deque[str], depth: int) -> list[Match]:
     if _take(tokens, "("):
         matches = _any_of(tokens, depth + 1)
     else:
-        name, matches = tokens.popleft(), []
+        name = tokens.popleft()
+        matches = []
         while _take(tokens, "," if matches else "("):
             text = tokens.popleft()
             if len(text) < 2 or text[0] not in '`"':

@@ -80,7 +80,8 @@ def withdraw(spec: JobSpec, refused: Sites) -> tuple[JobSpec, list[str]]:
     If such a site has a middleware that may restrict access, the sites that would get its requests
     are removed too.
     """
-    reasons, sites = dict(refused), sites_of(spec)
+    reasons = dict(refused)
+    sites = sites_of(spec)
     for site in refused:
         steps = spec.groups[sites[site_name(site)]].middlewares
         if any(step.may_restrict and step.applies_to(site) for step in steps):
@@ -98,7 +99,8 @@ def withdraw(spec: JobSpec, refused: Sites) -> tuple[JobSpec, list[str]]:
 
 def _contains(outer: SiteName, inner: SiteName) -> bool:
     """Return True if `outer` would get some of the requests for `inner` in its absence."""
-    mine, theirs = f"{outer.path}/", f"{inner.path}/"
+    mine = f"{outer.path}/"
+    theirs = f"{inner.path}/"
     if outer.host == inner.host:
         return theirs.startswith(mine)
     overlaps = theirs.startswith(mine) or mine.startswith(theirs)

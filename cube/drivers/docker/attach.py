@@ -48,7 +48,8 @@ class AttachedSession:
     """
 
     def __init__(self, engine: Engine, order: ExecOrder) -> None:
-        self._engine, self._order = engine, order
+        self._engine = engine
+        self._order = order
         self._loop = asyncio.get_running_loop()
         self._container_id = ""
         self._connections: list[Connection] = []  # the streams, then the exit code
@@ -104,7 +105,8 @@ class AttachedSession:
                 await self._disconnect()
 
     async def output(self) -> AsyncIterator[ExecOutput]:
-        frames, streams = self._frames, self._connections[0]
+        frames = self._frames
+        streams = self._connections[0]
         try:
             while data := await streams.read():
                 for stream, piece in [("stdout", data)] if self._order.tty else frames.feed(data):

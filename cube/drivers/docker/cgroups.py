@@ -101,5 +101,6 @@ def _network(inspected: Raw) -> tuple[int | None, int | None]:
         name, _, numbers = line.partition(":")
         if name.strip() != "lo":
             fields = numbers.split()
-            received, sent = received + int(fields[0]), sent + int(fields[8])
+            received = received + int(fields[0])
+            sent = sent + int(fields[8])
     return received, sent

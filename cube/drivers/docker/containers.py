@@ -221,7 +221,8 @@ def _is_copy(client: Client, listed: Raw) -> bool:
         image: Raw = client.inspect_image(listed["ImageID"])  # type: ignore[no-untyped-call]
     except docker.errors.ImageNotFound:
         return False
-    inherited, labels = (image.get("Config") or {}).get("Labels") or {}, listed["Labels"]
+    inherited = (image.get("Config") or {}).get("Labels") or {}
+    labels = listed["Labels"]
     return all(inherited.get(key) == labels[key] for key in (LABEL_TASK, LABEL_ATTEMPT))
 
 

@@ -122,10 +122,12 @@ class DockerDriver:
         """
         self._on_answer = on_answer
         self._confinement = Confinement(lambda: self._engine, identities)
-        self._settings, self._registry = settings, registry
+        self._settings = settings
+        self._registry = registry
         self._files = files or TaskFiles(node_id, self.name)
         self._clock = clock
-        self._cluster_id, self._node_id = cluster_id, node_id
+        self._cluster_id = cluster_id
+        self._node_id = node_id
         self._labels = NodeLabels(cluster_id, node_id, boot_id(), is_adopted)
         self._usages = UsageReader(self._labels)
         self._maybe_engine: Engine | None = None
@@ -390,7 +392,8 @@ class DockerDriver:
     async def _try_start(
         self, launch: Launch, session: Attachable | None, *, is_first: bool
     ) -> Observation:
-        facts, image = await self._engine.facts(), await self._images.name_of(launch)
+        facts = await self._engine.facts()
+        image = await self._images.name_of(launch)
         own_image = image
         launch = await self._only_declared(launch)
         if launch.resumes and launch.task_id not in self._attempts:

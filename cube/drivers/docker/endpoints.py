@@ -33,7 +33,8 @@ def endpoints(
     inspected = containers.running(client, labels, task_id, attempt)
     if not cgroup_directories(inspected):
         raise _unreachable("the Docker Engine is not running on the agent's host")
-    pid, owner = inspected["State"]["Pid"], _network_owner(client, inspected)
+    pid = inspected["State"]["Pid"]
+    owner = _network_owner(client, inspected)
     networks = owner["NetworkSettings"]["Networks"] or {}
     addresses = [network["IPAddress"] for network in networks.values() if network["IPAddress"]]
     try:

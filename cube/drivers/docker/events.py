@@ -58,7 +58,8 @@ class EventStream:
     ) -> None:
         self._engine = engine
         self._node_labels = node_labels
-        self._on_connect, self._on_lost = on_connect, on_lost
+        self._on_connect = on_connect
+        self._on_lost = on_lost
         self._on_event = on_event
         self._on_start = on_start
         self._ends = ends
@@ -99,11 +100,14 @@ class EventStream:
                     self._loop.call_soon(self._on_connect)
                     async for line in connection.lines():
                         self._read(line)
-                reason, is_idle = "the stream ended", False
+                reason = "the stream ended"
+                is_idle = False
             except DriverFailed as failure:
-                reason, is_idle = failure.code, False
+                reason = failure.code
+                is_idle = False
             except STREAM_ERRORS as error:
-                reason, is_idle = describe(error), is_timeout(error)
+                reason = describe(error)
+                is_idle = is_timeout(error)
             log.debug("docker_events_broken reason=%r", reason)
             if not is_idle:
                 # The next connection may reach a different or upgraded engine.
@@ -130,7 +134,8 @@ class EventStream:
         """Dispatch one event. Skip malformed lines, since the next rescan finds any missed change."""
         try:
             event = json.loads(line)
-            attributes, action = event["Actor"]["Attributes"], event["Action"].partition(":")[0]
+            attributes = event["Actor"]["Attributes"]
+            action = event["Action"].partition(":")[0]
             task_id = TaskId(attributes[LABEL_TASK])
             parsed = attempt_in(attributes["name"], task_id)
             container_id = event["Actor"]["ID"]

@@ -44,7 +44,8 @@ KILL_POLL_S = 0.1
 TREE_MAX = 1_000  # maximum processes scanned
 # Number of polls and polling interval while waiting for a process to stop. Stopping takes only
 # microseconds of CPU time.
-STOP_POLLS, STOP_POLL_S = 100, 0.005
+STOP_POLLS = 100
+STOP_POLL_S = 0.005
 PAUSE_POLL_S = 1.0  # how often to check whether a running command's container is frozen
 PAUSE_POLLS_MAX = 120  # a freeze extends a command's deadline by at most this many polls
 # A command with its arguments and redirections, but without substitutions or negation.

@@ -90,7 +90,8 @@ class End(msgspec.Struct):
                 )
                 self.by_others = bool(self.signalled_ns) and at_ns - self.signalled_ns < window_ns
                 code = attributes.get("exitCode") or ""
-                self.exit_code, self.ended_ns = int(code) if code.isdecimal() else None, at_ns
+                self.exit_code = int(code) if code.isdecimal() else None
+                self.ended_ns = at_ns
             case _:
                 pass
 
@@ -117,7 +118,8 @@ class ExitTracker:
         stopped_by_guard: Callable[[Observation], bool] = lambda _: False,
     ) -> None:
         self._stopped_by_guard = stopped_by_guard
-        self._engine, self._now_ms = engine, now_ms
+        self._engine = engine
+        self._now_ms = now_ms
         self._known: dict[TaskId, End] = {}
         # when the event stream connected; None while it is disconnected
         self._listens_since_ms: int | None = None

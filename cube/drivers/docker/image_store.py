@@ -19,7 +19,8 @@ USERS_MAX = 5  # maximum number of containers listed per image; a few examples a
 REMOVE_TIMEOUT_S = (
     120.0  # removing gigabytes from a slow disk takes a minute, with no progress output
 )
-NOT_FOUND, CONFLICT = 404, 409
+NOT_FOUND = 404
+CONFLICT = 409
 
 
 def images(client: Client) -> list[ImageSeen]:

@@ -208,7 +208,8 @@ class Images:
 
         If the job belongs to an application, first verify that the application may use the image.
         """
-        image, policy = launch.image, launch.docker.pull
+        image = launch.image
+        policy = launch.docker.pull
         digest = launch.image_digest or digest_in(image)
         # The state machine has already authorized access to the cluster's own images.
         if not launch.must_prove_access or self._source_of(image, digest):
@@ -269,7 +270,8 @@ class Images:
 
     async def _ensure(self, launch: Launch) -> str:
         """Make the image available using the launch spec's digest, without falling back to the tag."""
-        image, policy = launch.image, launch.docker.pull
+        image = launch.image
+        policy = launch.docker.pull
         if policy not in POLICIES:
             raise DriverFailed(
                 "bad_option", f"docker.pull must be one of {', '.join(POLICIES)}", transient=False
@@ -371,7 +373,8 @@ class Images:
             return known
 
         def ask(client: Client) -> LocalImage | None:
-            name, digest = reference, digest_in(reference)
+            name = reference
+            digest = digest_in(reference)
             inspected = image_store.inspect(client, name)
             if inspected is None and digest:
                 name = image_store.name_by_digest(client, digest)

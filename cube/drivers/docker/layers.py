@@ -31,7 +31,8 @@ def commit_layer(client: Client, container_id: str, image: str) -> str:
     """
     try:
         inspected = client.inspect_container(container_id)
-        used, base_id = _inspect(client, inspected["Image"]), _inspect(client, image)["Id"]
+        used = _inspect(client, inspected["Image"])
+        base_id = _inspect(client, image)["Id"]
         comment = COMMENT_PREFIX + base_id
         if used["Id"] != base_id and used.get("Comment") != comment:
             return image

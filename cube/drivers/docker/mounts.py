@@ -150,7 +150,8 @@ def unnamed_volumes(inspected: Raw) -> set[str]:
 def anonymous_mounts(inspected: Raw) -> dict[str, str]:
     """Map the path of each volume that the container's request did not list to its name."""
     asked = inspected.get("HostConfig", {}).get("Mounts") or ()
-    targets, names = {clean_path(one["Target"]) for one in asked}, unnamed_volumes(inspected)
+    targets = {clean_path(one["Target"]) for one in asked}
+    names = unnamed_volumes(inspected)
     return {
         path: mount["Name"]
         for mount in inspected.get("Mounts") or ()

@@ -95,7 +95,8 @@ async def read_output(
     found = await _containers_of(engine, marks, task_id)
     if not found:
         return
-    since_ns, newest = wanted.since_ns, found[-1]
+    since_ns = wanted.since_ns
+    newest = found[-1]
     past = msgspec.structs.replace(wanted, follow=False)
     if wanted.tail is not None:
         with closing(_TailMemory(engine)) as memory:
@@ -144,7 +145,8 @@ async def _deleted_until_ms(engine: Engine, one: Found, wanted: LogRequest) -> i
     def has_all_files(client: Client) -> bool:
         inspected = containers.inspect(client, one.id) or {}
         config = inspected.get("HostConfig", {}).get("LogConfig", {}).get("Config") or {}
-        path, count = inspected.get("LogPath"), config.get("max-file", "")
+        path = inspected.get("LogPath")
+        count = config.get("max-file", "")
         return bool(path) and count.isdecimal() and os.path.exists(f"{path}.{int(count) - 1}")
 
     if not wanted.streams or not await engine.call(has_all_files):
@@ -262,7 +264,8 @@ def batch_of(entries: list[tuple[str, bytes]]) -> Batch:
             data = data[STAMP_BYTES + 1 :]
         if latest != (stream, stamp):
             close()
-            latest, parts = (stream, stamp), []
+            latest = (stream, stamp)
+            parts = []
         parts.append(data)
     close()
     return Batch(chunks, until)

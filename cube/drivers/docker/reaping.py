@@ -21,7 +21,8 @@ def reap(client: Client, cluster_id: ClusterId, removed: Set[NodeId], is_adopted
     This includes containers that were kept for their logs.
     """
     wanted = [f"{LABEL_CLUSTER}={cluster_id}", LABEL_NODE]
-    count, hung = 0, None
+    count = 0
+    hung = None
     for item in client.containers(all=True, filters={"label": wanted}):
         node_id = NodeId((item.get("Labels") or {}).get(LABEL_NODE, ""))
         container = NodeLabels(cluster_id, node_id).found(item) if node_id in removed else None

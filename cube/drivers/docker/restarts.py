@@ -104,7 +104,8 @@ def _restart(
     config: Raw,
     before_start: Callable[[Launch, str], None],
 ) -> None:
-    id_, name = inspected["Id"], restarting_name(launch.task_id, launch.attempt, inspected)
+    id_ = inspected["Id"]
+    name = restarting_name(launch.task_id, launch.attempt, inspected)
     if inspected["Name"] != f"/{name}":
         client.rename(id_, name)
     if endpoints := config.get("NetworkingConfig", {}).get("EndpointsConfig"):

@@ -104,7 +104,9 @@ class DockerSession:
     def __init__(
         self, engine: Engine, prepared: Prepared, connection: Connection, order: ExecOrder
     ) -> None:
-        self._engine, self._prepared, self._connection = engine, prepared, connection
+        self._engine = engine
+        self._prepared = prepared
+        self._connection = connection
         self._is_terminal = order.tty
         self._code: int | None = None  # exit code to report if the command could not be started
         self._has_ended = self._is_closed = False

@@ -41,12 +41,10 @@ class ContainerStopper:
         inspect: Callable[[TaskId, int], Awaitable[Observation]],
         clock: Clock,
     ) -> None:
-        self._node_labels, self._ends, self._inspect, self._clock = (
-            node_labels,
-            ends,
-            inspect,
-            clock,
-        )
+        self._node_labels = node_labels
+        self._ends = ends
+        self._inspect = inspect
+        self._clock = clock
         self._engine = engine
         self._waiting: dict[tuple[TaskId, int], set[asyncio.Event]] = {}
 

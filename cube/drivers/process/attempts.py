@@ -173,7 +173,8 @@ class Attempts:
         task_id, number = identity
         if attempt is None:
             return Observation(task_id=task_id, attempt=number, state=RunState.GONE)
-        run, ended = attempt.run, attempt.exit
+        run = attempt.run
+        ended = attempt.exit
         observation = Observation(
             task_id=task_id,
             attempt=number,
@@ -184,9 +185,11 @@ class Attempts:
         if ended is None:
             directories = self.cgroups.directories(group_name(identity))
             return msgspec.structs.replace(observation, oom_kills=oom_kills(directories))
-        reason, message = ended.failure or ended.reason, ended.message or LOST.get(ended.reason, "")
+        reason = ended.failure or ended.reason
+        message = ended.message or LOST.get(ended.reason, "")
         if attempt.verdict is not None:
-            reason, message = attempt.verdict.reason, attempt.verdict.message
+            reason = attempt.verdict.reason
+            message = attempt.verdict.message
         return msgspec.structs.replace(
             observation,
             state=RunState.EXITED,

@@ -23,8 +23,10 @@ from cube.model.launch import Launch
 CONTROLLERS = ("cpu", "memory", "pids")
 PERIOD_US = 100_000  # the kernel's default CPU period in both cgroup v1 and v2
 QUOTA_MIN_US = 1000  # the kernel's minimum CPU quota
-SHARES_MIN, SHARES_MAX = 2, 262_144
-WEIGHT_MIN, WEIGHT_MAX = 1, 10_000
+SHARES_MIN = 2
+SHARES_MAX = 262_144
+WEIGHT_MIN = 1
+WEIGHT_MAX = 10_000
 # a cgroup's default weight, which is also the combined weight of all system services
 WEIGHT_PER_CORE = 100
 
@@ -137,7 +139,8 @@ def detect(root: Path, parent: str, node_id: str) -> Cgroups:
     """Detect this host's cgroup support and create the node's directories. Never raise."""
     if (root / "cgroup.controllers").exists():
         return _detect_v2(root, parent, node_id)
-    homes, reason = {}, ""
+    homes = {}
+    reason = ""
     for controller in CONTROLLERS:
         if not (root / controller).is_dir():
             reason = reason or f"{root / controller} is not mounted"

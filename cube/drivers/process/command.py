@@ -28,9 +28,12 @@ KEYCTL = {
 }
 KEYCTL_JOIN_SESSION_KEYRING = 1
 # Landlock's system calls have the same numbers on all of these architectures.
-LANDLOCK_CREATE_RULESET, LANDLOCK_ADD_RULE, LANDLOCK_RESTRICT_SELF = 444, 445, 446
+LANDLOCK_CREATE_RULESET = 444
+LANDLOCK_ADD_RULE = 445
+LANDLOCK_RESTRICT_SELF = 446
 LANDLOCK_RULE_PATH_BENEATH = 1
-LANDLOCK_ACCESS_FS_WRITE_FILE, LANDLOCK_ACCESS_FS_READ_FILE = 1 << 1, 1 << 2
+LANDLOCK_ACCESS_FS_WRITE_FILE = 1 << 1
+LANDLOCK_ACCESS_FS_READ_FILE = 1 << 2
 LANDLOCK_ACCESS_FS_REFER = 1 << 13  # moving and linking files between directories; Linux 5.19
 LANDLOCK_GET_VERSION = 1  # LANDLOCK_CREATE_RULESET_VERSION in the kernel's headers
 LANDLOCK_VERSION_MIN = 2  # the first version with LANDLOCK_ACCESS_FS_REFER
@@ -46,7 +49,8 @@ def exec_command(order: Order) -> tuple[str, str, bool]:
 
     On failure, return (code, message, is_transient).
     """
-    argv, cwd = order["argv"], first(order, "cwd")
+    argv = order["argv"]
+    cwd = first(order, "cwd")
     env = dict(e.partition(b"=")[::2] for e in order.get("env", []))
     for number in (signal.SIGPIPE, signal.SIGXFSZ, *ENDING):
         signal.signal(number, signal.SIG_DFL)
@@ -117,7 +121,8 @@ def execute(argv: list[bytes], env: dict[bytes, bytes]) -> tuple[str, str, bool]
     """
     name = os.fsdecode(argv[0])
     folders = [b""] if b"/" in argv[0] else env.get(b"PATH", os.defpath.encode()).split(b":")
-    denied, absent = "", f"{name} not found in PATH ({os.fsdecode(b':'.join(folders))})"
+    denied = ""
+    absent = f"{name} not found in PATH ({os.fsdecode(b':'.join(folders))})"
     for folder in folders:
         path = os.path.join(folder, argv[0])
         try:

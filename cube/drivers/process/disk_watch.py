@@ -55,7 +55,9 @@ class DiskWatch:
     ) -> None:
         self._clock = clock
         self._interval_ms = interval_ms
-        self._running, self._quota_of, self._end = running, quota_of, end
+        self._running = running
+        self._quota_of = quota_of
+        self._end = end
         self._quotas: dict[Identity, Quota] = {}
         self._due_ms: dict[Identity, int] = {}
         self.scan_count = 0  # number of directory scans, for tests
@@ -112,7 +114,8 @@ def held_bytes(directory: Path) -> int:
         device = os.fstat(top).st_dev
     except OSError:
         return 0
-    used_bytes, seen_inodes = 0, set[int]()
+    used_bytes = 0
+    seen_inodes = set[int]()
     with contextlib.closing(walk(top)) as found:
         for _, entry in itertools.islice(found, ENTRIES_MAX):
             try:

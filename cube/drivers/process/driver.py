@@ -97,7 +97,8 @@ class ProcessDriver:
         `directory`. `files` stores secrets and configs.
         """
         assert SAFE_ID.fullmatch(node_id), node_id
-        self._cluster_id, self._node_id = cluster_id, node_id
+        self._cluster_id = cluster_id
+        self._node_id = node_id
         self._directory = directory.absolute()
         self._settings = settings or ProcessSettings()
         self._lease_file = (lease_file or self._directory.parent / LEASE_FILE).absolute()
@@ -423,12 +424,14 @@ class ProcessDriver:
             pass  # wait for any start in progress to finish
         if (await self.inspect(task_id, attempt)).state is not RunState.RUNNING:
             return await self._end(identity)
-        watch, known = self._watch_claimed(identity), self._attempts.read(identity)
+        watch = self._watch_claimed(identity)
+        known = self._attempts.read(identity)
         if watch is None or known is None:
             return await self._end(identity)
         watch.resume()
         if timeout_ms > 0 and known.run is not None and number != signal.SIGKILL:
-            run, groups = known.run, self.cgroup_directories(*identity)
+            run = known.run
+            groups = self.cgroup_directories(*identity)
             await asyncio.to_thread(signal_session, run.pid, run.start_time, number, groups)
             await watch.within(timeout_ms)
         if not watch.over.is_set():
@@ -494,7 +497,8 @@ class ProcessDriver:
         if not SAFE_ID.fullmatch(task_id):
             return
         directory = self._attempts.paths(task_id).logs
-        is_past, pause_ms = follow and tail is not None, FOLLOW_POLL_MS
+        is_past = follow and tail is not None
+        pause_ms = FOLLOW_POLL_MS
         try:
             reader = await in_log_thread(LogReader, directory, streams, tail, since_ms)
             while True:

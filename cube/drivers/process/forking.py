@@ -61,7 +61,8 @@ class ForkServer:
 
     async def _request(self, order: bytes, status_fd: int, log_fd: int, label: str) -> int | None:
         channel = self._channel or self._start(log_fd)
-        loop, replied = asyncio.get_running_loop(), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        replied = asyncio.Event()
         loop.add_reader(channel, replied.set)
         try:
             with order_file(order) as order_fd:

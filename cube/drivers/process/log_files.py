@@ -60,7 +60,8 @@ class StreamReader:
     """A reader for one output stream that yields each byte range (Piece) once, oldest first."""
 
     def __init__(self, directory: Path, stream: str) -> None:
-        self._directory, self._stream = str(directory), stream
+        self._directory = str(directory)
+        self._stream = stream
         self._segment = self._offset = self._entries = self._at_ms = 0
         # size of the largest segment seen, used to estimate the size of missed segments
         self._largest = 0
@@ -93,8 +94,11 @@ class StreamReader:
         """
         piece = next((p for p in reversed(pieces) if p.stream == self._stream), None)
         if piece is not None:
-            self._segment, self._offset = piece.segment, piece.offset
-            self._entries, self._at_ms, self._dropped = 0, 0, piece.dropped_bytes
+            self._segment = piece.segment
+            self._offset = piece.offset
+            self._entries = 0
+            self._at_ms = 0
+            self._dropped = piece.dropped_bytes
 
     def _enter(self, number: int, oldest: int) -> None:
         """Advance to the next existing log segment, and count any output that was missed."""
@@ -103,7 +107,10 @@ class StreamReader:
             self._note_size(number)
             self._dropped += max(0, self._largest - self._offset)
             self._dropped += (number - self._segment - 1) * self._largest
-        self._segment, self._offset, self._entries, self._at_ms = number, 0, 0, 0
+        self._segment = number
+        self._offset = 0
+        self._entries = 0
+        self._at_ms = 0
 
     def _note_size(self, number: int) -> None:
         path = segment_path(self._directory, self._stream, number) + ".log"
@@ -128,7 +135,8 @@ class StreamReader:
 
     def _up_to(self, end: int) -> Iterator[Piece]:
         while self._offset < end:
-            offset, length = self._offset, min(end - self._offset, CHUNK_BYTES)
+            offset = self._offset
+            length = min(end - self._offset, CHUNK_BYTES)
             self._offset += length
             dropped, self._dropped = self._dropped, 0
             yield Piece(self._at_ms, self._stream, self._segment, offset, length, dropped)
@@ -202,7 +210,8 @@ class LogReader:
         Both `pieces` and the result are ordered newest first. A line is counted at the point where
         it ends, which is either a newline or the end of its stream.
         """
-        left, at_end = lines, set(STREAMS)
+        left = lines
+        at_end = set(STREAMS)
         for position, piece in enumerate(pieces):
             data = self._data(piece)
             if data and piece.stream in at_end:

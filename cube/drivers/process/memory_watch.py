@@ -25,7 +25,9 @@ class MemoryWatch:
         notify: Callable[[Identity], None],
     ) -> None:
         self._interval_ms = interval_ms
-        self._running, self._directories, self._notify = running, directories, notify
+        self._running = running
+        self._directories = directories
+        self._notify = notify
         self._counts: dict[Identity, int] = {}
 
     async def run(self) -> None:

@@ -41,8 +41,10 @@ class StreamFiles:
     """
 
     def __init__(self, directory: str, stream: str, segment_bytes: int, segments: int) -> None:
-        self._directory, self._stream = directory, stream
-        self._segment_bytes, self._segments = segment_bytes, segments
+        self._directory = directory
+        self._stream = stream
+        self._segment_bytes = segment_bytes
+        self._segments = segments
         self._text_fd = self._index_fd = -1
         self._size = self._index_size = self._indexed_ms = 0
         numbers = segment_numbers(directory, stream)
@@ -77,7 +79,8 @@ class StreamFiles:
         self._indexed_ms = now_ms
 
     def _open(self) -> None:
-        path, flags = segment_path(self._directory, self._stream, self._number), os.O_APPEND
+        path = segment_path(self._directory, self._stream, self._number)
+        flags = os.O_APPEND
         self._text_fd = os.open(path + ".log", os.O_WRONLY | os.O_CREAT | flags, 0o600)
         self._index_fd = os.open(path + ".idx", os.O_WRONLY | os.O_CREAT | flags, 0o600)
         self._size = os.fstat(self._text_fd).st_size

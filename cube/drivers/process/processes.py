@@ -174,7 +174,8 @@ async def read_pipe(fd: int, buffer: bytearray, bytes_max: int) -> None:
 
     The caller must close `fd`.
     """
-    loop, ready = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    ready = asyncio.Event()
     os.set_blocking(fd, False)
     loop.add_reader(fd, ready.set)
     try:

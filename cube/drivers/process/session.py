@@ -56,7 +56,9 @@ def _on_terminal(packed: bytes, task_order: Order, order: ExecOrder, label: str)
 
 
 def _on_pipes(packed: bytes, label: str) -> ProcessSession:
-    ins, output_fds, errs = os.pipe(), os.pipe(), os.pipe()
+    ins = os.pipe()
+    output_fds = os.pipe()
+    errs = os.pipe()
     for pipe in (ins, output_fds):
         with contextlib.suppress(OSError):  # the host limits pipe memory per user
             fcntl.fcntl(pipe[0], fcntl.F_SETPIPE_SZ, PIPE_BYTES)
@@ -88,8 +90,11 @@ class ProcessSession:
     def __init__(
         self, pid: int, stdin: int, output_fds: dict[int, str], *, is_terminal: bool
     ) -> None:
-        self._pid, self._started = pid, start_time(pid)
-        self._stdin, self._output_fds, self._is_terminal = stdin, dict(output_fds), is_terminal
+        self._pid = pid
+        self._started = start_time(pid)
+        self._stdin = stdin
+        self._output_fds = dict(output_fds)
+        self._is_terminal = is_terminal
         self._open = {stdin, *output_fds}
         self._loop = asyncio.get_running_loop()
         self._readable = asyncio.Event()  # wakes output() when data may be ready

@@ -30,7 +30,8 @@ LOG_TAIL_BYTES = 2000  # how much of the supervisor's log an error message inclu
 LOG = logging.getLogger(__name__)
 
 # execute bits, which allow traversing a directory but not listing it
-TRAVERSE, TRAVERSE_BY_OTHERS = 0o011, 0o001
+TRAVERSE = 0o011
+TRAVERSE_BY_OTHERS = 0o001
 
 
 def allow_traversal(directory: Path) -> None:

@@ -168,7 +168,8 @@ class Supervisor:
         dies before then, the child exits.
         """
         outs = [os.pipe(), os.pipe()]
-        gate, errors = os.pipe(), os.pipe()
+        gate = os.pipe()
+        errors = os.pipe()
         self._listen_for_children()
         # Block termination signals until the child has restored their default handlers.
         old_mask = signal.pthread_sigmask(signal.SIG_BLOCK, ENDING)

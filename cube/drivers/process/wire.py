@@ -50,7 +50,8 @@ def first(order: Order, key: str) -> str:
 
 def read_all(fd: int) -> bytes:
     """Read a whole seekable file, regardless of its current offset."""
-    parts, offset = [], 0
+    parts = []
+    offset = 0
     while part := os.pread(fd, READ_BYTES, offset):
         parts.append(part)
         offset += len(part)

@@ -286,7 +286,8 @@ class FileBlobs:
 
 def _hash_of(fd: int, stop: threading.Event, *, slowly: bool) -> str:
     """Return the file's digest. Raise InterruptedError if `stop` is set."""
-    found, at = hashlib.sha256(), 0
+    found = hashlib.sha256()
+    at = 0
     while piece := os.pread(fd, PIECE_BYTES, at):
         found.update(piece)
         at += len(piece)

@@ -118,7 +118,8 @@ def _weight(digest: str, node: NodeId) -> tuple[bytes, NodeId]:
 
 def sole_copies(state: ClusterState) -> frozenset[tuple[str, NodeId]]:
     """Return (digest, node) for each image of which a blob can be fetched only from that node."""
-    holders, up = places(state), {node.id for node in responding(state)}
+    holders = places(state)
+    up = {node.id for node in responding(state)}
     if len(holders) >= COPIES and up.issuperset(holders):
         return frozenset()
     return frozenset(
@@ -137,7 +138,8 @@ def is_holder(me: NodeId, digest: str, nodes: Collection[NodeId]) -> bool:
     """
     if me not in nodes:
         return False
-    own_weight, before = _weight(digest, me), 0
+    own_weight = _weight(digest, me)
+    before = 0
     for node in nodes:
         before += _weight(digest, node) < own_weight
         if before == COPIES:
@@ -255,7 +257,8 @@ class Spread:
         receivers: dict[NodeId, list[NodeId]] = {}
         for node, source in self._source.items():
             receivers.setdefault(source, []).append(node)
-        downstream, pending = {asker}, [asker]
+        downstream = {asker}
+        pending = [asker]
         while pending:
             more = [node for node in receivers.get(pending.pop(), ()) if node not in downstream]
             downstream.update(more)

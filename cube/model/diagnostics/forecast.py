@@ -79,7 +79,8 @@ def external_image(state: ClusterState, job: Job, group: GroupSpec) -> ExternalI
     """
     if not group.image or group.docker.pull == "never" or is_pulled_from_cluster(state, job, group):
         return None
-    app, secret = owner_of(state.apps, NameKind.JOB.of(job.name)), group.docker.registry_secret
+    app = owner_of(state.apps, NameKind.JOB.of(job.name))
+    secret = group.docker.registry_secret
     may_use_host_login = not app or state.apps[app].may_use(NODE_IMAGES)
     is_anonymous = not (secret or may_use_host_login)
     return ExternalImage(image_of(job, group), group.image, secret, is_anonymous)

@@ -70,7 +70,8 @@ def _narrow_paths(nodes: dict[int, Node], reports: dict[int, PathReport]) -> lis
     for number in sorted(counts, key=lambda number: (-counts[number], number)):
         own = {path: mtus.pop(path) for path in list(mtus) if number in path}
         if own:
-            node, mtu = nodes[number], min(own.values())
+            node = nodes[number]
+            mtu = min(own.values())
             peers = sorted(nodes[other].name for path in own for other in path - {number})
             summary = (
                 f"large packets are lost between {node.name} and {listed(peers, NAMED_MAX)}, so "

@@ -118,8 +118,10 @@ def _reach(
     blocked: Mapping[NodeId, Obstacle],
     spares: frozenset[NodeId],
 ) -> SiteReach:
-    settings, arrivals = state.settings.ingress, []
-    has_others, is_floating = lookup.has_others, False
+    settings = state.settings.ingress
+    arrivals = []
+    has_others = lookup.has_others
+    is_floating = False
     for one in lookup.destinations:
         if node := state.nodes.get(one.node_id):
             arrivals.append(Arrival(one.address, node, blocked.get(node.id)))

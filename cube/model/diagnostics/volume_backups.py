@@ -70,7 +70,8 @@ def watched_volumes(state: ClusterState, now_ms: int) -> list[WatchedVolume]:
         if record.target:
             options = options_of_set(state, set_or_alone(state, record.node_id, record.name))
         if interval_ms := options.backup_ms:
-            key, own = (record.name, record.node_id), (interval_ms, record.created_at_ms)
+            key = (record.name, record.node_id)
+            own = (interval_ms, record.created_at_ms)
             wanted[key] = min(own, wanted.get(key, own))
     has_repository = bool(state.settings.volumes.repository)
     started_at_ms = {

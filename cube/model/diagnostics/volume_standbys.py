@@ -87,8 +87,10 @@ def watched_set(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> Watc
     """Return the status of the set's standby, or None if it has none and needs none."""
     if not volume_set.named_volumes:
         return None
-    node_id, name = volume_set.node_id, volume_set.named_volumes[0]
-    standby, options = state.storage.standby_of(node_id, name), options_of_set(state, volume_set)
+    node_id = volume_set.node_id
+    name = volume_set.named_volumes[0]
+    standby = state.storage.standby_of(node_id, name)
+    options = options_of_set(state, volume_set)
     is_used = not all(job.deleted for job in jobs_of_set(state, volume_set))
     if standby is None and not (options.standby_ms and is_used and node_id in state.nodes):
         return None
@@ -159,7 +161,9 @@ def _target_trouble(state: ClusterState, standby: Standby) -> str:
 
 def stream_cause(state: ClusterState, standby: Standby) -> tuple[str, str]:
     """Return why a streaming standby is not in sync, and what to do about it, if anything."""
-    stream, name, target = standby.stream, standby.names[0], state.name_of_node(standby.target)
+    stream = standby.stream
+    name = standby.names[0]
+    target = state.name_of_node(standby.target)
     assert stream is not None
     if stream.refusal is not None:
         return describe_round_failure(stream.refusal, name, target)
@@ -232,7 +236,9 @@ def describe_return(state: ClusterState, node_id: NodeId, name: str) -> str:
 
 def describe_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> str:
     """Return why the standby is not up to date and what to do, or "" if nothing is wrong."""
-    standby, copy, options = watched.standby, watched.copy, watched.options
+    standby = watched.standby
+    copy = watched.copy
+    options = watched.options
     if not watched.is_troubled:
         return ""
     if absent := absent_part(state, watched.volume_set.node_id, watched.home):
@@ -251,16 +257,19 @@ def describe_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> s
     if standby.stream is not None:
         cause, hint = stream_cause(state, standby)
         return "; ".join(filter(None, (describe_exposure(state, watched) or cause, hint)))
-    target, name = state.name_of_node(standby.target), standby.names[0]
+    target = state.name_of_node(standby.target)
+    name = standby.names[0]
     if absent := absent_part(state, standby.target, target):
-        cause, hint = f"{absent} is down", f"see cube node show {target}"
+        cause = f"{absent} is down"
+        hint = f"see cube node show {target}"
     elif standby.failure is not None:
         cause, hint = describe_round_failure(standby.failure, name, target)
         hint = freeze_hint(state, standby.source, name, standby.failure) or hint
         if copy is not None and lacks_data(standby):
             return f"{cause}; {describe_rescue(state, standby.source, name)}"
     elif state.nodes[standby.target].status is not NodeStatus.READY:
-        cause, hint = f"{target} is not responding", f"see cube node show {target}"
+        cause = f"{target} is not responding"
+        hint = f"see cube node show {target}"
     else:
         cause = f"{target} did not finish updating the copy in time"
         hint = "if this persists, choose a longer standby interval"
@@ -347,7 +356,8 @@ def present_home(state: ClusterState, failover: Failover, name: str) -> NodeId:
 
 def describe_loss(failover: Failover) -> str:
     """Describe the writes that a failover gave up, and where they may still be."""
-    source, since = failover.source_name, format_time(failover.good_until_ms)
+    source = failover.source_name
+    since = format_time(failover.good_until_ms)
     if failover.is_lossless:
         return "no acknowledged commit was lost, because the standby was in sync"
     if 0 < failover.stopped_by_ms < failover.good_until_ms:

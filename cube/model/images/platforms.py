@@ -64,7 +64,8 @@ def normalized(text: str) -> str:
     """Return the usual spelling of a platform or of `uname -m`, such as linux/arm64 for aarch64."""
     system, _, rest = text.partition("/")
     if system not in _SYSTEMS:
-        system, rest = "linux", text
+        system = "linux"
+        rest = text
     return f"{system}/{_SPELLINGS.get(rest, rest)}" if rest else ""
 
 

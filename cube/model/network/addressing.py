@@ -21,7 +21,8 @@ from cube.model.ids import TaskId
 # route, peer or name server of the node that creates the cluster.
 RANGES = ("10.212.0.0/14", "10.164.0.0/14", "10.116.0.0/14", "10.68.0.0/14")
 NODE_NUMBER_MAX = 511  # the number of /24 subnets in half of a /14 range, excluding subnet 0
-TASK_NUMBER_MIN, TASK_NUMBER_MAX = 2, 254
+TASK_NUMBER_MIN = 2
+TASK_NUMBER_MAX = 254
 SERVICE_NUMBER_MAX = 65_000  # just under a quarter of the addresses in a /14 range
 GATEWAY_NUMBER = 1
 DOMAIN = "cube"  # DNS suffix of the names that tasks use to reach each other, as in db.shop.cube

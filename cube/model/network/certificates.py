@@ -14,7 +14,8 @@ from cube.model.prose import Prose
 LETS_ENCRYPT = "https://acme-v02.api.letsencrypt.org/directory"
 OFF = "off"
 # Names of internal secrets, which no job can reference.
-ACCOUNT, ORDER = "acme/account", "acme/order"
+ACCOUNT = "acme/account"
+ORDER = "acme/order"
 
 CHALLENGE_LIFETIME_MS = 600_000  # much longer than a CA needs to validate a challenge
 # ample, since ACME orders run one at a time and have one or two challenges each

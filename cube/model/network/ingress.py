@@ -24,7 +24,8 @@ from cube.model.resources import ASSUMED
 
 INGRESS_JOB = "cube-ingress"
 INGRESS_GROUP = "proxy"
-HTTP_PORT, HTTPS_PORT = 80, 443
+HTTP_PORT = 80
+HTTPS_PORT = 443
 # A node without a healthy proxy sends the clients of its port 80 to this port of another node's
 # proxy. It differs from port 80 only in that the health check fails.
 FORWARDED_PORT = 7780
@@ -37,10 +38,12 @@ PROXY_CHECK = CheckSpec(
 HEALTH_FILE = "healthy"  # exists while the health check is to pass
 # Directories in the proxy's container for the agent's read-only files and for the admin socket (see
 # sites.adapters.caddy).
-DIRECTORY, ADMIN_DIRECTORY = "/run/cube", "/run/cube-admin"
+DIRECTORY = "/run/cube"
+ADMIN_DIRECTORY = "/run/cube-admin"
 # higher than the uids of human and systemd accounts, and lower than those of process tasks
 PROXY_UID = 69_999
-CONFIG_FILE, SOCKET = "caddy.json", "admin.sock"
+CONFIG_FILE = "caddy.json"
+SOCKET = "admin.sock"
 DASHBOARD_HEADER = "X-Cube-Dashboard"  # marks the requests that the proxy forwards to its agent
 INGRESS_MAX = 16  # maximum number of `ingress` entries per group
 TRUSTED_PROXIES_MAX = 256  # enough for the address ranges of a large CDN

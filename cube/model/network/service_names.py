@@ -57,7 +57,8 @@ def service_in(spec: JobSpec, group_name: str, port_name: str) -> NamedPort | No
         return NoAddress(f"job {spec.name} has no group {group_name}")
     group = spec.groups[name]
     if group.partner in spec.groups:  # the group shares another group's network
-        name, group = group.partner, spec.groups[group.partner]
+        name = group.partner
+        group = spec.groups[group.partner]
     numbered = {str(port.service_number): port_name for port_name, port in group.ports.items()}
     port = port_name if port_name in group.ports else numbered.get(port_name, "")
     if port:

@@ -431,7 +431,8 @@ def closest_name(name: str, names: Iterable[str]) -> str:
 
     In a long list, only the entries that sort near `name` are compared.
     """
-    name, known = name[:KEY_CHARS_SHOWN], sorted(names)
+    name = name[:KEY_CHARS_SHOWN]
+    known = sorted(names)
     if len(known) > NAME_SEARCH_WINDOW:
         first = max(0, bisect.bisect(known, name) - NAME_SEARCH_WINDOW // 2)
         known = known[first : first + NAME_SEARCH_WINDOW]

@@ -138,7 +138,8 @@ def limited_int(digits: str) -> int:
 
 def _with_position(message: str, text: str) -> str:
     """Replace `at end of document` in a tomllib error message with a line and column."""
-    line, column = text.count("\n") + 1, len(text) - text.rfind("\n")
+    line = text.count("\n") + 1
+    column = len(text) - text.rfind("\n")
     return message.replace(_AT_END, f"(at line {line}, column {column})")
 
 

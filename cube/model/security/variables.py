@@ -39,9 +39,11 @@ def embedded_values(spec: JobSpec, values: Iterable[str]) -> tuple[str, ...]:
 
     Nodes cannot recognise these by themselves, so they belong in JobSpec.confidential.
     """
-    wanted, found = set(values), set[str]()
+    wanted = set(values)
+    found = set[str]()
     for group in spec.groups.values() if wanted else ():
-        text, whole = "\0".join(_texts(group)), {value for _, value in variables_of(group)}
+        text = "\0".join(_texts(group))
+        whole = {value for _, value in variables_of(group)}
         found.update(value for value in wanted - whole if value in text)
     return tuple(sorted(found))
 

@@ -80,7 +80,8 @@ def abandoned_data(
     """
     found = []
     for name, target, volume in sorted(volumes):
-        before, group = old.groups.get(name), spec.groups.get(name)
+        before = old.groups.get(name)
+        group = spec.groups.get(name)
         if before is None or group is None or not keeps_volume_at(before, target):
             continue
         keeps = f"{name} keeps {target} in volume {volume}"

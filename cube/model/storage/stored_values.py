@@ -111,7 +111,8 @@ VERSIONS_KEPT = 5  # number of recent versions to keep, in addition to those tha
 JOBS_MAX_EACH = 1_000
 FINGERPRINT_BYTES = 32
 # whether a value was set by `cube secret set` or came with a job's files
-MANUAL, FROM_FILES = "manual", "files"
+MANUAL = "manual"
+FROM_FILES = "files"
 
 
 class StoredVersion(msgspec.Struct, frozen=True, kw_only=True):

@@ -82,7 +82,8 @@ def read(packet: bytes) -> Question | Code | None:
         return Code.NOT_IMPLEMENTED
     if packet[4:6] != b"\0\1":
         return Code.BAD_FORMAT
-    labels, offset = [], HEADER_BYTES
+    labels = []
+    offset = HEADER_BYTES
     while offset < len(packet) and packet[offset]:
         size = packet[offset]
         if size > LABEL_BYTES_MAX:
@@ -103,7 +104,9 @@ def extension(packet: bytes, question: Question) -> Extension | None:
     """Parse the query's EDNS options, or return None if the remaining records are malformed."""
     if packet[6:10] != bytes(4):
         return None  # a query must not contain answer or authority records
-    count, offset, options = packet[10] << 8 | packet[11], question.end, _NO_EDNS
+    count = packet[10] << 8 | packet[11]
+    offset = question.end
+    options = _NO_EDNS
     if count > ADDITIONAL_MAX:
         return None
     for _ in range(count):
@@ -160,7 +163,8 @@ def reply(
     if client is None:
         return error_reply(packet, Code.BAD_FORMAT)
     if client.version:
-        code, records = Code.BAD_VERSION, ()
+        code = Code.BAD_VERSION
+        records = ()
     question_bytes = packet[HEADER_BYTES : question.end]
     edns_record = b""
     if client.size:

@@ -117,7 +117,8 @@ class NameTable:
         self, question: Question, address: str, *, is_public: bool = True
     ) -> Sequence[bytes] | Code | Forward:
         """Return the matching records (possibly none), an error code, or where to forward the query."""
-        name, client = question.name, self._clients.get(address)
+        name = question.name
+        client = self._clients.get(address)
         if client is not None and client.links:
             name = dict(client.links).get(name, name)
         is_cluster_name = name == _DOMAIN or name.endswith(_DOMAIN_SUFFIX)
@@ -164,7 +165,8 @@ class NameTable:
 
     def jobs_involved(self, packet: bytes, address: str) -> set[str]:
         """Return the names of the client's job and of the jobs that offer it the queried name."""
-        question, client = dns.read(packet), self._clients.get(address)
+        question = dns.read(packet)
+        client = self._clients.get(address)
         if not isinstance(question, Question) or client is None:
             return set()
         own = self._entries[client.job_id, client.group].service.job

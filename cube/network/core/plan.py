@@ -56,7 +56,8 @@ class _KeptByJob:
         seen, self._seen = self._seen, kept
         changed: dict[str, set[KeptAddress]] = {}
         for number in () if kept is seen else {*seen, *kept}:
-            old, new = seen.get(number, {}), kept.get(number, {})
+            old = seen.get(number, {})
+            new = kept.get(number, {})
             for one in () if old is new else {*old.values()} ^ {*new.values()}:
                 changed.setdefault(one.job, set()).add(one)
         for job, differences in changed.items():
@@ -119,7 +120,8 @@ class Planner:
         return self._last
 
     def _build(self, state: ClusterState, suspects: frozenset[NodeId]) -> NodeNetwork | None:
-        settings, me = state.settings.network, state.nodes.get(self._node_id)
+        settings = state.settings.network
+        me = state.nodes.get(self._node_id)
         if not (settings.enabled and settings.range and me is not None and _is_member(me)):
             self._parts.clear()
             return None
@@ -268,7 +270,8 @@ def _is_owner(state: ClusterState, key: int, job_id: JobId) -> bool:
 
 
 def _is_published_by_other(state: ClusterState, key: int, job_id: JobId) -> bool:
-    owners, job = state.published.get(key, ()), state.jobs.get(job_id)
+    owners = state.published.get(key, ())
+    job = state.jobs.get(job_id)
     return bool(owners) and owners[0] not in (job_id, job and job.parent)
 
 
@@ -284,7 +287,8 @@ def _outside_nodes(nodes: Iterable[Node]) -> tuple[str, ...]:
 
 def agent_ports(state: ClusterState, node_id: NodeId) -> tuple[AgentPort, ...]:
     """Return the Raft and gossip ports of all nodes that a container could reach, sorted."""
-    me, found = state.nodes.get(node_id), set()
+    me = state.nodes.get(node_id)
+    found = set()
     for node in state.nodes.values():
         facts = node.facts
         is_here = me is not None and facts.advertise == me.facts.advertise

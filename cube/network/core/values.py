@@ -17,7 +17,8 @@ from cube.model.network.addressing import Transport
 
 # Sizes of the load-balancing maps. Both sizes can be divided evenly among 1, 2, 3, 4, 6 or 12
 # endpoints.
-SLOTS_FEW, SLOTS_MANY = 12, 240
+SLOTS_FEW = 12
+SLOTS_MANY = 240
 
 
 class Peer(msgspec.Struct, frozen=True):

@@ -74,7 +74,8 @@ CLEAR_MS_MAX = 1_800_000
 FLAP_WINDOW_MS = 6 * 3_600_000
 # After this many notices within BURST_MS, only outages, URGENT_CODES and the end of the last problem
 # are announced at once.
-BURST_NOTICES, BURST_MS = 10, 600_000
+BURST_NOTICES = 10
+BURST_MS = 600_000
 URGENT_CODES = (
     FindingCode.NODE_DOWN,
     FindingCode.NODE_SILENT,
@@ -85,7 +86,8 @@ URGENT_CODES = (
 )
 # The shares of OPEN_MAX for the problems of all jobs, and of one application's jobs. Without them, a
 # deployer could silence every other message by submitting jobs that fail.
-JOBS_OPEN_MAX, APP_OPEN_MAX = 150, 50
+JOBS_OPEN_MAX = 150
+APP_OPEN_MAX = 50
 
 
 def clear_after_ms(problem: str, notices: Sequence[Notice], now_ms: int) -> int:

@@ -32,7 +32,8 @@ def lost_quorum(
     """Return a finding if this node has no contact with a majority of the voters."""
     if status.quorum:
         return None
-    own, own_name = state.nodes.get(own_id), state.name_of_node(own_id)
+    own = state.nodes.get(own_id)
+    own_name = state.name_of_node(own_id)
     nodes = {node.facts.member: node for node in state.nodes.values()}
     voters = silent_voters(status, members, "" if own is None else own.facts.member)
     silent = {nodes[address].name if address in nodes else address for address in voters}

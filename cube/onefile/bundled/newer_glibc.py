@@ -91,4 +91,6 @@ def _strings(texts):
 _spawn = os.posix_spawn
 if not hasattr(os, "pidfd_open"):
     os.P_PIDFD = 3  # type: ignore[misc]  # missing from the bundled Python
-    os.memfd_create, os.pidfd_open, os.posix_spawn = memfd_create, pidfd_open, posix_spawn
+    os.memfd_create = memfd_create
+    os.pidfd_open = pidfd_open
+    os.posix_spawn = posix_spawn

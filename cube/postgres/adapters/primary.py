@@ -106,7 +106,8 @@ class Psql:
         try:
             await psql.run(_SESSION)
         except BaseException as error:
-            is_failure, code = isinstance(error, VolumeFailed), None
+            is_failure = isinstance(error, VolumeFailed)
+            code = None
             with contextlib.suppress(VolumeFailed):
                 async with limited(1):
                     code = await script.session.exit_code() if is_failure else None

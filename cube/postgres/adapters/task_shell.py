@@ -96,7 +96,8 @@ class TaskShell:
         on_error: OnError | None = None,
     ) -> str:
         """Run a script that must succeed, and return its output. Cancellation kills it."""
-        script, output = await self.start(text, *arguments), b""
+        script = await self.start(text, *arguments)
+        output = b""
         try:
             async with limited(timeout_s):
                 await script.session.write(stdin.encode())

@@ -98,7 +98,8 @@ def owner_tag(name: str, series: str, app: str) -> str:
 
 def archive_of(snapshots: Iterable[tuple[str, Sequence[str]]]) -> Archive:
     """Return the archive that consists of these snapshots, given as their ids and tags."""
-    bases, pieces = [], []
+    bases = []
+    pieces = []
     for id_, tags in snapshots:
         for found in filter(None, map(_TAG.fullmatch, tags)):
             values = found[2], int(found[3]), int(found[4]), int(found[5]), int(found[6]), id_
@@ -113,7 +114,8 @@ def archive_of(snapshots: Iterable[tuple[str, Sequence[str]]]) -> Archive:
 
 def next_piece(archive: Archive, lineage: str, position: Position) -> tuple[Piece, list[str]]:
     """Return the piece to upload and the names of its files, oldest first."""
-    size, chain = position.segment_bytes, position.chain(lineage)
+    size = position.segment_bytes
+    chain = position.chain(lineage)
     on_disk = {  # where two timelines have a segment, the later one's replaces the other
         (int(name[8:16], 16) << 32) + int(name[16:], 16) * size: name
         for name in sorted(position.files)

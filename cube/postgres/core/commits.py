@@ -116,7 +116,8 @@ class Gate:
             is_free = is_required or not seen.waits_for
             if not (is_wanted and is_free and is_close and now_ms >= self._join_at_ms):
                 return Step.WAIT
-            self._phase, self.round = _Phase.REQUIRED, standby.round + 1
+            self._phase = _Phase.REQUIRED
+            self.round = standby.round + 1
             return Step.REQUIRE
         return self._join(seen, is_required=is_required)
 
@@ -127,7 +128,8 @@ class Gate:
             self._phase = _Phase.CHECKPOINTING
             return Step.CHECKPOINT
         elif self._phase is _Phase.CHECKPOINTED:
-            self._phase, self._goal = _Phase.CATCHING_UP, seen.position
+            self._phase = _Phase.CATCHING_UP
+            self._goal = seen.position
         if self._phase is _Phase.CATCHING_UP and (seen.flushed or -1) >= self._goal:
             self._phase = _Phase.IDLE
             return Step.PROPOSE_IN_SYNC

@@ -12,7 +12,9 @@ ROLE = "cube_standby"
 STARTING = 75  # the exit code while the server does not accept TCP connections yet
 UNLOGGED = "unlogged"
 # The limits for the user's own files in the data directory, which are copied when they change.
-FILES_MAX, FILE_BYTES_MAX, DEPTH_MAX = 200, 1 << 20, 4
+FILES_MAX = 200
+FILE_BYTES_MAX = 1 << 20
+DEPTH_MAX = 4
 
 # Options of a connection override ALTER DATABASE and ALTER ROLE, and apply before its first
 # statement. With this search path, no name resolves to a user's function, operator, type or table.

@@ -130,7 +130,8 @@ class FileJournal:
         """
         if (term, votedForNodeId) != (self._term, self._vote):
             assert term >= self._term, "the term never goes back"
-            self._term, self._vote = term, votedForNodeId
+            self._term = term
+            self._vote = votedForNodeId
             self._buffer.append(self._hard_state_record())
             self.sync()
 
@@ -345,7 +346,9 @@ class FileJournal:
             raise
         if self._fd >= 0:
             os.close(self._fd)
-        self._fd, self._salt, self._offset = fd, salt, len(data)
+        self._fd = fd
+        self._salt = salt
+        self._offset = len(data)
         self._allocated = len(data) + len(zeros)
         self._segments.append(_Segment(number, path, self._buffer_max_index, len(data)))
         self._buffer_max_index = 0
@@ -431,7 +434,8 @@ class FileJournal:
         the segment without syncing the directory.
         """
         self.torn_bytes = tail.torn_bytes
-        self._salt, self._offset = head.salt, tail.end
+        self._salt = head.salt
+        self._offset = tail.end
         self._fd = os.open(self._segments[-1].path, os.O_RDWR | os.O_CLOEXEC)
         if tail.torn_bytes:
             logger.warning("raft_torn_tail bytes=%d offset=%d", tail.torn_bytes, tail.end)

@@ -120,7 +120,8 @@ def read_records(data: bytes, salt: int, limit: int | None) -> Iterator[Record |
     read either entirely or not at all.
     """
     checksum = _CHECKSUMS[data[: len(MAGIC)]]
-    offset, last_batch = SEGMENT_HEAD_BYTES, 0
+    offset = SEGMENT_HEAD_BYTES
+    last_batch = 0
     bad = offset  # first byte after the intact records
     size = len(data) if limit is None else limit
     if size > len(data):

@@ -143,7 +143,8 @@ class SnapshotStore:
         Return None if the encoding is still running, has failed or is already outdated. May raise
         OSError.
         """
-        encoder, encoded = self._encoder, self._encoded
+        encoder = self._encoder
+        encoded = self._encoded
         if encoder is None or encoded is None:
             return None
         encoder.join()
@@ -309,7 +310,8 @@ class SnapshotPieces:
         """
         self._expire()
         if index not in self._open or offset > self._open[index].size:
-            index, offset = self._open_newest(), 0
+            index = self._open_newest()
+            offset = 0
         file = self._open[index]
         file.used_at = monotonic()
         data = os.pread(file.fd, PIECE_BYTES, offset)

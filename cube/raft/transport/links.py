@@ -114,7 +114,8 @@ class Link:
         """Record the address that the peer announced, and dial it without waiting for a retry."""
         if self.sock is not None and self._dialled != place:
             self.close()
-        self._known_address, self._misses = place, 0
+        self._known_address = place
+        self._misses = 0
         if self.sock is None:
             self.next_dial = monotonic()
 
@@ -178,7 +179,8 @@ class Link:
         now = monotonic()
         if was_up and now - self._up_at >= STABLE_CONNECTION_S:
             self._dial_retry = DIAL_RETRY_MIN_S
-            self._known_address, self._misses = self._dialled, 0
+            self._known_address = self._dialled
+            self._misses = 0
         elif sock is not None:
             self._misses += 1
         self.next_dial = now + self._dial_retry
@@ -372,7 +374,8 @@ class Inbound:
 
     def _deliver(self) -> None:
         """Dispatch every complete frame in the buffer. Raise BadPacket for an invalid frame."""
-        buffer, offset = self._buffer, 0
+        buffer = self._buffer
+        offset = 0
         prefix = wire.LENGTH.size
         while self.is_open and len(buffer) - offset >= prefix:
             (length,) = wire.LENGTH.unpack_from(buffer, offset)

@@ -99,7 +99,8 @@ class TlsStream:
 
     def __init__(self, sock: socket.socket, context: ssl.SSLContext, *, is_server: bool) -> None:
         self._wire = PlainStream(sock)
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self.connection = context.wrap_bio(self._incoming, self._outgoing, server_side=is_server)
         self.is_begun = is_server  # the client sends the first message
         self._out: deque[memoryview] = deque()

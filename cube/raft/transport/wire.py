@@ -133,7 +133,9 @@ def _check_append_entries(message: Message) -> None:
         return
     if not ("prevLogIdx" in message and "prevLogTerm" in message and "entries" in message):
         raise BadPacket("append_entries: neither entries nor a snapshot")
-    index, term, newest = message["prevLogIdx"], message["prevLogTerm"], message["term"]
+    index = message["prevLogIdx"]
+    term = message["prevLogTerm"]
+    newest = message["term"]
     for entry in message["entries"]:
         index += 1
         if type(entry) is not list or len(entry) != 3:

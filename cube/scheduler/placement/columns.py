@@ -146,7 +146,9 @@ def _by_levels(
         # if a node was not chosen for its first task, it cannot be chosen for later tasks
         if len(chosen) == wanted:
             keep = taken > 0
-            rows, keys, row_capacity = rows[keep], keys[keep], row_capacity[keep]
+            rows = rows[keep]
+            keys = keys[keep]
+            row_capacity = row_capacity[keep]
         levels = min(int(row_capacity.max()), levels * 4)
 
 
@@ -160,7 +162,8 @@ def _level_keys(
     """
     if levels == 1:
         return keys[:, None]
-    demand, scan = scores.demand, scores.scan
+    demand = scores.demand
+    scan = scores.scan
     level = np.arange(levels, dtype=np.int64)[None, :]
     if demand.policy is PlacementPolicy.ROUNDROBIN:
         cost = np.minimum(mirror.active()[rows][:, None] + level, score.COST_MAX)

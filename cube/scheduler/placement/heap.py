@@ -36,7 +36,8 @@ def by_heap(
     zones = Zones(mirror, scores)
     zones.fill(feasible[order].tolist(), keys[order].tolist())
     rescore = Rescore(mirror, scores)
-    group, nodes = scores.request.spec, mirror.nodes
+    group = scores.request.spec
+    nodes = mirror.nodes
     chosen_rows: list[int] = []
     while len(chosen_rows) < wanted:
         best = zones.best()
@@ -66,7 +67,8 @@ class Rescore:
 
     def add_task_and_rekey(self, row: int) -> int | None:
         """Add one task to the node's count and return the node's new key, or None if the node is full."""
-        scores, mirror = self._scores, self._mirror
+        scores = self._scores
+        mirror = self._mirror
         taken = self._taken[row] = self._taken.get(row, 0) + 1
         if row not in self._first:
             at = np.array([row])
@@ -82,7 +84,8 @@ class Rescore:
         base, capacity, rank = self._first[row]
         if taken >= capacity:
             return None
-        node, need = mirror.nodes[row], scores.demand.need.expected
+        node = mirror.nodes[row]
+        need = scores.demand.need.expected
         used = mirror.expected[:, row].tolist()
         cost = score.cost(
             scores.demand.policy,

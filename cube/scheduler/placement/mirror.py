@@ -193,7 +193,8 @@ class Mirror:
         self.domains_shared = len(numbers) < len(self.ids)
 
     def _changed_nodes(self, state: ClusterState) -> list[int]:
-        rows, moved = [], False
+        rows = []
+        moved = False
         for node_id, node in state.nodes.items():
             row = self._index[node_id]
             old = self.nodes[row]
@@ -214,7 +215,9 @@ class Mirror:
     def _changed_reserved(self, state: ClusterState) -> list[int]:
         is_noted = self._reserved_seen is state.reserved
         rows = []
-        get, index, known = state.reserved.get, self._index, self._reserved
+        get = state.reserved.get
+        index = self._index
+        known = self._reserved
         for node_id in self._reserved_noted if is_noted else self.ids:
             row = index.get(node_id)
             if row is None:  # the node appeared in a task event but has since been removed
@@ -230,7 +233,8 @@ class Mirror:
         if not rows:
             return
         at = np.fromiter(rows, dtype=np.int64, count=len(rows))
-        accepted, free = self.accepts[at], self.capacity[:, at] - self.used[:, at]
+        accepted = self.accepts[at]
+        free = self.capacity[:, at] - self.used[:, at]
         _set_amounts(self.used, at, [self._reserved[row] for row in rows])
         _set_amounts(self.expected, at, [self._reserved[row].expected for row in rows])
         if changed:
@@ -276,7 +280,8 @@ class Mirror:
         # scalars.
         if len(rows) == 1:
             row, count = int(rows[0]), int(counts[0])
-            load, capacity = self.expected[:, row].tolist(), self.capacity[:, row].tolist()
+            load = self.expected[:, row].tolist()
+            capacity = self.capacity[:, row].tolist()
             for kind, amount in enumerate(amounts):
                 self.used[kind, row] += count * amount
                 load[kind] += count * expected[kind]

@@ -45,14 +45,17 @@ def scores_for(
 
     `on_node` counts the group's unfinished tasks by node, including those placed in this plan.
     """
-    group, scan = request.spec, mirror.scan(demand)
+    group = request.spec
+    scan = mirror.scan(demand)
     step = 0
     if score.counts_same_group(demand.policy, request.job.spec.type):
         step = score.SAME_GROUP_POINTS
     points = mirror.affinity_points(group)
-    peers, peer_points = request.peers, min(step, 1)
+    peers = request.peers
+    peer_points = min(step, 1)
     if peers is not None and peers.is_certain:
-        step, peer_points = score.PEER_REPLICA_POINTS, score.PEER_POINTS
+        step = score.PEER_REPLICA_POINTS
+        peer_points = score.PEER_POINTS
     ranks = {} if peers is None else _peer_ranks(peers, request.group)
     if (step and on_node) or request.failed_on or ranks:
         points = np.zeros(len(mirror), dtype=np.int64) if points is None else points

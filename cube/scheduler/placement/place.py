@@ -121,7 +121,8 @@ class Placer:
     def place_only_on(self, request: PlacementRequest, max_tasks: int) -> Picks:
         """Place each slot on its node from `request.only_on`, if that node has free capacity."""
         scan = self._mirror.scan(self.demand_of(request))
-        limit, task_counts = request.spec.placement.max_per_node, dict(self.on_node(request))
+        limit = request.spec.placement.max_per_node
+        task_counts = dict(self.on_node(request))
         free: dict[int, Resources] = {}  # resources left on each node after these placements
         slots: list[int] = []
         rows: list[int] = []
@@ -179,7 +180,8 @@ class Placer:
         for slot, row in zip(slots, rows, strict=False) if request.peers else ():
             self._peers.setdefault(request.job.id, {})[request.group, slot] = self._mirror.ids[row]
         if len(rows) == 1:
-            distinct, counts = np.array(rows, dtype=np.int64), np.ones(1, dtype=np.int64)
+            distinct = np.array(rows, dtype=np.int64)
+            counts = np.ones(1, dtype=np.int64)
         else:
             distinct, counts = np.unique(np.array(rows, dtype=np.int64), return_counts=True)
         self._placed.setdefault((request.job.id, request.group), []).append((distinct, counts))

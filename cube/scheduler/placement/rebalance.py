@@ -207,7 +207,8 @@ class Balance:
     def _use(self, node: Node) -> float:
         known = self._use_of.get(node.id)
         if known is None:
-            used, capacity = self._used[node.id].expected, node.facts.capacity
+            used = self._used[node.id].expected
+            capacity = node.facts.capacity
             known = score.share(used.cpu_milli, capacity.cpu_milli)
             known += score.share(used.memory_bytes, capacity.memory_bytes)
             self._use_of[node.id] = known
@@ -229,7 +230,8 @@ class Balance:
     def _gain(
         self, group: _Group, zones: _Zones, task: Task, source: Node, node: Node
     ) -> Move | None:
-        before, after = group.on_node[source.id], group.on_node.get(node.id, 0)
+        before = group.on_node[source.id]
+        after = group.on_node.get(node.id, 0)
         in_zones = zones.gain(source.id, node.id)
         on_nodes = 2 * (before - after - 1)
         use, least = self._use_gain(group.spec.resources.expected, source, node)
@@ -248,10 +250,8 @@ class Balance:
             for endpoint, sign in ((source, -1), (node, 1)):
                 capacity = getattr(endpoint.facts.capacity, kind)
                 used = getattr(self._used[endpoint.id].expected, kind)
-                before, after = (
-                    score.share(used, capacity),
-                    score.share(used + sign * amount, capacity),
-                )
+                before = score.share(used, capacity)
+                after = score.share(used + sign * amount, capacity)
                 gain += before * before - after * after
                 moved += abs(after - before)
         return gain, GAP * moved

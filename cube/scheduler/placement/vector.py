@@ -58,7 +58,8 @@ def policy_cost(
     `powers()` and `growth` are (CPU, memory) pairs of precomputed score.power values. `powers()` is
     for the nodes' current utilisation, and `growth` is for the utilisation that the task adds.
     """
-    shape, need = used[0].shape, demand.need.expected
+    shape = used[0].shape
+    need = demand.need.expected
 
     def shares() -> tuple[Floats, Floats]:
         return share(used[0], capacity[0]), share(used[1], capacity[1])

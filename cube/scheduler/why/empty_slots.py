@@ -38,7 +38,8 @@ KEPT_ROOM = "its free capacity is reserved for the failover of a volume with max
 
 def unplaced(view: GroupView, request: PlacementRequest) -> Explanation:
     """Explain why slots have not been placed, listing the obstacles on each node."""
-    slots, count = request.slots, task_count(request.slots)
+    slots = request.slots
+    count = task_count(request.slots)
     explained = _nodes(view, request)
     if preempted := _preempted_tasks(view):
         detail = f"stopping {', '.join(preempted)} to free resources"
@@ -94,7 +95,8 @@ def _nodes(view: GroupView, request: PlacementRequest) -> list[NodeExplanation]:
     if request.only_on:
         only = set(request.only_on)
         nodes = [node for node in nodes if node.id in only]
-    held, firm = reservations(view.state), Room(view.state).firm(request)
+    held = reservations(view.state)
+    firm = Room(view.state).firm(request)
     writers = Writers(view.state, view.now_ms).writers_by_node(request)
     return [
         NodeExplanation(
@@ -136,7 +138,8 @@ def _held(
 def _kept(
     view: GroupView, request: PlacementRequest, node: Node, room: Resources | None
 ) -> list[Reason]:
-    need, free = request.spec.resources, view.state.free(node)
+    need = request.spec.resources
+    free = view.state.free(node)
     if room is None or not need.fits_in(free) or need.fits_in(free - room):
         return []
     return [Reason(Obstacle.KEPT, KEPT_ROOM)]
@@ -215,11 +218,14 @@ def tally(explained: Sequence[NodeExplanation]) -> str:
 
 def waiting(view: GroupView, wait: Waiting) -> Iterator[Explanation]:
     """Explain why slots are waiting for a task."""
-    cause, detail, slots = wait.cause, wait.detail, wait.slots
+    cause = wait.cause
+    detail = wait.detail
+    slots = wait.slots
     count = task_count(slots)
     are = "is" if len(slots) == 1 else "are"
     left = format_duration(max(0, wait.until_ms - view.now_ms))
-    kind, have = ExplanationKind.WAITING, ""
+    kind = ExplanationKind.WAITING
+    have = ""
     hints: tuple[str, ...] = ()
     match cause:
         case WaitCause.DEPENDS_ON:
@@ -231,16 +237,15 @@ def waiting(view: GroupView, wait: Waiting) -> Iterator[Explanation]:
         case WaitCause.IMPORT:
             summary = f"{count} {are} waiting: volume {detail} is being imported"
         case WaitCause.VOLUME:
-            kind, hints = (
-                ExplanationKind.UNPLACED,
-                ("mount only volumes that are on the same node",),
-            )
+            kind = ExplanationKind.UNPLACED
+            hints = ("mount only volumes that are on the same node",)
             summary = f"{count} cannot be placed: {detail}"
         case WaitCause.VOLUME_LOST:
             yield _lost_volumes(view, slots)
             return
         case WaitCause.ON_PARTITION:
-            summary, have = detail, left if wait.until_ms else ""
+            summary = detail
+            have = left if wait.until_ms else ""
             hints = tuple(restore_hints(view, slots))
             if wait.until_ms:
                 is_new = not any(number in view.slots for number in slots)
@@ -293,7 +298,8 @@ def _lost_volumes(view: GroupView, slots: Sequence[int]) -> Explanation:
 
 def _in_rollout(view: GroupView, slots: Sequence[int]) -> Explanation:
     deployment = view.job.deployment
-    count, are = task_count(slots), "is" if len(slots) == 1 else "are"
+    count = task_count(slots)
+    are = "is" if len(slots) == 1 else "are"
     name = deployment_id(view.job.name, view.job.version)
     summary = f"{count} {are} queued in the rollout of {name}"
     hints: tuple[str, ...] = ()
@@ -339,7 +345,8 @@ def _given_up(view: GroupView, slots: Sequence[int]) -> Iterator[Explanation]:
         yield view.make(stopped, ExplanationKind.STOPPED, summary, hints=[hint])
     if not failed:
         return
-    failure, name = view.last_failure(failed, LAST), view.task_name(failed)
+    failure = view.last_failure(failed, LAST)
+    name = view.task_name(failed)
     hints = [*view.advice(failure, name)]
     if all(stays_ended(view.group, last[number]) for number in failed):
         summary = f"{task_count(failed)} failed and will not be restarted: {failure_text(failure)}"

@@ -129,7 +129,8 @@ def _older_than_network(
     state: ClusterState, job: Job, name: str, tasks: list[Task]
 ) -> Iterator[Explanation]:
     for task in tasks:
-        node, group = state.nodes.get(task.node_id), state.group_of(task)
+        node = state.nodes.get(task.node_id)
+        group = state.group_of(task)
         if task.number or node is None or group is None or not in_mesh(state.settings, node):
             continue
         if group.driver is DriverName.DOCKER and not group.docker.network_mode:

@@ -151,7 +151,8 @@ def misplaced(view: GroupView, work: JobWork) -> Iterator[Explanation]:
             grouped.setdefault(key, []).append(entry.task.slot)
     for (node_id, obstacle, stays, is_stuck), slots in grouped.items():
         verb_forms = ("stays on", "stay on") if stays else ("is moving off", "are moving off")
-        name, after = view.state.nodes[node_id].name, f"; {stays}" if stays else ""
+        name = view.state.nodes[node_id].name
+        after = f"; {stays}" if stays else ""
         yield view.make(
             sorted(slots),
             ExplanationKind.UNPLACED if is_stuck else ExplanationKind.WAITING,
@@ -226,7 +227,8 @@ def _pulling(view: GroupView, pulls: list[AwaitedPull]) -> Explanation:
 
 def _why_not_yet(view: GroupView, held: list[Task]) -> tuple[str, list[str]]:
     """Return why outdated tasks have not been replaced yet, with hints for unblocking the rollout."""
-    deployment, count = view.job.deployment, task_count(held)
+    deployment = view.job.deployment
+    count = task_count(held)
     runs = "runs" if len(held) == 1 else "run"
     name = "" if deployment is None else deployment_id(view.job.name, deployment.version)
     if deployment is not None and deployment.holds:

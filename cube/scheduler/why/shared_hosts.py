@@ -28,7 +28,8 @@ def shared_hosts(
         evident = peers.evident_quorums(job.spec, names)
         for quorum in _sets(names, evident):
             homes = peers.homes_of(state, job, quorum)
-            counts, size = Counter(homes.values()), len(peers.members_of(job.spec, quorum))
+            counts = Counter(homes.values())
+            size = len(peers.members_of(job.spec, quorum))
             for node_id, count in sorted(counts.items()):
                 if count < 2 or only not in (None, node_id) or node_id not in state.nodes:
                     continue

@@ -49,7 +49,8 @@ def describe_outlook(
 
     Return "" unless the set's node is gone and there is a copy.
     """
-    copy, home = watched.copy, watched.home
+    copy = watched.copy
+    home = watched.home
     if copy is None or not watched.is_home_gone:
         return ""
     holder = state.name_of_node(copy.node_id)
@@ -75,7 +76,8 @@ def describe_outlook(
 def _last_failure(state: ClusterState, watched: WatchedSet) -> str:
     """Return why the last attempt to fail over to the current copy failed, or ""."""
     assert watched.copy is not None
-    node_id, name = watched.volume_set.node_id, watched.volume_set.named_volumes[0]
+    node_id = watched.volume_set.node_id
+    name = watched.volume_set.named_volumes[0]
     for one in reversed(state.storage.operations):
         is_own = one.request.kind is OperationKind.FAILOVER and one.uses(node_id, name)
         if is_own and one.failure is not None and one.step_at_ms >= watched.copy.at_ms:
@@ -128,7 +130,8 @@ def standby_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> st
 
 
 def _describe_unfit(state: ClusterState, watched: WatchedSet, now_ms: int) -> str:
-    standby, volume_set = watched.standby, watched.volume_set
+    standby = watched.standby
+    volume_set = watched.volume_set
     if standby is None or watched.is_home_gone or not any(slots_in_use(state, volume_set)):
         return ""
     target = state.nodes[standby.target]
@@ -175,7 +178,8 @@ def _home_status(state: ClusterState, watched: WatchedSet) -> str:
 
 def standby_warnings(state: ClusterState, now_ms: int) -> list[str]:
     """Return a bounded number of warnings about failovers and standbys, most urgent first."""
-    waiting, troubled = [], []
+    waiting = []
+    troubled = []
     for one in watched_sets(state, now_ms):
         if not one.is_used:
             continue

@@ -152,7 +152,8 @@ class _Search:
             yield Remedy(_facts(node, drivers=drivers), description, (REPAIR, 0))
 
     def permissions(self) -> Iterator[Remedy]:
-        name, required = self.group.driver.value, filters.selector_of(self.group).permissions
+        name = self.group.driver.value
+        required = filters.selector_of(self.group).permissions
         for node in self.only(Obstacle.NOT_ALLOWED)[:PER_KIND_MAX]:
             info = node.facts.drivers[name]
             permissions = sorted({*info.attributes.get(ALLOW, "").split(","), *required} - {""})
@@ -205,14 +206,17 @@ class _Search:
             best = max(
                 both, key=lambda obstacles: (self._least_share(obstacles), obstacles.node.name)
             )
-            free, count = self.state.free(best.node), len(self.request.slots)
+            free = self.state.free(best.node)
+            count = len(self.request.slots)
             yield from self._reduced(
                 {kind: _amount(free, kind) // count for kind in ("cpu", "memory", "disk")}
             )
 
     def _reduced(self, limits: dict[str, int]) -> Iterator[Remedy]:
         need = self.group.resources
-        values, description, size = {}, [], 0
+        values = {}
+        description = []
+        size = 0
         for kind, value in limits.items():
             if value >= _amount(need, kind):
                 continue
@@ -232,7 +236,8 @@ class _Search:
 
     def _largest(self, kind: str, nodes: Sequence[Node]) -> int:
         """Return the largest resource reservation that lets all tasks fit on these nodes, or 0."""
-        low, high = 0, _amount(self.group.resources, kind)
+        low = 0
+        high = _amount(self.group.resources, kind)
         frees = [_amount(self.state.free(node), kind) for node in nodes]
         capacities = [self._fit(node, without=kind) for node in nodes]
         while low < high:
@@ -252,7 +257,8 @@ class _Search:
 
         The scarcest resource determines the result.
         """
-        free, need = self.state.free(obstacles.node), self.group.resources
+        free = self.state.free(obstacles.node)
+        need = self.group.resources
         return min(
             max(0, _amount(free, kind)) * 1000 // max(1, _amount(need, kind))
             for kind in obstacles.codes
@@ -260,7 +266,8 @@ class _Search:
 
     def constraints(self) -> Iterator[Remedy]:
         """Yield remedies that remove one constraint or allow one more value in a constraint."""
-        placement, homes = self.group.placement, self._current_nodes()
+        placement = self.group.placement
+        homes = self._current_nodes()
         path = self.spelling.group(self.request.group, "placement.constraints")
         for number, constraint in enumerate(placement.constraints):
             rest = placement.constraints[:number] + placement.constraints[number + 1 :]
@@ -289,7 +296,8 @@ class _Search:
 
     def _current_nodes(self) -> set[NodeId]:
         """Return the nodes that run live tasks for these slots but no longer suit the task group."""
-        slots, tasks = set(self.request.slots), self.state.tasks_of_job(self.job.id)
+        slots = set(self.request.slots)
+        tasks = self.state.tasks_of_job(self.job.id)
         return {
             t.node_id for t in tasks if t.group == self.request.group and t.slot in slots and t.live
         }
@@ -457,7 +465,8 @@ class _Search:
         if any(port.host for port in group.ports.values()):
             count = 1
         count = min(count, each) if each else count
-        need, labels = group.resources, {}
+        need = group.resources
+        labels = {}
         for constraint in group.placement.constraints:
             label = _label_for(constraint)
             if label is not None:

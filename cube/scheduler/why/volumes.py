@@ -87,7 +87,8 @@ def _failover_hints(view: GroupView, volume: Volume) -> list[str]:
 
 
 def _restore_hint(view: GroupView, volume: Volume) -> str:
-    state, name = view.state, volume.name
+    state = view.state
+    name = volume.name
     for operation in state.storage.active():
         if operation.request.kind is OperationKind.RESTORE and operation.uses(volume.node_id, name):
             target = state.name_of_node(operation.request.target)
@@ -127,7 +128,8 @@ def awaiting_peers(state: ClusterState, job: Job, now_ms: int) -> Iterator[Expla
     for node_id in sorted(draining_nodes(state)):
         for volume_set, request in possible_moves(state, node_id, now_ms, seed=""):
             turn = awaited_turn(state, volume_set, now_ms)
-            name, node = request.names[0], state.name_of_node(node_id)
+            name = request.names[0]
+            node = state.name_of_node(node_id)
             moves = [one.request for one in state.storage.active() if one.uses(node_id, name)]
             is_manual = any(one.kind is OperationKind.MOVE and not one.for_drain for one in moves)
             if turn is None or turn.task.job_id != job.id or is_manual:
@@ -155,7 +157,8 @@ def held(view: GroupView) -> Iterator[Explanation]:
         if (operation := holding_move(view, task)) is not None:
             grouped.setdefault(operation, []).append(task.slot)
     for operation, slots in grouped.items():
-        name, target = operation.request.names[0], view.state.name_of_node(operation.request.target)
+        name = operation.request.names[0]
+        target = view.state.name_of_node(operation.request.target)
         detail = f"the last changes to volume {name} are being copied to {target}"
         yield view.make(
             sorted(slots),

@@ -37,11 +37,15 @@ from cube.model.network.floating import AddressReport, Hindrance
 T = TypeVar("T")
 
 # RFC 5227 waits for seconds, but the site is down meanwhile, and wired hosts answer at once.
-PROBES, PROBE_S = 3, 0.1
+PROBES = 3
+PROBE_S = 0.1
 ADD_S = 2.0  # includes the start of the process that adds the address
 PACKET_BYTES_MAX = 64
 
-_SIOCGIFFLAGS, _IFF_BROADCAST, _IFF_RUNNING, _IFF_NOARP = 0x8913, 0x2, 0x40, 0x80
+_SIOCGIFFLAGS = 0x8913
+_IFF_BROADCAST = 0x2
+_IFF_RUNNING = 0x40
+_IFF_NOARP = 0x80
 # Each host has these networks to itself, even if their ranges are the same.
 _LOCAL_BRIDGE = re.compile(r"docker|br-[0-9a-f]{12}|cbr-|podman|cni-podman|virbr")
 

@@ -173,7 +173,8 @@ def _in_order(requests: Sequence[SiteRequest], log: _Log) -> Iterator[SiteReques
 
 def _line_starts(data: bytes, group: str) -> list[int]:
     """Return the offsets of the lines of a group's requests, and then the end of the last line."""
-    starts, offset = [], 0
+    starts = []
+    offset = 0
     for line in data.split(b"\n")[:-1]:
         if not group or any(request.group == group for request in _decoded(line)):
             starts.append(offset)

@@ -40,7 +40,8 @@ def _opened(path: Path) -> Iterator[int | None]:
         return
     with contextlib.ExitStack() as stack:
         stack.callback(os.close, handle)
-        found, fd = os.fstat(handle), None
+        found = os.fstat(handle)
+        fd = None
         if stat.S_ISREG(found.st_mode) and found.st_nlink <= 1:
             fd = os.open(f"/proc/self/fd/{handle}", os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
             stack.callback(os.close, fd)
@@ -60,7 +61,8 @@ class CaddySpool:
     def __init__(self, data_dir: Path) -> None:
         root = data_dir / "proxy"
         self._directory = root / "admin"
-        self._claims_file, self._position_file = root / "claims.json", root / "position"
+        self._claims_file = root / "claims.json"
+        self._position_file = root / "position"
         self._saved_claims: Sequence[Claim] | None = None
         self._position = _START
 
@@ -111,7 +113,8 @@ class CaddySpool:
         if checksum != zlib.crc32(head):
             if offset:
                 _log.warning("requests_skipped cause=the proxy deleted them before they were read")
-            checksum, offset = zlib.crc32(head), 0
+            checksum = zlib.crc32(head)
+            offset = 0
         data = os.pread(fd, size_bytes, offset)
         # The last line may still be incomplete. One that fills the whole buffer is skipped.
         end = data.rfind(b"\n") + 1 or (size_bytes if len(data) == size_bytes else 0)

@@ -30,9 +30,11 @@ NAMED_MAX = 3  # maximum host names listed in an error message
 _DAY_MS = 86_400_000
 # A new certificate is created every month and is valid for three more months. It is backdated by a
 # month to allow for slow clocks.
-PERIOD_MS, PERIODS = 30 * _DAY_MS, 4
+PERIOD_MS = 30 * _DAY_MS
+PERIODS = 4
 # a fixed start date (2025) keeps the CA identical on all nodes
-CA_FROM_MS, CA_YEARS = 1_735_689_600_000, 50
+CA_FROM_MS = 1_735_689_600_000
+CA_YEARS = 50
 # The order of the P-256 group.
 _ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
 _CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----\s*")
@@ -108,7 +110,8 @@ def read(pem: bytes, host: str) -> Certificate:
 
     Error messages never quote the key. See cube.sites.core.proxy_interface.SiteCertificates.
     """
-    chain, found = _CERTIFICATE.findall(pem), _KEY.search(pem)
+    chain = _CERTIFICATE.findall(pem)
+    found = _KEY.search(pem)
     if not chain:
         raise BadPacket("no certificate found (expected BEGIN CERTIFICATE)")
     if found is None:

@@ -20,7 +20,8 @@ from cube.sites.core.site_claims import SiteClaims
 
 SPOOL_NAME = "requests"  # the proxy appends `.log`, or a time and `.log` after a rotation
 # The proxy's own files only have to last until the agent reads them. They hold 100,000 requests.
-SPOOL_FILE_MIB, SPOOL_FILES_MAX = 8, 4
+SPOOL_FILE_MIB = 8
+SPOOL_FILES_MAX = 4
 PATH_CHARS_MAX = 400
 FIELD_CHARS_MAX = 300
 CLIENT_LEFT = 499  # the status that nginx logs if the client did not wait for the response

@@ -20,7 +20,8 @@ def site_view(state: ClusterState, name: str, now_ms: int) -> SiteView:
     """
     if own := users_secret(state, name):
         return SiteView(name, "own", f"from secret {own.name}")
-    secret, certificate = secret_of(state, name), state.certificates.get(name)
+    secret = secret_of(state, name)
+    certificate = state.certificates.get(name)
     is_off = state.settings.certificates.acme == OFF
     if certificate is not None and secret is not None and certificate.until_ms > now_ms:
         problem = "ingress_acme is off" if is_off else _problem(certificate, now_ms)
@@ -59,7 +60,8 @@ def explain_certificates(state: ClusterState, now_ms: int, job: Job) -> list[Exp
     explanations = []
     for group, spec in sorted(reported_groups(state, job).items()):
         for name in names_of(spec):
-            certificate, view = state.certificates.get(name), site_view(state, name, now_ms)
+            certificate = state.certificates.get(name)
+            view = site_view(state, name, now_ms)
             if certificate is None or view.state == "own" or not _problem(certificate, now_ms):
                 continue
             summary = f"certificate of {name}: {view.certificate}"

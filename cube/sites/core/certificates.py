@@ -22,11 +22,13 @@ from cube.model.network.ingress import is_wildcard, wildcard_of
 from cube.model.storage.stored_values import CERT, Stored, StoredKind, StoredRef
 
 # delay before retrying a rejected order; doubles with each rejection
-RETRY_MS, RETRY_MS_MAX = 3_600_000, 86_400_000
+RETRY_MS = 3_600_000
+RETRY_MS_MAX = 86_400_000
 RETRY_AFTER_MS_MAX = 7 * 86_400_000  # cap on the retry delay that an authority can request
 # Bounds on the interval between checks of a host name that does not point to this cluster. The
 # interval is a quarter of the time spent waiting so far.
-CHECK_INTERVAL_MS_MIN, CHECK_INTERVAL_MS_MAX = 5_000, 600_000
+CHECK_INTERVAL_MS_MIN = 5_000
+CHECK_INTERVAL_MS_MAX = 600_000
 # A name that is unreachable from this host may work from the internet, so order anyway after this
 # long.
 UNANSWERED_MS = 600_000

@@ -26,7 +26,8 @@ def certified_names(state: ClusterState) -> tuple[str, ...]:
 
 def reported_groups(state: ClusterState, job: Job) -> dict[str, GroupSpec]:
     """Return the job's groups for reports, which count the dashboard as a site of the proxy's job."""
-    groups, site = job.spec.groups, state.settings.ingress.dashboard_site
+    groups = job.spec.groups
+    site = state.settings.ingress.dashboard_site
     if job.name != INGRESS_JOB or not site:
         return groups
     name = min(groups)

@@ -36,7 +36,8 @@ def listing_problem(name: str, listing: Listing) -> str:
     """Return the reason why the challenge for `name` cannot be published, or ""."""
     is_alias = any(record.type is RecordType.CNAME for record in listing.records)
     why = listing.failure or ("it is a CNAME, which Cube does not follow" if is_alias else "")
-    place, wildcard = challenge_name(name), listing.wildcard
+    place = challenge_name(name)
+    wildcard = listing.wildcard
     if wildcard is not None and (hidden := hidden_from(wildcard.name, place)) != place:
         why = (
             f"the wildcard record {wildcard.name} would stop covering {hidden}, "

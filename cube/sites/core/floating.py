@@ -34,11 +34,13 @@ TERM_MS = 4_500  # a lifetime of four seconds, which outlasts an election
 # The holder keeps the address while its agent restarts, because a move resets connections. If the
 # host dies meanwhile, the address is gone for the whole term, so the term is short unless no other
 # node could take over. The long one is the default of restart_grace.
-RESTART_TERM_MS, LONE_RESTART_TERM_MS = 15_000, 60_000
+RESTART_TERM_MS = 15_000
+LONE_RESTART_TERM_MS = 60_000
 RENEW_MS = 1_000
 # The kernel looks for expired addresses at most once a second (check_lifetime in devinet.c), and
 # its timers may be late by an eighth of their length.
-KERNEL_LATE_MS, TIMER_LATE_DIVISOR = 1_100, 8
+KERNEL_LATE_MS = 1_100
+TIMER_LATE_DIVISOR = 8
 TURN_MS, TURNS_MAX = 500, 4  # how long each node leaves to the better ones to take the address
 INSPECT_MS = 3_000
 PROBE_MS = 30_000  # how often the holder asks the LAN, and then announces the address again
@@ -128,18 +130,22 @@ class Claimant:
     def leave(self, state: ClusterState) -> None:
         """Decide once whether this is a restart, since a late registration would clear the mark."""
         me = state.nodes.get(self._node_id)
-        self._is_leaving, self._is_restarting = True, bool(me and me.restarting_until_ms)
+        self._is_leaving = True
+        self._is_restarting = bool(me and me.restarting_until_ms)
 
     def next_step(self, state: ClusterState, now_ms: int) -> Wait | Inspect | Hold | Release:
         """Return what to do now. Call this again after carrying out any step but Wait."""
-        lease, address = state.address_lease, state.settings.ingress.address
+        lease = state.address_lease
+        address = state.settings.ingress.address
         is_probed, self._is_probed = self._is_probed, False
         self._observe(lease, address, now_ms)
-        is_mine, me = lease.holder == self._node_id, state.nodes.get(self._node_id)
+        is_mine = lease.holder == self._node_id
+        me = state.nodes.get(self._node_id)
         if me is None:
             return Wait()
         if is_mine and self._must_release(state, now_ms):
-            self._until_ms, self._give_way_at_ms = 0, now_ms + GIVE_WAY_PAUSE_MS
+            self._until_ms = 0
+            self._give_way_at_ms = now_ms + GIVE_WAY_PAUSE_MS
             return Release(LeaseAddress(lease.address, me.id, 0, lease.serial))
         if self._is_leaving:
             is_due = is_mine and self._is_restarting and now_ms < self._until_ms <= now_ms + TERM_MS
@@ -166,7 +172,8 @@ class Claimant:
             self.report = None
         if lease == self._seen:
             return
-        self._seen, self._seen_ms = lease, now_ms
+        self._seen = lease
+        self._seen_ms = now_ms
         is_in_use = self.report is not None and self.report.hindrance is Hindrance.IN_USE
         if is_in_use and lease.holder not in (None, self._node_id):
             self.report = AddressReport(address)  # it was the holder that answered
@@ -191,18 +198,23 @@ class Claimant:
         return Hold(command, now_ms + term_ms, self._announcements > 0)
 
     def on_inspected(self, step: Inspect, report: AddressReport, now_ms: int) -> None:
-        self.report, self._inspect_at_ms = report, now_ms + INSPECT_MS
+        self.report = report
+        self._inspect_at_ms = now_ms + INSPECT_MS
         if step.probes:
-            self._is_probed, self._probe_at_ms = True, now_ms + PROBE_MS
+            self._is_probed = True
+            self._probe_at_ms = now_ms + PROBE_MS
             self._announcements = ANNOUNCEMENTS
 
     def on_added(self, step: Hold, now_ms: int) -> None:
-        self._until_ms, self._is_short = step.until_ms, step.until_ms <= now_ms + TERM_MS
+        self._until_ms = step.until_ms
+        self._is_short = step.until_ms <= now_ms + TERM_MS
         self._renew_at_ms = step.until_ms - TERM_MS + RENEW_MS
-        self._announcements, self._failures = max(0, self._announcements - 1), 0
+        self._announcements = max(0, self._announcements - 1)
+        self._failures = 0
 
     def on_not_added(self, step: Hold, cause: str, now_ms: int) -> None:
-        self._renew_at_ms, self._failures = 0, self._failures + 1
+        self._renew_at_ms = 0
+        self._failures = self._failures + 1
         if self._failures >= FAILURES_MAX:
             self.report = AddressReport(step.command.address, Hindrance.FAILED, cause)
             self._inspect_at_ms = now_ms + FAILED_PAUSE_MS
@@ -233,7 +245,8 @@ def _restart_term_ms(state: ClusterState, holder: NodeId) -> int:
 
 def _turn(state: ClusterState, me: Node) -> int:
     """Return the number of nodes that should try to take the address before this one."""
-    standings, address = _standings(state), state.settings.ingress.address
+    standings = _standings(state)
+    address = state.settings.ingress.address
 
     def order(node: Node) -> tuple[bool, int, str]:
         return node.id == state.address_lease.node_id, standings[node.id], node.name

@@ -20,7 +20,8 @@ AMBIGUOUS_PATH: Handler = {
 
 # Caddy can match and replace text in a header, so redirects use this one as a variable.
 _URL_HEADER = "Cube-Url"
-_URL, _QUERY = f"{{http.request.header.{_URL_HEADER}}}", "{http.request.uri.query}"
+_URL = f"{{http.request.header.{_URL_HEADER}}}"
+_QUERY = "{http.request.uri.query}"
 # A replacement can multiply a URL's length, so URLs of 8,000 characters or more are rejected. RE2
 # limits each repetition to 1,000.
 _LONG_URL = "^" + ".{1000}" * 8

@@ -17,7 +17,8 @@ from cube.sites.core.middleware_config import AMBIGUOUS_PATH
 # Caddy's matchers do not see the path as it was written, unless it is copied to a header.
 _HEADER = "Cube-Target"
 # Some services decode twice, take a backslash for a slash, or drop `;parameters` from a segment.
-_SLASH, _DOT = r"(/|\\|%(25)*(2f|5c))", r"(\.|%(25)*2e)"
+_SLASH = r"(/|\\|%(25)*(2f|5c))"
+_DOT = r"(\.|%(25)*2e)"
 _DOT_SEGMENT = rf"(?i)^[^?]*{_SLASH}{_DOT}{_DOT}?({_SLASH}|[;?]|%(25)*(00|23|3b|3f)|$)"
 
 

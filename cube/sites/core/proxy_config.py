@@ -69,7 +69,9 @@ ADMIN_HOST = "cube"  # Host header for requests to the proxy's admin socket
 CHALLENGES_PATH = "/.well-known/acme-challenge/"
 # How long the proxy retries a request while all of the site's tasks are unreachable, such as while
 # a task is being replaced. A last replica may use up HANDOVER_MS_MAX of this before it stops.
-TRY_FOR, TRY_EVERY, DIAL_TIMEOUT = "10s", "100ms", "3s"
+TRY_FOR = "10s"
+TRY_EVERY = "100ms"
+DIAL_TIMEOUT = "3s"
 # A stopping task waits until the proxies have closed their connections, so idle ones must not last.
 _POOL = {"idle_timeout": "500ms", "max_idle_conns_per_host": 256}
 # The requests that the proxy repeats if a reused connection turns out to be dead. Any other request
@@ -271,7 +273,8 @@ def _sticky(
 def _service_upstream(state: ClusterState, node: Node | None, job: Job, target: Target) -> str:
     """Return the service's address and port, or "" if the proxy cannot use them for the target."""
     is_in_mesh = node is not None and in_mesh(state.settings, node)
-    name, port = target.group, target.port.service_number
+    name = target.group
+    port = target.port.service_number
     if uses_image_port(newest_group(job, name)):
         # If no task is healthy, the others supply the port, so that a restart reloads no proxy.
         ports = {task.image_port for task, _ in target.serving} or _image_ports(state, job, name)
@@ -287,7 +290,8 @@ def _image_ports(state: ClusterState, job: Job, name: str) -> set[int]:
 
 def _task_upstream(state: ClusterState, node: Node | None, task: Task, port_name: str) -> str:
     """Return host:port for a task's port, or "" if it has none. No name means the image's port."""
-    range_, task_node = state.settings.network.range, state.nodes.get(task.node_id)
+    range_ = state.settings.network.range
+    task_node = state.nodes.get(task.node_id)
     is_in_mesh = node is not None and in_mesh(state.settings, node)
     if not port_name and task_node is not None and is_in_mesh and task.number and task.image_port:
         return f"{task_address(range_, task_node.number, task.number)}:{task.image_port}"
@@ -391,7 +395,8 @@ def _challenge_route() -> dict[str, object]:
 
     Files are used because changing the configuration would close WebSockets in Caddy 2.6.
     """
-    root, name = f"{DIRECTORY}/{CHALLENGES}", "{http.request.uri.path.file}"
+    root = f"{DIRECTORY}/{CHALLENGES}"
+    name = "{http.request.uri.path.file}"
     return {
         "match": [{"path": [f"{CHALLENGES_PATH}*"], "file": {"root": root, "try_files": [name]}}],
         "handle": [
@@ -472,7 +477,8 @@ def _proxy(site: Site, trusted_proxies: Sequence[str], *, is_pooled: bool) -> di
     addresses: Iterable[str] = map(_expiring, site.upstreams) if is_pooled else site.upstreams
     balancing: dict[str, object] = {"try_duration": TRY_FOR, "try_interval": TRY_EVERY}
     if site.sticky:
-        addresses, balancing["selection_policy"] = site.sticky.upstreams, site.sticky.policy
+        addresses = site.sticky.upstreams
+        balancing["selection_policy"] = site.sticky.policy
     proxy: dict[str, object] = {
         "handler": "reverse_proxy",
         "upstreams": [{"dial": address} for address in addresses],

@@ -46,7 +46,8 @@ def next_step(state: ClusterState, idle_ms: int, new_id: JobId) -> SubmitJob | D
     4 are overwritten. An unmodified job uses the image in the cluster settings and is deleted after
     the last site is removed.
     """
-    job, image = state.job_named(INGRESS_JOB), state.settings.ingress.source
+    job = state.job_named(INGRESS_JOB)
+    image = state.settings.ingress.source
     if job is not None and not is_trusted(state, job, job.versions[-1]):
         return _replacement(job, ingress_job(image), new_id)
     if not owners(state.jobs) and not state.settings.ingress.dashboard_site:

@@ -24,12 +24,14 @@ _ERRORS_OF_ONE_NAME = (DnsError.DELEGATED, DnsError.REJECTED, DnsError.NOT_APPLI
 
 def name_views(state: ClusterState) -> list[DnsNameView]:
     """Return the names of all sites, and those of removed sites whose records are left."""
-    settings, sites = state.settings.ingress.dns, record_names(state)
+    settings = state.settings.ingress.dns
+    sites = record_names(state)
     views = []
     for name in sorted(sites.union(filter(settings.covers, state.dns_names))):
         known = state.dns_names.get(name, DnsName()) if settings.covers(name) else DnsName()
         status, message = _status(state, name, known, is_site=name in sites)
-        foreign, wildcard = known.foreign, known.foreign_wildcard
+        foreign = known.foreign
+        wildcard = known.foreign_wildcard
         views.append(DnsNameView(name, status, message, known.kept, foreign, known.ttl_s, wildcard))
     return views
 

@@ -45,10 +45,12 @@ FORGET_MS = 300_000  # in case the site's job is submitted again
 ADDRESSES_MAX = 16  # of each type, so that an answer fits in one packet
 FOREIGN_MAX = 32  # foreign records remembered for each name
 # How many names fit in CALL_TIMEOUT_S. A hosted provider may need two seconds for each.
-HOSTED_NAMES_MAX, RFC2136_NAMES_MAX = 10, 40
+HOSTED_NAMES_MAX = 10
+RFC2136_NAMES_MAX = 40
 CHECK_MS = 600_000  # between two readings of a name, to notice changes by others
 # This is the longest wait after a failure, and the time until a name with foreign records is read.
-RETRY_MS_MIN, RETRY_MS_MAX = 2_000, 60_000
+RETRY_MS_MIN = 2_000
+RETRY_MS_MAX = 60_000
 # The previous leader's last call may still change records for this long.
 SETTLE_MS = int(CALL_TIMEOUT_S * 1000) + 5_000
 
@@ -90,7 +92,8 @@ def wanted(kept: Collection[Record], addresses: Addresses) -> set[Record]:
 
 def change_for(name: str, known: DnsName, addresses: Addresses | None) -> Change | None:
     """Return the change that the name needs, if any. `addresses` is None if its site is gone."""
-    kept, foreign = set(known.kept), known.foreign
+    kept = set(known.kept)
+    foreign = known.foreign
     if addresses is None:
         return Change(name, remove=known.kept) if kept else None
     if foreign and (not kept or any(record.type is RecordType.CNAME for record in foreign)):
@@ -155,7 +158,8 @@ class RecordPlanner:
 
     def observe(self, state: ClusterState, now_ms: int) -> None:
         """Take note of the state. Call this before the other methods, and about once a second."""
-        settings, secret = state.settings.ingress.dns, state.stored.get(_SECRET_KEY)
+        settings = state.settings.ingress.dns
+        secret = state.stored.get(_SECRET_KEY)
         if not are_same(inputs := (state.jobs, state.settings), self._site_inputs):
             self._site_inputs = inputs
             self._sites = set(filter(settings.covers, record_names(state)))
@@ -167,29 +171,36 @@ class RecordPlanner:
             n for n, at_ms in self._gone_since_ms.items() if now_ms - at_ms >= FORGET_MS
         }
         if (access := (settings, secret and secret.newest.fingerprint)) != self._access:
-            self._access, self._read_at_ms, self._retries = access, {}, {}
+            self._access = access
+            self._read_at_ms = {}
+            self._retries = {}
         if state.lookups is not self._lookups:
             for name, earlier in self._lookups.items():
                 if _has_lost_address(earlier, state.lookups.get(name)):
                     self._read_at_ms.pop(name, None)  # somebody may have deleted a record
             self._lookups = state.lookups
         if (addresses := self._judge(state, now_ms)) != self._addresses:
-            self._addresses, self._retries = addresses, {}
+            self._addresses = addresses
+            self._retries = {}
         stale_inputs = (addresses, self._sites, self._expired, state.dns_names)
         if stale_inputs != self._stale_inputs:
             self._stale_inputs = stale_inputs
             self._stale = [name for name, one in state.dns_names.items() if self._change(name, one)]
 
     def _judge(self, state: ClusterState, now_ms: int) -> Addresses:
-        found, before = obstacles(state), self._standings
+        found = obstacles(state)
+        before = self._standings
         self._standings = {
             id_: _next_standing(before.get(id_), found.get(id_), now_ms) for id_ in state.nodes
         }
         records = node_records(state.nodes)
-        proven, serving, tolerated = set[Record](), set[Record](), set[Record]()
+        proven = set[Record]()
+        serving = set[Record]()
+        tolerated = set[Record]()
         for node_id, record in records.items():
             obstacle, since_ms, is_planned = self._standings[node_id]
-            node, age_ms = state.nodes[node_id], now_ms - since_ms
+            node = state.nodes[node_id]
+            age_ms = now_ms - since_ms
             if obstacle is None:
                 serving.add(record)
                 has_failed = node.dns_until_ms and not is_planned
@@ -208,7 +219,8 @@ class RecordPlanner:
 
     def forgotten(self, state: ClusterState) -> tuple[str, ...]:
         """Return the names that no site uses, and that have no records left for Cube to remove."""
-        covers, names = state.settings.ingress.dns.covers, state.dns_names
+        covers = state.settings.ingress.dns.covers
+        names = state.dns_names
         found = tuple(
             name
             for name in sorted(self._gone_since_ms)
@@ -239,7 +251,8 @@ class RecordPlanner:
         self, state: ClusterState, listings: Mapping[str, Listing]
     ) -> tuple[list[DnsReport], list[Change]]:
         """Return the reports to commit, and the changes that may be made once they are committed."""
-        reports, changes = [], []
+        reports = []
+        changes = []
         for name, listing in listings.items():
             known = state.dns_names.get(name, DnsName())
             report = report_of(name, state.dns_names, listing)
@@ -260,7 +273,8 @@ class RecordPlanner:
             if listing.failure is not None:
                 wait_ms = self._retries.get(name, (0, 0))[1] * 2
                 wait_ms = min(max(wait_ms, RETRY_MS_MIN), RETRY_MS_MAX)
-                self._retries[name], self._read_at_ms[name] = (now_ms + wait_ms, wait_ms), 0
+                self._retries[name] = (now_ms + wait_ms, wait_ms)
+                self._read_at_ms[name] = 0
                 continue
             self._retries[name] = (now_ms + RETRY_MS_MIN, 0)  # in case another program undoes it
             self._read_at_ms[name] = now_ms + (RETRY_MS_MAX if known.foreign else CHECK_MS)

@@ -133,7 +133,8 @@ class JobRouter:
         for version, sites in self._sites.items():
             groups = self._groups[version]
             if site := covering_site(sites, place):
-                name, group = sites[site], groups[sites[site]]
+                name = sites[site]
+                group = groups[sites[site]]
                 steps = tuple(step for step in group.middlewares if step.applies_to(str(site)))
                 if is_behind_proxy(self._job, name):
                     options = (group.ingress_tls, group.ingress_h2c, group.ingress_sticky_cookie)
@@ -151,7 +152,8 @@ class JobRouter:
 
     def _target(self, name: str, routes: list[Route]) -> Target:
         """Return the group's tasks that have one of these routes."""
-        job, tasks = self._job, self._tasks.get(name, [])
+        job = self._job
+        tasks = self._tasks.get(name, [])
         versions = {task.version for task in tasks}
         if name in job.spec.groups:
             versions.add(job.version)

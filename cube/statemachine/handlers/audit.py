@@ -16,7 +16,9 @@ from cube.model.security.audit import AuditNote
 from cube.model.units import plural
 from cube.statemachine.actors import named
 
-DONE, REFUSED, UNKNOWN = "done", "refused", "unknown"
+DONE = "done"
+REFUSED = "refused"
+UNKNOWN = "unknown"
 
 
 def audit_events(state: ClusterState, command: Command, outcome: Outcome) -> Iterator[AuditEvent]:
@@ -26,7 +28,8 @@ def audit_events(state: ClusterState, command: Command, outcome: Outcome) -> Ite
     caller's own token.
     """
     for note in command.notes:
-        verdict, reason = note.outcome, note.reason
+        verdict = note.outcome
+        reason = note.reason
         if not verdict:
             verdict = REFUSED if isinstance(outcome, Rejected) else DONE
             reason = outcome.message if isinstance(outcome, Rejected) else ""

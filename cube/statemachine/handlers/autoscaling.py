@@ -24,7 +24,8 @@ def autoscale(draft: Draft, body: c.AutoscaleGroup) -> Outcome:
     """Record the decision and set the count, unless the job has changed since it was made."""
     if body.term != draft.term:
         return stale_term(body.term, draft.term)
-    job, name = draft.job(body.job_id), body.group
+    job = draft.job(body.job_id)
+    name = body.group
     decision = replace(body.decision, at_ms=draft.now_ms)
     group = None if job is None or job.stopped else job.spec.groups.get(name)
     if (

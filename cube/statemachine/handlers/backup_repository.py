@@ -57,7 +57,8 @@ def _claim(draft: Draft, body: ClaimRepository) -> Outcome:
 def _record(draft: Draft, body: RecordRepositoryCheck) -> Outcome:
     if body.repository != draft.settings.volumes.repository:
         return Done(changed=False)
-    failure, previous = body.failure, draft.storage.check
+    failure = body.failure
+    previous = draft.storage.check
     passed_at_ms = draft.now_ms
     if failure is not None:
         failure = VolumeFailure(failure.code, failure.detail[:DETAIL_CHARS_MAX])
@@ -81,7 +82,8 @@ def _record(draft: Draft, body: RecordRepositoryCheck) -> Outcome:
 
 def _record_new(draft: Draft, body: RecordNewRepository) -> Outcome:
     """Record the repository as safe, unless it was initialised with an exposed password."""
-    safe, password = draft.storage.safe_repository_ids, draft.stored(_PASSWORD_KEY)
+    safe = draft.storage.safe_repository_ids
+    password = draft.stored(_PASSWORD_KEY)
     if safe is None or body.repository_id in safe or password is None:
         return Done(changed=False)
     newest = password.newest

@@ -41,7 +41,8 @@ def change(
 
 
 def _note_records(draft: Draft, body: c.NoteTxtRecords) -> Outcome:
-    known, values = draft.certificates.get(body.name), body.values[-TXT_VALUES_MAX:]
+    known = draft.certificates.get(body.name)
+    values = body.values[-TXT_VALUES_MAX:]
     if known is None:
         return Rejected(RejectReason.NOT_FOUND, f"{body.name} has no certificate order")
     if any([not 0 < len(value) <= ANSWER_CHARS_MAX for value in values]):

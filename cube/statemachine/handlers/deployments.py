@@ -174,7 +174,8 @@ def _replaces(job: Job, from_version: int, may_restore_groups: bool) -> bool:
     """
     base = job.spec_of(from_version)
     assert base is not None, "it is among the versions"
-    old, new = base.groups.keys(), job.spec.groups.keys()
+    old = base.groups.keys()
+    new = job.spec.groups.keys()
     if may_restore_groups and old - new and new - old:
         return True
     return any(

@@ -52,7 +52,8 @@ def _record(draft: Draft, body: RecordDnsNames) -> Outcome:
         return Rejected(RejectReason.CONFLICT, "the DNS settings have changed")
     names = {name: one for name, one in draft.dns_names.items() if name not in body.forgotten}
     of_nodes = node_records(draft.base.nodes)
-    added, removed = set[Record](), set[Record]()
+    added = set[Record]()
+    removed = set[Record]()
     for report in body.reports:
         before = names.get(report.name, DnsName())
         # A call that timed out may still add a node's address, so those claims outlast a listing.
@@ -76,7 +77,8 @@ def _record(draft: Draft, body: RecordDnsNames) -> Outcome:
     draft.dns_names = dict(sorted(names.items()))
     left = {record for one in names.values() for record in one.kept}
     for node in draft.every_node():
-        record, until_ms = of_nodes.get(node.id), node.dns_until_ms
+        record = of_nodes.get(node.id)
+        until_ms = node.dns_until_ms
         if record in removed:
             until_ms = max(_expiry_ms(draft), until_ms if record in left else 0)
         elif record in added and node.drain_deadline_ms is None:

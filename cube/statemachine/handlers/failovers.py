@@ -33,7 +33,8 @@ def _fence(draft: Draft, body: FenceFailover) -> Outcome:
         return Rejected(RejectReason.NOT_FOUND, f"there is no failover {body.id}")
     if operation.step is not OperationStep.COPYING:
         return Done(changed=False)
-    state, request = draft.base, operation.request
+    state = draft.base
+    request = operation.request
     if failure := late_failure(state, request):
         fail(draft, operation, failure)
         return Done()
@@ -53,7 +54,8 @@ def _fence(draft: Draft, body: FenceFailover) -> Outcome:
         last_seen_ms = stopped_by_ms = max(given_up_ms, copy.at_ms)
     shutdown = state.nodes[request.source].shutdown if request.source in state.nodes else None
     if shutdown is not None and copy is not None and shutdown.is_complete_copy(copy.at_ms):
-        last_seen_ms, stopped_by_ms = copy.at_ms, shutdown.stopped_by_ms
+        last_seen_ms = copy.at_ms
+        stopped_by_ms = shutdown.stopped_by_ms
     is_lossless = copy is not None and copy.in_sync
     is_allowed = is_lossless or _is_allowed(state, volume_set, last_seen_ms, stopped_by_ms)
     if request.is_automatic and not is_allowed:
@@ -70,10 +72,8 @@ def _is_allowed(
     state: ClusterState, volume_set: VolumeSet, last_seen_ms: int, stopped_by_ms: int
 ) -> bool:
     """Return True if the old tasks have certainly stopped, and the loss is within `max_loss`."""
-    copy, max_loss_ms = (
-        usable_copy(state, volume_set),
-        options_of_set(state, volume_set).max_loss_ms,
-    )
+    copy = usable_copy(state, volume_set)
+    max_loss_ms = options_of_set(state, volume_set).max_loss_ms
     if copy is None or not max_loss_ms or not stopped_by_ms:
         return False
     is_recent = last_seen_ms - copy.at_ms <= max_loss_ms

@@ -10,7 +10,8 @@ from cube.statemachine.draft import Draft
 
 def lease(draft: Draft, body: LeaseAddress) -> Outcome:
     """Replace the lease if it is the one that the node has seen. The node has checked the time."""
-    old, node = draft.address_lease, draft.node(body.node_id)
+    old = draft.address_lease
+    node = draft.node(body.node_id)
     if node is None:
         return Rejected(RejectReason.NOT_FOUND, f"there is no node {body.node_id}")
     if body.serial != old.serial:

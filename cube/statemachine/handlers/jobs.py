@@ -130,7 +130,8 @@ def _new_version(
     may_restore_groups: bool = False,
     is_rollback: bool = False,
 ) -> Outcome:
-    spec, before = wanted.spec, job
+    spec = wanted.spec
+    before = job
     spelling = spec.spelling(wanted.format)
     refusal = (
         cycles.refusal(draft, spec)
@@ -323,7 +324,8 @@ def start(draft: Draft, body: c.StartJob) -> Outcome:
         return _missing(body.job)
     if not job.stopped:
         return Done(changed=False)
-    newest, uses = job.versions[-1], stored.uses_of(draft, job.spec)
+    newest = job.versions[-1]
+    uses = stored.uses_of(draft, job.spec)
     if uses != newest.uses and job.spec.type in (JobType.SERVICE, JobType.SYSTEM):
         reason = "secrets have changed"
         wanted = msgspec.structs.replace(newest, uses=uses, actor=draft.actor, reason=reason)

@@ -122,7 +122,8 @@ def _has_duplicate_member_name(draft: Draft, facts: NodeFacts) -> bool:
 
 def _free_name(draft: Draft, wanted: str, node_id: NodeId) -> str:
     """Return the name `wanted`, adding the lowest free suffix (-2, -3, ...) if it is taken."""
-    name, number = wanted, 1
+    name = wanted
+    number = 1
     # The loop ends because the number of nodes is finite.
     while draft.node_named(name) not in (None, node_id):
         number += 1
@@ -226,20 +227,23 @@ def configure_node(draft: Draft, body: c.SetEligibility | c.SetDrain | c.SetLabe
         return _missing(body.node_id)
     match body:
         case c.SetEligibility():
-            kind, is_unchanged = "eligibility", node.eligible == body.eligible
+            kind = "eligibility"
+            is_unchanged = node.eligible == body.eligible
             node = msgspec.structs.replace(node, eligible=body.eligible)
         case c.SetDrain():
             if body.deadline_ms is not None and body.deadline_ms < 0:
                 return Rejected(RejectReason.INVALID, "a deadline cannot be negative")
             deadline_ms = None if body.deadline_ms is None else draft.now_ms + body.deadline_ms
-            kind, is_unchanged = "drain", deadline_ms is None and node.drain_deadline_ms is None
+            kind = "drain"
+            is_unchanged = deadline_ms is None and node.drain_deadline_ms is None
             is_extended = deadline_ms is not None and node.drain_deadline_ms is not None
             node = msgspec.structs.replace(node, drain_deadline_ms=deadline_ms)
             node = node if is_extended else dns.with_drain(draft, node)
             if deadline_ms is None:
                 cancel_drain_moves(draft, node)
         case _:
-            kind, is_unchanged = "labels", node.labels == body.labels
+            kind = "labels"
+            is_unchanged = node.labels == body.labels
             node = msgspec.structs.replace(node, labels=body.labels)
     if not is_unchanged:
         draft.put_node(node, kind)

@@ -47,7 +47,8 @@ def _put(draft: Draft, name: str, target: NotifyTarget) -> None:
 
 
 def _add(draft: Draft, body: c.AddNotifyTarget) -> Outcome:
-    name, known = body.name, draft.notifications
+    name = body.name
+    known = draft.notifications
     if not TARGET_NAME.fullmatch(name) or body.url.name != secret_name(name):
         return Rejected(RejectReason.INVALID, f"invalid target name; use {TARGET_NAME_ACCEPTED}")
     if name in known.targets:
@@ -107,7 +108,8 @@ def _record_findings(draft: Draft, body: c.RecordFindings) -> Outcome:
     for name, target in known.targets.items():
         lost = notices[0].number - 1 - target.through
         if lost > 0 and not target.is_heartbeat:
-            through, dropped = target.through + lost, target.dropped + lost
+            through = target.through + lost
+            dropped = target.dropped + lost
             _put(draft, name, replace(target, through=through, dropped=dropped))
     return Done()
 

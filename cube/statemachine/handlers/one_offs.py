@@ -36,7 +36,8 @@ from cube.statemachine.handlers.volumes import assign_to_node, is_on_other_node,
 
 def start(draft: Draft, body: c.StartOneOff) -> Outcome:
     """Create a one-off from the job's newest version, and place its task."""
-    job, node = draft.job_named(body.job), draft.node(body.node_id)
+    job = draft.job_named(body.job)
+    node = draft.node(body.node_id)
     group = None if job is None else job.spec.groups.get(body.group)
     if job is None or group is None:
         return Rejected(RejectReason.NOT_FOUND, f"there is no group {body.job}/{body.group}")

@@ -110,7 +110,8 @@ def _has_changed(draft: Draft, seen_index: int, task: Task, reason: str) -> bool
     """
     if not seen_index:
         return False
-    job, node = draft.job(task.job_id), draft.node(task.node_id)
+    job = draft.job(task.job_id)
+    node = draft.node(task.node_id)
     if job is not None and job.modified_index > seen_index:
         return True
     is_drain = reason in (StopReason.DRAIN, StopReason.DRAIN_DEADLINE)
@@ -126,12 +127,14 @@ def _update(draft: Draft, id_: TaskId, version: int) -> None:
     old, new = job.spec_of(task.version), job.spec_of(version)
     if old is None or new is None:
         return
-    old_group, new_group = old.groups.get(task.group), new.groups.get(task.group)
+    old_group = old.groups.get(task.group)
+    new_group = new.groups.get(task.group)
     if old_group is None or new_group is None:
         return
     if not job.same_container(task.group, task.version, version):
         return
-    health, health_at_ms = task.health, task.health_at_ms
+    health = task.health
+    health_at_ms = task.health_at_ms
     # If the spec has no health checks, the image's own health check applies and keeps running after
     # the update.
     if not new_group.checks:
@@ -209,7 +212,8 @@ class _GroupPlacer:
 
         The tasks share these values to save memory, since a cluster may hold a million tasks.
         """
-        draft, placement = self._draft, self._placement
+        draft = self._draft
+        placement = self._placement
         return Task(
             id=TaskId(""),
             job_id=job.id,
@@ -231,7 +235,8 @@ class _GroupPlacer:
     def _place(
         self, job: Job, group: GroupSpec, position: int, node_id: NodeId, ordinal: int
     ) -> str | None:
-        draft, placement = self._draft, self._placement
+        draft = self._draft
+        placement = self._placement
         slot = placement.slots[position]
         replaced = placement.replaces[position] if placement.replaces else ""
         before = self._slots.get(slot, [])

@@ -66,7 +66,8 @@ def approve(draft: Draft, body: c.Body) -> Rejected | None:
     if not isinstance(body, c.SubmitJob | c.RestartJob | c.RollBackJob):
         return None
     name = body.spec.name if isinstance(body, c.SubmitJob) else body.job
-    job, before = draft.job_named(INGRESS_JOB), draft.base.job_named(INGRESS_JOB)
+    job = draft.job_named(INGRESS_JOB)
+    before = draft.base.job_named(INGRESS_JOB)
     if name != INGRESS_JOB or job is None:
         return None
     newest = job.versions[-1]

@@ -128,7 +128,8 @@ def _without_old(draft: Draft, repository: Repository, keep: int) -> Repository:
 
     Tagged images are pruned too.
     """
-    versions, digests = repository.versions(), {image.digest for image in repository.images}
+    versions = repository.versions()
+    digests = {image.digest for image in repository.images}
     referrers = [image for image in repository.images if image.subject in digests]
     # Each platform variant counts as a separate image, so keep fewer versions of an image that has
     # many platforms.
@@ -191,7 +192,8 @@ def remove_unused(draft: Draft, digests: Mapping[str, Collection[str]]) -> Done:
     The jobs are read only once, because this runs on the Raft thread for thousands of images.
     """
     found = [one for one in map(draft.repositories.get, sorted(digests)) if one is not None]
-    users, is_changed = _users_by_repository(draft, found), False
+    users = _users_by_repository(draft, found)
+    is_changed = False
     for repository in found:
         needed = users[repository.name]
         doomed = set(digests[repository.name]).difference(needed)

@@ -75,7 +75,8 @@ def is_sealed_with_valid_key(trust: TrustState, envelope: bytes) -> bool:
 
     Return False if the key is retired or about to be retired.
     """
-    key, rotation = sealed_with(envelope), trust.rotation
+    key = sealed_with(envelope)
+    rotation = trust.rotation
     if rotation is not None and key == rotation.cluster_key_id:
         return True
     if rotation is not None and rotation.phase is RotationPhase.CERTIFY:

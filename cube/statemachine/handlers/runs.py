@@ -206,7 +206,8 @@ def _with_history_entry(
     last = cron.runs[-1] if cron.runs else None
     runs = cron.runs
     if last is not None and last.status is status:
-        runs, count = runs[:-1], count + last.count
+        runs = runs[:-1]
+        count = count + last.count
     note = Run(
         version=version,
         status=status,

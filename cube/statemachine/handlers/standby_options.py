@@ -70,7 +70,8 @@ def _upgrade_refusal(draft: Draft, job: Job, spec: JobSpec, spelling: Spelling) 
     If a tag names none, the update is rolled back once its server has been checked.
     """
     for standby in draft.storage.standbys:
-        name, database = standby.names[0], standby.stream and standby.stream.database
+        name = standby.names[0]
+        database = standby.stream and standby.stream.database
         if not database or standby.copy is None or name not in _databases(spec):
             continue
         old, new = (_major_of(one, name) for one in (job.spec_of(database.version), spec))

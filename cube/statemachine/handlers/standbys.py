@@ -99,7 +99,8 @@ def out_of_sync(copy: StandbyCopy, good_until_ms: int) -> StandbyCopy:
 
 def _streaming(draft: Draft, standby: Standby, earlier: Standby | None) -> Standby:
     """Return the new standby with a stream, and mark its volume as replicated."""
-    name, stream = standby.names[0], Stream(copy_id=f"{standby.id}-a", since_ms=draft.now_ms)
+    name = standby.names[0]
+    stream = Stream(copy_id=f"{standby.id}-a", since_ms=draft.now_ms)
     if earlier is not None and earlier.stream is not None and not earlier.in_sync:
         stream = msgspec.structs.replace(stream, since_ms=earlier.stream.since_ms)
     if earlier is not None and earlier.stream is not None and standby.copy is not None:

@@ -139,7 +139,8 @@ def _after(draft: Draft, standby: Standby, stream: Stream, body: RecordStream) -
 
 def _prepared(draft: Draft, standby: Standby, stream: Stream, found: Database) -> Stream:
     """Record the home's server, and stop a task that was made for another container."""
-    known, stream = stream.database, replace(stream, checked_version=found.version)
+    known = stream.database
+    stream = replace(stream, checked_version=found.version)
     if known is not None and standby.copy is not None and known.system_id != found.system_id:
         # The copy may be all that is left of the earlier database, so it must not be seeded again.
         return replace(stream, refusal=VolumeFailure(FailureCode.OTHER_DATABASE))
@@ -157,7 +158,8 @@ def _prepared(draft: Draft, standby: Standby, stream: Stream, found: Database) -
 
 def _start_task(draft: Draft, standby: Standby, stream: Stream, body: StartStandbyTask) -> Outcome:
     volume_set = set_of(draft.base, standby.source, standby.names[0])
-    node, database = draft.node(standby.target), stream.database
+    node = draft.node(standby.target)
+    database = stream.database
     if body.previous != stream.task_id or draft.task(body.task_id) is not None:
         return _OUTDATED
     if node is None or node.status is not NodeStatus.READY or node.drain_deadline_ms is not None:
@@ -185,7 +187,8 @@ def _start_task(draft: Draft, standby: Standby, stream: Stream, body: StartStand
 
 def _put(draft: Draft, before: Standby, after: Standby) -> None:
     replace_standby(draft, before, after)
-    name, node = ", ".join(after.names), draft.base.name_of_node(after.target)
+    name = ", ".join(after.names)
+    node = draft.base.name_of_node(after.target)
     was_failing, failure = _problem(before), _problem(after)
     if after.in_sync != before.in_sync:
         announce(draft, f"volume_standby_{'synced' if after.in_sync else 'unsynced'}", name, node)

@@ -32,7 +32,8 @@ def task_number(draft: Draft, node: Node, group: GroupSpec, ordinal: int) -> int
     """
     if not has_address(draft, node, group):
         return 0
-    taken, kept = draft.task_numbers(node.id), draft.kept_addresses.fold(node.number)
+    taken = draft.task_numbers(node.id)
+    kept = draft.kept_addresses.fold(node.number)
     idle = [one for one in kept.values() if not taken >> one.number & 1] if kept else ()
     if idle and (lacking := SPARE_MIN - (_COUNT - taken.bit_count() - len(idle))) > 0:
         for one in sorted(idle, key=lambda one: _worth(draft, one))[:lacking]:

@@ -290,10 +290,8 @@ def _apply_report(draft: Draft, task: Task, item: c.TaskReport) -> bool:
         if item.state not in ENDED:
             _revive(draft, task.node_id)
         elif _ends_unstarted(task, item):
-            reason, message = (
-                task.desired_reason,
-                f"interrupted; {task.message}"[:MESSAGE_CHARS_MAX],
-            )
+            reason = task.desired_reason
+            message = f"interrupted; {task.message}"[:MESSAGE_CHARS_MAX]
         elif task.desired is not Desired.RUN and reason in ("", task.reason):
             # The node is only echoing the "lost" reason that it read from the state.
             reason = task.desired_reason

@@ -130,7 +130,8 @@ def corrected(state: ClusterState, entry: c.Entry, body: c.CorrectTime) -> Clust
         if job.cron is not None and before is not None:
             cron = _schedule(before, job.cron, entry.at_ms, is_decided=job_id in body.decided)
             jobs[job_id] = msgspec.structs.replace(job, cron=cron)
-    tasks, ids = shift.map(state.tasks), state.tasks_by_job.mutate()
+    tasks = shift.map(state.tasks)
+    ids = state.tasks_by_job.mutate()
     moved = {task.job_id for id_, task in tasks.items() if task is not state.tasks[id_]}
     # Create a new collection of task ids, because other code assumes that a job's tasks are
     # unchanged if the collection is the same object.
@@ -172,7 +173,8 @@ def _resumed(state: ClusterState, after_ms: int) -> ClusterState:
     """Extend the deadlines of deployments, node drains and node restarts by `after_ms`."""
     if after_ms <= 0:
         return state
-    nodes, jobs = state.nodes.mutate(), state.jobs.mutate()
+    nodes = state.nodes.mutate()
+    jobs = state.jobs.mutate()
     for node in state.nodes.values():
         if deadlines := _deadlines(node):
             later = {name: at_ms + after_ms for name, at_ms in deadlines.items()}

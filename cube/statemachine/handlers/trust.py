@@ -173,7 +173,8 @@ def remove_tokens(draft: Draft, body: c.RemoveToken | RevokeTokens) -> Outcome:
     """
     if isinstance(body, c.RemoveToken):
         return _remove_token(draft, body)
-    before, keep = draft.trust, set(body.keep)
+    before = draft.trust
+    keep = set(body.keep)
     for id_ in sorted(before.tokens.keys() - keep):
         announce(draft, "token_removed", id_)
     for join_token in before.all_join_tokens():

@@ -85,7 +85,8 @@ def change(draft: Draft, body: ReportVolumes | AdoptVolume | RelocateVolume) -> 
 
 def _note_mounts(draft: Draft, node_id: NodeId, mounted: MountedVolumes) -> bool:
     """Record which of its slot's anonymous volumes a task uses. Return True if that is news."""
-    state, task = draft.base, draft.task(mounted.task_id)
+    state = draft.base
+    task = draft.task(mounted.task_id)
     if task is None or task.node_id != node_id or not may_keep_data(state, task):
         return False
     job = state.jobs[task.job_id]
@@ -105,7 +106,8 @@ def _note_mounts(draft: Draft, node_id: NodeId, mounted: MountedVolumes) -> bool
 
 
 def _note_contents(draft: Draft, node_id: NodeId, seen: SeenVolume) -> None:
-    state, before = draft.base, draft.storage.data_of(node_id, seen.name)
+    state = draft.base
+    before = draft.storage.data_of(node_id, seen.name)
     after = after_seeing(state, before, seen, draft.now_ms)
     is_known = set_of(state, node_id, seen.name) or seen.name in unrecorded_volumes(state, node_id)
     if not is_known or before.engine_name != seen.engine_name or after == before:
@@ -160,7 +162,8 @@ def _start_afresh(draft: Draft, body: RelocateVolume) -> Outcome | None:
 
 def _keep(draft: Draft, task: Task, written: WrittenVolume) -> None:
     """Make the volume part of the task's slot, or set it aside if the slot has moved on."""
-    job, group = draft.base.jobs[task.job_id], draft.base.group_of(task)
+    job = draft.base.jobs[task.job_id]
+    group = draft.base.group_of(task)
     assert group is not None, "checked by may_keep_data"
     is_known = draft.storage.is_adopted(written.engine_name, task.node_id)
     if is_known or not _is_valid(written) or not keeps_volume_at(group, written.target):
@@ -263,7 +266,8 @@ def _new_record(
 
 
 def _adopted(draft: Draft, node_id: NodeId, name: str, engine_name: str) -> VolumeData:
-    series, copy_id = f"{node_id}.{draft.index}", ADOPTED + engine_name
+    series = f"{node_id}.{draft.index}"
+    copy_id = ADOPTED + engine_name
     return VolumeData(node_id=node_id, name=name, series=series, copy_id=copy_id, must_exist=True)
 
 
@@ -292,7 +296,9 @@ def _set_aside(draft: Draft, data: VolumeData) -> None:
 
 
 def _adopt(draft: Draft, body: AdoptVolume) -> Outcome:
-    engine_name, name, state = body.engine_name, body.name or body.engine_name, draft.base
+    engine_name = body.engine_name
+    name = body.name or body.engine_name
+    state = draft.base
     if state.storage.is_adopted(engine_name, body.node_id):
         return Done(changed=False)
     has_place = bool(body.job and body.group) and body.slot >= 0 and _is_valid(body)

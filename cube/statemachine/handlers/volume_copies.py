@@ -43,7 +43,8 @@ def drop_backups(draft: Draft, name: str = "") -> None:
 
 def put_placeholder(draft: Draft, node_id: NodeId, name: str, unique: str) -> None:
     """Ensure that the next task to mount the volume on this node gets a new, empty volume."""
-    series, copy_id = f"{node_id}.{unique}", f"{unique}-new"
+    series = f"{node_id}.{unique}"
+    copy_id = f"{unique}-new"
     put_data(draft, VolumeData(node_id=node_id, name=name, series=series, copy_id=copy_id))
 
 

@@ -433,7 +433,8 @@ def late_failure(state: ClusterState, request: StartVolumeOperation) -> VolumeFa
 
 def _shortage(state: ClusterState, volume_set: VolumeSet, target: Node) -> Obstacle | None:
     """Return the resource that the target node lacks for the volume set's tasks, if any."""
-    needed, free = NOTHING, state.free(target)
+    needed = NOTHING
+    free = state.free(target)
     for task in tasks_of_set(state, volume_set):
         if task.desired is Desired.RUN:
             needed += task.resources
@@ -666,7 +667,8 @@ def _record_backup(
 
 
 def _forget(draft: Draft, body: ForgetVolumeCopy) -> Outcome:
-    before, deleted = draft.storage, (body.node_id, body.engine_name)
+    before = draft.storage
+    deleted = (body.node_id, body.engine_name)
     draft.storage = msgspec.structs.replace(
         before,
         set_aside=tuple(c for c in before.set_aside if (c.node_id, c.engine_name) != deleted),
@@ -694,7 +696,8 @@ def _put(draft: Draft, operation: VolumeOperation) -> None:
     dropped = set(finished[:-FINISHED_OPERATIONS_MAX])
     kept = tuple(other for other in operations if other.id not in dropped)
     draft.storage = msgspec.structs.replace(draft.storage, operations=kept)
-    request, failure = operation.request, operation.failure
+    request = operation.request
+    failure = operation.failure
     detail = "" if failure is None else failure.code.value
     if (request.kind, operation.step) == (OperationKind.FAILOVER, OperationStep.DONE):
         detail = describe_loss(draft.storage.failovers[-1])

@@ -37,7 +37,8 @@ def open_envelope(cluster_key: bytes, purpose: str, envelope: bytes) -> bytes:
     head_bytes = 1 + KEY_ID_BYTES if envelope[:1] == bytes((ENVELOPE_VERSION,)) else 1
     if envelope[:1] not in _KNOWN_VERSIONS or len(envelope) < head_bytes + NONCE_BYTES + TAG_BYTES:
         raise BadPacket("invalid encrypted envelope")
-    head, nonce_end = envelope[:head_bytes], head_bytes + NONCE_BYTES
+    head = envelope[:head_bytes]
+    nonce_end = head_bytes + NONCE_BYTES
     nonce, sealed = envelope[head_bytes:nonce_end], envelope[nonce_end:]
     try:
         return AESGCM(cluster_key).decrypt(nonce, sealed, head + purpose.encode())

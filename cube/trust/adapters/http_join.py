@@ -88,7 +88,8 @@ class HttpJoin:
         self, address: str, ca_pem: str, request: CallBackRequest
     ) -> CallBackReport | EnrolRefusal:
         """Ask a node of this CA to call back."""
-        data, context = msgspec.json.encode(request), ca_only_context(ca_pem)
+        data = msgspec.json.encode(request)
+        context = ca_only_context(ca_pem)
         status, body = await self._call("POST", address, CALL_BACK_PATH, data, context)
         return _answer_or_refusal(address, status, body, CallBackReport)
 

@@ -36,7 +36,8 @@ class Answers:
         """Answer at the ports that Raft and gossip open later. Raise Unavailable if one is in use."""
         loop = asyncio.get_running_loop()
         with contextlib.ExitStack() as stack:
-            port, family = raft, socket.AF_INET
+            port = raft
+            family = socket.AF_INET
             try:
                 for port in (raft, gossip):
                     acceptor = Acceptor(address, port, BACKLOG, lambda one, _: self._answer(one))

@@ -20,7 +20,9 @@ from cube.tls import new_context
 from cube.trust.adapters.authority import read_peer
 
 # file names in the node's data directory
-CERTIFICATE, KEY, CA = NODE_CERTIFICATE_FILE, NODE_KEY_FILE, CA_FILE
+CERTIFICATE = NODE_CERTIFICATE_FILE
+KEY = NODE_KEY_FILE
+CA = CA_FILE
 
 
 class DelegatingContext(ssl.SSLContext):
@@ -125,7 +127,9 @@ class NodeTls:
                 context.load_cert_chain(self._directory / CERTIFICATE, self._directory / KEY)
             except (OSError, ssl.SSLError) as error:
                 raise Unavailable(f"cannot use {self._directory / CERTIFICATE}: {error}") from error
-        self.server.now, self.client.now, self.api_server.now = server, client, api_server
+        self.server.now = server
+        self.client.now = client
+        self.api_server.now = api_server
 
     def peer(self, connection: ssl.SSLObject | ssl.SSLSocket) -> CertificateIdentity:
         """Return the identity in the peer's verified certificate.

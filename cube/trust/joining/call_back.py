@@ -184,7 +184,9 @@ def _host_unreachable(host: str, report: CallBackReport, ports: str) -> Unreacha
 
 
 def _node_unreachable(asked: str, report: CallBackReport, silent: Sequence[str]) -> Unreachable:
-    node, host, ports = report.caller, report.caller_at.host, ", ".join(silent)
+    node = report.caller
+    host = report.caller_at.host
+    ports = ", ".join(silent)
     hint = f"open {ports} in the firewall of {node}, and forward them on its router"
     if f"{report.caller_at.http}/tcp" in silent:
         outside = split_address(asked)[0]

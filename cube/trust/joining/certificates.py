@@ -39,7 +39,9 @@ from cube.trust.admission import Admission
 from cube.trust.joining.keyring import Keyring, OpenEnvelope, open_sealed
 
 # file names in the data directory; the files have mode 0600
-CA, CERTIFICATE, KEY = CA_FILE, NODE_CERTIFICATE_FILE, NODE_KEY_FILE
+CA = CA_FILE
+CERTIFICATE = NODE_CERTIFICATE_FILE
+KEY = NODE_KEY_FILE
 # label that states the purpose of the encrypted envelope in which the Raft log stores the CA's key
 CA_KEY_PURPOSE = "ca-key"
 NAMES_MAX = 8  # maximum number of names and addresses per host
@@ -170,7 +172,8 @@ class EnrolmentService:
     def _sign(self, node_id: NodeId, request_pem: str, names: Sequence[str]) -> str | EnrolRefusal:
         state = self._state()
         try:
-            keys, (ca_pem, ca_key_sealed) = self._keyring.known, state.trust.signing_ca
+            keys = self._keyring.known
+            (ca_pem, ca_key_sealed) = state.trust.signing_ca
             ca_key = open_sealed(keys, self._open_envelope, CA_KEY_PURPOSE, ca_key_sealed)
         except (BadPacket, Unavailable) as error:
             return EnrolRefusal(
@@ -344,7 +347,8 @@ class Renewal:
 
     async def _check(self) -> float:
         """Renew the certificate if necessary, and return the number of seconds until the next check."""
-        now_ms, retry_s = self._clock.now_ms(), RENEW_RETRY_S
+        now_ms = self._clock.now_ms()
+        retry_s = RENEW_RETRY_S
         try:
             certificate = self._present()
             is_due = now_ms >= certificate.renew_at_ms() or self._is_future_dated(

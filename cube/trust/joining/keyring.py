@@ -179,7 +179,8 @@ async def follow_keys(
 
     While the state has no gossip keys, the keys in the file stay in use.
     """
-    index, last_trust = -1, None
+    index = -1
+    last_trust = None
     while True:
         state = await states.changed(index)
         index = state.index

@@ -69,7 +69,8 @@ class Registration:
             if facts == registered and not self._was_overwritten(recorded):
                 continue
             if await self._register(RegisterNode(facts[1])):
-                registered, recorded = facts, self._recorded()
+                registered = facts
+                recorded = self._recorded()
                 pause_s = RETRY_S
             else:
                 await asyncio.sleep(pause_s)

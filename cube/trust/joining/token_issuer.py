@@ -87,10 +87,12 @@ class KeyringTokenIssuer:
         return InstallGossipKey(GossipKey(key_id(secret), sealed))
 
     def new_ca(self, reason: str = "", replaces: str = "") -> BeginCaRotation:
-        trust, cluster_id = self._state().trust, self._state().cluster_id
+        trust = self._state().trust
+        cluster_id = self._state().cluster_id
         if not trust.ca_certificate_pem:
             raise Unavailable("this cluster has no CA yet")
-        cluster_key, ca_key = self._random_bytes(KEY_BYTES), self._certificates.make_key()
+        cluster_key = self._random_bytes(KEY_BYTES)
+        ca_key = self._certificates.make_key()
         ca_pem = self._certificates.make_ca(cluster_id, ca_key, self._state().now_ms)
         sealed = self._seal_envelope(cluster_key, CA_KEY_PURPOSE, ca_key.encode())
         self._keyring.offer(cluster_key)

@@ -78,11 +78,15 @@ class _Script:
     """The output of one of these scripts. `result` is complete once chunks() has ended."""
 
     def __init__(self, tool: AttachedTool, mark: str) -> None:
-        self.socket, self._mark = tool.socket, mark.encode()
+        self.socket = tool.socket
+        self._mark = mark.encode()
         self.result = ToolResult(-1)
 
     async def chunks(self, stall_s: float | None) -> AsyncIterator[bytes]:
-        loop, frames, tail, errors = asyncio.get_running_loop(), Frames(), b"", b""
+        loop = asyncio.get_running_loop()
+        frames = Frames()
+        tail = b""
+        errors = b""
         tail_bytes = len(self._mark) + _CODE_BYTES
         while len(tail) < tail_bytes or not tail.startswith(self._mark):
             await asyncio.sleep(0)  # sock_recv does not yield while there is data

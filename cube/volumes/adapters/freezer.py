@@ -90,7 +90,8 @@ class Freezer:
             running = tuple(id_ for id_, (status, _) in users.items() if status == "running")
             guard = await self._start_guard(stack, running, limit_ms) if running else None
             too_long = VolumeFailed(FailureCode.FREEZE_TOO_LONG, str(limit_ms))
-            freeze, began_s = Freeze(), time.monotonic()
+            freeze = Freeze()
+            began_s = time.monotonic()
             if guard is not None:
                 _check(await _exchange(guard, b"\n", limit_ms), freeze_guard.FROZEN, too_long)
             try:

@@ -54,7 +54,8 @@ async def fingerprint(engine: Engine, image: str) -> str:
     if found is None:
         return ""
     # An image's id depends on the engine's kind of image store.
-    config, layers = found.get("Config") or {}, (found.get("RootFS") or {}).get("Layers")
+    config = found.get("Config") or {}
+    layers = (found.get("RootFS") or {}).get("Layers")
     parts = [layers, *(config.get(key) or None for key in _SETTINGS)]
     return hashlib.sha256(json.dumps(parts, sort_keys=True).encode()).hexdigest()
 

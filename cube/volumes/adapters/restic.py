@@ -74,7 +74,8 @@ class _ResticFailed(VolumeFailed):
     def __init__(self, text: str, secrets: Sequence[str]) -> None:
         failure = output.failure_of(text, secrets)
         super().__init__(failure.code, failure.detail)
-        self.is_missing, self.is_locked = output.is_missing(text), output.is_locked(text)
+        self.is_missing = output.is_missing(text)
+        self.is_locked = output.is_locked(text)
         self.lacks_ssh_error = output.lacks_ssh_error(text)
 
 
@@ -184,8 +185,10 @@ class Restic:
         at_ms: int,
         on_progress: OnProgress,
     ) -> str:
-        last, snapshot = None, ""
-        loop, stall_s = asyncio.get_running_loop(), STALL_S + LOCK_WAIT_S
+        last = None
+        snapshot = ""
+        loop = asyncio.get_running_loop()
+        stall_s = STALL_S + LOCK_WAIT_S
         if self._bandwidth_bytes_per_s:
             stall_s += UPLOADING_BYTES_MAX / self._bandwidth_bytes_per_s
 

@@ -26,7 +26,8 @@ from cube.volumes.core.restic_output import format_time
 from cube.volumes.core.tools import Purpose
 
 ROOT = "/cluster"
-STATE_FILE, KEYS_FILE = "state.snapshot", "keys.json"
+STATE_FILE = "state.snapshot"
+KEYS_FILE = "keys.json"
 STATE_TIMEOUT_S = 600.0
 # restic restores the files' previous owner, who may not be the user of this host's agent.
 _RESTORE = (
@@ -84,7 +85,8 @@ class ResticArchive:
         self._incomplete: object = None  # identifies the last images snapshot that lacked blobs
 
     async def save(self, part: Part, state: ClusterState) -> None:
-        at_ms, restic = self._now_ms(), self._restic()
+        at_ms = self._now_ms()
+        restic = self._restic()
         if part is Part.STATE:
             await self._save_state(restic, state, at_ms)
         else:

@@ -61,8 +61,10 @@ class Stage:
     def __init__(
         self, shared: _Shared, shell: ToolShell, volumes: Mapping[str, str], copies: dict[str, str]
     ) -> None:
-        self._shared, self._volumes = shared, volumes
-        self.shell, self.copies = shell, copies
+        self._shared = shared
+        self._volumes = volumes
+        self.shell = shell
+        self.copies = copies
         self._size_bytes = 0
         self._can_clone: bool | None = None
 
@@ -112,10 +114,12 @@ class Stage:
         raise VolumeFailed(FailureCode.UNSTEADY)
 
     async def _freeze_and_copy(self, tasks: Sequence[TaskId], pause_max_ms: int) -> tuple[int, int]:
-        shared, began_ms = self._shared, None
+        shared = self._shared
+        began_ms = None
         try:
             async with shared.freezer.frozen(self._volumes.values(), tasks, pause_max_ms) as freeze:
-                at_ms, began_ms = shared.clock.now_ms(), shared.clock.monotonic_ms()
+                at_ms = shared.clock.now_ms()
+                began_ms = shared.clock.monotonic_ms()
                 result = await self._pass(scripts.BEGIN_FINAL, scripts.COPY_FINAL)
                 is_unchanged = (await self.run(scripts.UNCHANGED)).exit_code == 0
         finally:
@@ -138,7 +142,8 @@ class Stage:
         if (begun := await self.run(begin)).exit_code:
             return begun
         changed_bytes, free_bytes = numbers_of(begun, 2)
-        shared, taken_bytes = self._shared, 0 if self._can_clone else changed_bytes
+        shared = self._shared
+        taken_bytes = 0 if self._can_clone else changed_bytes
         spare_bytes = space_needed_bytes(self._size_bytes) - self._size_bytes
         needed_bytes = taken_bytes + (space_needed_bytes(0) if self._can_clone else spare_bytes)
         if needed_bytes > (free_bytes := max(0, free_bytes - shared.promised_bytes)):

@@ -36,8 +36,11 @@ class StandbySession:
     def __init__(
         self, standby: Standby, link: Link, *, states: States, toolbox: Toolbox, turns: Turns
     ) -> None:
-        self._standby, self._link = standby, link
-        self._states, self._toolbox, self._turns = states, toolbox, turns
+        self._standby = standby
+        self._link = link
+        self._states = states
+        self._toolbox = toolbox
+        self._turns = turns
         self._awaited: set[tuple[TaskId, int]] = set()  # the attempts that had time to start
 
     async def run(self, staging: EngineStaging, stack: contextlib.AsyncExitStack) -> None:
@@ -87,7 +90,8 @@ class StandbySession:
         await within(FIRST_CHECK_WAIT_S, until(self._states, have_started))
 
     async def _freeze(self, stage: Stage, copy_number: int) -> t.Reply:
-        state, volume_set = self._states.state, self._volume_set()
+        state = self._states.state
+        volume_set = self._volume_set()
         tasks = [task.id for task in tasks_of_set(state, volume_set)]
         pause_max_ms = options_of_set(state, volume_set).pause_max_ms
         _, freeze_ms = await stage.copy_frozen(tasks, pause_max_ms, rests=True)

@@ -47,7 +47,8 @@ class ToolShell:
 
     async def run(self, script: str, *arguments: str, timeout_s: float) -> ToolResult:
         """Run a script, which must not print null bytes. A non-zero exit code is not an error."""
-        loop, output = asyncio.get_running_loop(), b""
+        loop = asyncio.get_running_loop()
+        output = b""
         command = _RUN.format(shlex.join(("sh", "-c", script, "script", *arguments)))
         try:
             async with asyncio.timeout(timeout_s):

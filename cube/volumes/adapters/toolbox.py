@@ -181,7 +181,8 @@ class PreparedTool:
     """A running helper container whose command has not started yet. See Toolbox.prepare."""
 
     def __init__(self, streams: Connection, waiting: Connection) -> None:
-        self._streams, self._waiting = streams, waiting
+        self._streams = streams
+        self._waiting = waiting
         self.is_running = False
 
     async def run(
@@ -237,7 +238,11 @@ class PreparedTool:
     async def _read(
         self, on_line: OnLine | None, on_output: OnOutput | None, bytes_max: int
     ) -> tuple[bytes, bytes, bool]:
-        frames, stdout, stderr, line, total_bytes = Frames(), bytearray(), b"", b"", 0
+        frames = Frames()
+        stdout = bytearray()
+        stderr = b""
+        line = b""
+        total_bytes = 0
         while True:
             with _engine_failures():
                 try:
@@ -569,7 +574,8 @@ async def _attach_socket(
     stack: contextlib.AsyncExitStack, engine: Engine, path: str, body: str = ""
 ) -> socket.socket:
     """Attach to a command's streams through the engine. Return a socket that `stack` will close."""
-    loop, client = asyncio.get_running_loop(), await engine.connected_client()
+    loop = asyncio.get_running_loop()
+    client = await engine.connected_client()
     streams = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
     streams.setblocking(False)
     await loop.sock_connect(streams, engine.socket_path)

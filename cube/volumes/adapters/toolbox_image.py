@@ -141,7 +141,8 @@ def _write_archive(archive: io.BufferedRandom, files: Mapping[str, Path]) -> Non
             entry.mode = 0o755
             # Several names can share one file, as with BusyBox.
             if (first := first_names.setdefault(path, name)) != name:
-                entry.type, entry.linkname = tarfile.LNKTYPE, first
+                entry.type = tarfile.LNKTYPE
+                entry.linkname = first
                 tar.addfile(entry)
                 continue
             with path.open("rb") as file:

@@ -183,8 +183,11 @@ class _Pump:
         self.orders: deque[Callable[[], None]] = deque()
         self.tools: deque[socket.socket] = deque()
         self.received_bytes = 0
-        self._peer, self._woken, self._notify = peer, woken, notify
-        self._incoming, self._outgoing = bytearray(), bytearray()
+        self._peer = peer
+        self._woken = woken
+        self._notify = notify
+        self._incoming = bytearray()
+        self._outgoing = bytearray()
         self._relay = _Relay()
         self._heard_at = self._pinged_at = time.monotonic()
 
@@ -193,7 +196,8 @@ class _Pump:
         self._outgoing += body
 
     def attach(self) -> None:
-        self._relay.tool, self._relay.active_at = self.tools.popleft(), time.monotonic()
+        self._relay.tool = self.tools.popleft()
+        self._relay.active_at = time.monotonic()
 
     def run(self) -> None:
         failure = VolumeFailure(FailureCode.CANCELLED)
@@ -228,7 +232,8 @@ class _Pump:
         return self._wait()
 
     def _wait(self) -> bool:
-        relay, poll = self._relay, select.poll()
+        relay = self._relay
+        poll = select.poll()
         wants_peer = len(relay.input) < BUFFER_BYTES
         wants_tool = not relay.has_output_ended and len(self._outgoing) < BUFFER_BYTES
         for one, reads, writes in (

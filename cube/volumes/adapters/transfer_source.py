@@ -73,7 +73,8 @@ class TransferSource:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(HELLO_TIMEOUT_S):
                 hello: t.Hello = await link.receive(t.Hello)
-                id_, target = hello.operation_id, caller or hello.node_id
+                id_ = hello.operation_id
+                target = caller or hello.node_id
 
                 def is_known(state: ClusterState) -> bool:
                     return bool(state.storage.operation(id_) or state.storage.standby(id_))
@@ -102,7 +103,10 @@ class _Session:
         request: StartVolumeOperation,
         stack: contextlib.AsyncExitStack,
     ) -> None:
-        self._source, self._link, self._request, self._stack = source, link, request, stack
+        self._source = source
+        self._link = link
+        self._request = request
+        self._stack = stack
         storage = source.states.state.storage
         self._engine_names = {
             name: storage.data_of(source.node_id, name).engine_name for name in request.names

@@ -40,8 +40,11 @@ class Receiver:
         toolbox: Toolbox,
         tls: TransferTls | None,
     ) -> None:
-        self._hello, self._source = hello, source
-        self._states, self._toolbox, self._tls = states, toolbox, tls
+        self._hello = hello
+        self._source = source
+        self._states = states
+        self._toolbox = toolbox
+        self._tls = tls
         self._stack = contextlib.AsyncExitStack()
         self._busy = asyncio.Lock()
         self._link: Link | None = None
@@ -106,7 +109,8 @@ class Receiver:
     async def _receive(
         self, volumes: Mapping[str, str], *, only_changed: bool, is_final: bool
     ) -> None:
-        link, shell = self._link, await self.shell(volumes)
+        link = self._link
+        shell = await self.shell(volumes)
         assert link is not None
         link.send(t.Send(only_changed))
         argv = receive_script(tuple(volumes), only_changed=only_changed)
@@ -137,7 +141,9 @@ class RsyncTransfer:
         tls: TransferTls | None,
         spawn: Callable[[Coroutine[None, None, None]], object],
     ) -> None:
-        self._request, self._states, self._spawn = request, states, spawn
+        self._request = request
+        self._states = states
+        self._spawn = spawn
         hello = t.Hello(request.id, request.target)
         self._receiver = Receiver(hello, request.source, states=states, toolbox=toolbox, tls=tls)
         self._is_watching = False

@@ -48,7 +48,10 @@ class Transfers:
         toolbox: Callable[[], Toolbox],
         staging: Callable[[], EngineStaging],
     ) -> None:
-        self._node_id, self._states, self._tls, self._toolbox = node_id, states, tls, toolbox
+        self._node_id = node_id
+        self._states = states
+        self._tls = tls
+        self._toolbox = toolbox
         self._staging = staging
         self._turns = Turns(
             recent_max=RECENT_ROUNDS_MAX,

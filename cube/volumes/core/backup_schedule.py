@@ -71,7 +71,8 @@ def is_check_due(state: ClusterState, node_id: NodeId, now_ms: int) -> bool:
 
     Of the ready nodes that have backed up a volume, the one with the lowest id runs the check.
     """
-    storage, last = state.storage, state.storage.check
+    storage = state.storage
+    last = state.storage.check
     if last is not None:
         wait_ms = CHECK_INTERVAL_MS if last.failure is None else CHECK_RETRY_MS
         if now_ms < last.at_ms + wait_ms:

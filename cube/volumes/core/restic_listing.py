@@ -40,12 +40,15 @@ class Listing:
         """Parse the next piece of output. Raise ValueError if a snapshot is malformed."""
         if self._has_ended:
             return
-        text, at = self._text + self._decode(piece), 0
+        text = self._text + self._decode(piece)
+        at = 0
         if not self._has_started:
             if (start := _START.search(text)) is None:
                 self._text = text[-_START_CHARS_MAX:]
                 return
-            self._has_started, self._has_ended, at = True, bool(start[1]), start.end()
+            self._has_started = True
+            self._has_ended = bool(start[1])
+            at = start.end()
         while not self._has_ended:
             separator = _SEPARATOR.match(text, at)
             assert separator is not None, "the pattern matches the empty string"

@@ -65,7 +65,8 @@ def expired(backups: Sequence[StoredBackup], present: Retention) -> list[str]:
     """
     first = {period: backup for backup in reversed(backups) for period in _periods_of(backup)}
     last = {backup.retention: backup for backup in backups}
-    retention, ids = present, []
+    retention = present
+    ids = []
     for backup in reversed(backups):
         retention = _longest(retention, backup.retention)
         lifetimes_ms = [

@@ -30,7 +30,8 @@ def may_run(state: ClusterState, standby: Standby) -> bool:
 
     This is quick enough to call after every change of the state. A round also needs copied_set().
     """
-    source, storage = state.nodes.get(standby.source), state.storage
+    source = state.nodes.get(standby.source)
+    storage = state.storage
     if standby.stream or source is None or source.status in (NodeStatus.DOWN, NodeStatus.LEFT):
         return False
     copy_ids = tuple(storage.data_of(standby.source, name).copy_id for name in standby.names)

@@ -85,7 +85,8 @@ class HeldPorts:
         """Choose the ports whose IPv6 clients are served. See cube.network.network_loop.PortHolder."""
         if ports is self._to_relay and not self._is_relay_stale:
             return
-        self._to_relay, self._is_relay_stale = ports, False
+        self._to_relay = ports
+        self._is_relay_stale = False
         (self._has_ports.set if ports else self._has_ports.clear)()
         if self._relay is None:
             return
@@ -116,7 +117,8 @@ class HeldPorts:
                         restricted = self._is_restricted or self._relay is None
                     if self._relay is None or restricted != self._is_restricted:
                         self._relay = self._relay or Ipv6Relay()
-                        self._is_restricted, self._is_relay_stale = restricted, True
+                        self._is_restricted = restricted
+                        self._is_relay_stale = True
                         self.relay(self._to_relay)
                     await asyncio.sleep(FIREWALL_INTERVAL_S)
                 else:

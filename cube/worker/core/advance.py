@@ -285,7 +285,8 @@ def _launch(local: LocalTask, step: StepContext) -> bool:
         return False
     tests_ports = not local.was_started
     local.was_started = local.may_run = True
-    local.survey, local.dead_since_ms = 0, None
+    local.survey = 0
+    local.dead_since_ms = None
     step.issue(
         local,
         functools.partial(Start, driver=local.driver, launch=launch, test_ports=tests_ports),
@@ -309,11 +310,14 @@ def _probe(local: LocalTask, check: CheckState, step: StepContext) -> None:
     """
     assert local.task is not None
     spec = check.spec
-    port, target, address = 0, 0, step.node.local_host
+    port = 0
+    target = 0
+    address = step.node.local_host
     if spec.type is not CheckType.EXEC:
         found = next((p for p in local.task.ports if p.name == spec.port), None)
         if found is not None:
-            port, address = found.host, found.address or address
+            port = found.host
+            address = found.address or address
             target = target_of(found, local.task.driver)
     hooks = local.group.docker.post_start if spec.name == POST_START else ()
     step.issue_probe(

@@ -138,7 +138,8 @@ def on_running(local: LocalTask, observation: Observation, checks: dict[str, Che
 def apply_observation(local: LocalTask, observation: Observation, step: StepContext) -> None:
     """Update the task from the driver's observation of its running attempt."""
     if observation.state is RunState.RUNNING:
-        local.dead_since_ms, local.survey = None, 0
+        local.dead_since_ms = None
+        local.survey = 0
         local.had_partner = observation.partner
         local.kills.record(observation.oom_kills, step.now_ms)
         if observation.handle != local.view.handle:
@@ -176,7 +177,8 @@ def on_failed(local: LocalTask, failure: InstructionFailed, step: StepContext) -
     if failure.code not in ENGINE_FAULTS:
         local.blocked_since_ms = None
     elif local.blocked_since_ms is None:
-        local.blocked_since_ms, local.blocked_by = step.now_ms, failure.message
+        local.blocked_since_ms = step.now_ms
+        local.blocked_by = failure.message
     if local.phase in (Phase.PREPARING, Phase.STARTING) and not local.leftovers:
         _on_start_failed(local, failure, step)
         return
@@ -193,7 +195,8 @@ def on_failed(local: LocalTask, failure: InstructionFailed, step: StepContext) -
         # The task has ended even though cleanup failed; `released` reports the cleanup separately.
         local.amend_status(local.end)
     if local.phase is Phase.REMOVING and failure.code == "still_running":
-        tries, due_ms = local.tries, local.due_ms
+        tries = local.tries
+        due_ms = local.due_ms
         local.may_run = local.kill = True
         local.enter(Phase.STOPPING, due_ms)
         local.tries = tries

@@ -23,7 +23,8 @@ from cube.ports.traffic import Connection, Traffic
 
 # A task counts as withdrawn once no connection has arrived for QUIET_MS. Clients that know its own
 # address may never stop coming.
-QUIET_MS, ARRIVALS_MS_MAX = 500, 5_000
+QUIET_MS = 500
+ARRIVALS_MS_MAX = 5_000
 PAUSE_MS = 2_000  # the longest pause within a reply that is not taken for its end
 SLOW_MS = 100
 # A connection that was silent for this long before the stop, and for longer than the group's
@@ -39,7 +40,8 @@ class Drain:
     def __init__(
         self, group: GroupSpec, now_ms: int, limit_ms: int, proxies: Collection[str] = ()
     ) -> None:
-        self._group, self._proxies = group, proxies
+        self._group = group
+        self._proxies = proxies
         self._start_ms = self._arrival_ms = now_ms
         self._limit_ms = limit_ms
         self._accepted: int | None = None
@@ -52,7 +54,8 @@ class Drain:
 
         Requests through a site may overlap for ever, so those that fit into a handover are left to it.
         """
-        waited_ms, live = now_ms - self._start_ms, self._live(traffic, now_ms)
+        waited_ms = now_ms - self._start_ms
+        live = self._live(traffic, now_ms)
         if self._old is None:
             self._old = {one.id for one in live if max(one.sent_ms, one.received_ms) >= SLOW_MS}
         slow = [one for one in live if _is_slow(one, waited_ms)]
@@ -89,7 +92,8 @@ class Drain:
             if not self._is_withdrawn(traffic, now_ms):
                 return False
             self._withdrawn_ms = now_ms
-        live, watched_ms = self._live(traffic, now_ms), now_ms - self._withdrawn_ms
+        live = self._live(traffic, now_ms)
+        watched_ms = now_ms - self._withdrawn_ms
         if waited_ms >= self._group.shutdown_delay_ms + self._group.stop_timeout_ms:
             return not any(_is_under_way(one, watched_ms) for one in live)
         return not any(
@@ -102,7 +106,8 @@ class Drain:
         return sum(_is_slow(one, PAUSE_MS) for one in self._live(traffic, now_ms))
 
     def _is_withdrawn(self, traffic: Traffic | None, now_ms: int) -> bool:
-        group, waited_ms = self._group, now_ms - self._start_ms
+        group = self._group
+        waited_ms = now_ms - self._start_ms
         has_clients = group.ports or group.ingress or (traffic and traffic.is_listening)
         if not has_clients or group.shutdown_delay_ms:
             return True
@@ -110,7 +115,8 @@ class Drain:
             # For processes, the default shutdown_delay covers this.
             return group.driver is not DriverName.DOCKER or waited_ms >= SHUTDOWN_DELAY_MS
         if traffic.accepted != self._accepted:
-            self._accepted, self._arrival_ms = traffic.accepted, now_ms
+            self._accepted = traffic.accepted
+            self._arrival_ms = now_ms
         return now_ms - self._arrival_ms >= QUIET_MS or waited_ms >= ARRIVALS_MS_MAX
 
     def _live(self, traffic: Traffic | None, now_ms: int) -> list[Connection]:

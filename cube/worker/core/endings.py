@@ -122,7 +122,8 @@ def restart(local: LocalTask, step: StepContext) -> None:
 
 def resume(local: LocalTask, step: StepContext) -> None:
     """Announce the next attempt of a task that was given up, now that its engine is back."""
-    local.attempt, local.may_run = local.promised, False
+    local.attempt = local.promised
+    local.may_run = False
     conclude(local, Cause(INTERRUPTED, f"interrupted: {local.driver} was not responding"), step)
 
 

@@ -13,7 +13,8 @@ from cube.model.backoff import doubling_ms
 QUIET_PERIOD_MS = 3_600_000  # the reported count is reset after this long without an OOM kill
 # initial and maximum delay between reports while the OOM kill count keeps growing; the delay
 # doubles each time
-REPORT_DELAY_MS, REPORT_DELAY_MAX_MS = 5_000, 300_000
+REPORT_DELAY_MS = 5_000
+REPORT_DELAY_MAX_MS = 300_000
 
 
 class OomKills(msgspec.Struct):
@@ -31,7 +32,8 @@ class OomKills(msgspec.Struct):
     def record(self, count: int, now_ms: int) -> None:
         """Record the driver's count of OOM kills since the attempt started."""
         if count > self.seen:
-            self.seen, self.last_ms = count, now_ms
+            self.seen = count
+            self.last_ms = now_ms
 
     def current(self, reported: int, now_ms: int) -> int:
         """Return the number of OOM kills to report now.
@@ -39,7 +41,8 @@ class OomKills(msgspec.Struct):
         `reported` is the number that was last reported.
         """
         if self.seen > self.before and now_ms >= self.last_ms + QUIET_PERIOD_MS:
-            self.before, self.report_count = self.seen, 0
+            self.before = self.seen
+            self.report_count = 0
         count = self.seen - self.before
         if count == reported or (count and now_ms < self.next_ms):
             return reported

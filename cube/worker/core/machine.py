@@ -109,7 +109,8 @@ class Worker:
         context.now_ms = now_ms
         if context.lease.boot_ms is None:
             context.lease.boot_ms = now_ms
-        context.instructions, context.failures = [], []
+        context.instructions = []
+        context.failures = []
         if self._wake_at_ms is not None and now_ms >= self._wake_at_ms:
             self._wake_at_ms = None  # the wake-up timer has fired
         for item in inputs:
@@ -241,7 +242,8 @@ class Worker:
             if local is None:
                 self._on_new(item)
                 continue
-            local.copies, local.awaits_ports = item.copies, item.awaits_ports
+            local.copies = item.copies
+            local.awaits_ports = item.awaits_ports
             local.site_address = item.site_address
             if local.task is not item.task or local.group is not item.group:
                 self._on_changed(local, item)
@@ -252,7 +254,8 @@ class Worker:
 
     def _on_new(self, item: i.AssignedTask) -> None:
         local = local_of(item)
-        local.is_last, local.awaits_ports = item.is_last, item.awaits_ports
+        local.is_last = item.is_last
+        local.awaits_ports = item.awaits_ports
         local.is_database = item.is_database
         local.is_updating = item.is_updating
         local.site_address = item.site_address
@@ -304,7 +307,8 @@ class Worker:
                 local.checks = changed_checks(local.checks, item.group, now_ms)
                 # Inspect the task, because the image's built-in health check applies if the task no
                 # longer has any checks of its own.
-                local.is_hinted, local.is_deaf = True, False
+                local.is_hinted = True
+                local.is_deaf = False
                 report_health(local)
         self._touch(local.id)
 
@@ -390,7 +394,8 @@ class Worker:
             context.instructions.append(Survey(token, name, tuple(one.id for one in asked)))
 
     def _on_surveyed(self, item: i.Surveyed) -> None:
-        driver, now_ms = self._drivers[item.driver], self._context.now_ms
+        driver = self._drivers[item.driver]
+        now_ms = self._context.now_ms
         if item.token != driver.survey:
             return
         driver.survey = 0
@@ -413,7 +418,9 @@ class Worker:
                 local.is_hinted |= local.phase is Phase.RUNNING
 
     def _note_engine(self, name: str, *, is_down: bool) -> None:
-        driver, context, give_up_ms = self._drivers[name], self._context, self._settings.give_up_ms
+        driver = self._drivers[name]
+        context = self._context
+        give_up_ms = self._settings.give_up_ms
         driver.outage.note(is_down, context.now_ms, give_up_ms)
         driver.survey_due_ms = context.now_ms + self._settings.survey_ms if is_down else None
         context.down.discard(name)

@@ -38,7 +38,8 @@ class Outage(msgspec.Struct):
             self.earlier_ms += now_ms - self.since_ms
         elif now_ms - self.since_ms >= forget_after_ms:
             self.earlier_ms = 0
-        self.is_down, self.since_ms = is_down, now_ms
+        self.is_down = is_down
+        self.since_ms = now_ms
 
     def downtime_ms(self, now_ms: int) -> int:
         return self.earlier_ms + now_ms - self.since_ms if self.is_down else 0
@@ -56,7 +57,8 @@ def review(local: LocalTask, step: StepContext) -> None:
 
 
 def _while_wanted(local: LocalTask, task: Task, step: StepContext) -> TaskReport | None:
-    view, before = local.view, local.override
+    view = local.view
+    before = local.override
     is_unanswered = local.driver in step.gone or local.attempt <= local.promised
     if is_unanswered and _has_stopped(local):
         local.promised = max(local.promised, task.attempt)

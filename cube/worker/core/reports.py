@@ -63,12 +63,14 @@ class ReportQueue:
         if self._due_ms is None or self._only_crash_loops:
             due = self._due_reports(locals_, now_ms)
             if not due:
-                self._due_ms, self._only_crash_loops = None, False
+                self._due_ms = None
+                self._only_crash_loops = False
                 return None
             self._set_due(locals_, due, now_ms)
         if self._due_ms is not None and now_ms < self._due_ms:
             return None
-        self._due_ms, self._only_crash_loops = None, False
+        self._due_ms = None
+        self._only_crash_loops = False
         reports = self._due_reports(locals_, now_ms)
         if not reports:
             return None
@@ -192,11 +194,13 @@ def _is_valid_transition(task: Task, local: LocalTask, state_index: int) -> bool
     does not reflect it yet. If it is too late to reject the task, the rejection is changed into a
     failure.
     """
-    state, attempt = task.state, task.attempt
+    state = task.state
+    attempt = task.attempt
     last_report = local.acknowledged
     is_ahead = state_index < local.acknowledged_index
     if is_ahead and may_move(state, attempt, last_report.state, last_report.attempt):
-        state, attempt = last_report.state, last_report.attempt
+        state = last_report.state
+        attempt = last_report.attempt
     view = local.report
     if (state, attempt) == (view.state, view.attempt):
         return True

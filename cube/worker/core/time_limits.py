@@ -33,7 +33,8 @@ def recover_age(local: LocalTask, seen: Observation, wall_ms: int, now_ms: int) 
     The time in the cluster state stands still while nothing changes, so it may understate the
     task's age. An attempt that has exited is judged by its age at that moment.
     """
-    task, is_running = local.task, seen.state is RunState.RUNNING
+    task = local.task
+    is_running = seen.state is RunState.RUNNING
     assert task is not None
     until_ms = wall_ms if is_running else seen.finished_at_ms
     if until_ms and seen.started_at_ms:

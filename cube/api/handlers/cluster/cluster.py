@@ -57,7 +57,8 @@ _ROLES = {CallerKind.TRUSTED: CallerKind.OPERATOR, CallerKind.NODE: CallerKind.V
 
 
 def _caller(call: Call) -> CallerView:
-    actor, kind = call.actor, call.identity.kind
+    actor = call.actor
+    kind = call.identity.kind
     role = _ROLES.get(kind, kind)
     return CallerView(render.name_of(call.state, actor), role.value, actor, call.identity.app)
 

@@ -64,7 +64,8 @@ def ca_view_after_theft(call: Call) -> CaView:
 
 def ca_view(call: Call, *, begun: bool = False) -> CaView:
     state = call.state
-    trust, rotation = state.trust, state.trust.rotation
+    trust = state.trust
+    rotation = state.trust.rotation
     if not trust.ca_certificate_pem:
         raise Problem("unavailable", "this cluster has no CA yet")
     if rotation is None:

@@ -61,7 +61,8 @@ from cube.sites.core.floating_status import address_findings, holder_of
 from cube.statemachine.handlers.standby_options import setting_refusal
 
 # values of the `level` setting; `hold` keeps the cluster at its current feature level
-AUTO, HOLD = "auto", "hold"
+AUTO = "auto"
+HOLD = "hold"
 TAKE_TIMEOUT_S = 20.0  # for the old floating address's lease to end, and the nodes to probe the LAN
 LAST_CHANCE_S = 4.0  # once nodes report a problem, which may leave one that can hold the address
 _EMAIL = re.compile(r"[^\s@,]{1,200}@[^\s@,]{1,253}")
@@ -261,7 +262,9 @@ def _network(current: NetworkSettings, body: SettingsBody) -> NetworkSettings | 
 
 
 def _certificates(current: CertificateSettings, body: SettingsBody) -> CertificateSettings | None:
-    email, acme, acme_ca = body.ingress_email, body.ingress_acme, body.ingress_acme_ca
+    email = body.ingress_email
+    acme = body.ingress_acme
+    acme_ca = body.ingress_acme_ca
     if email is None and acme is None and acme_ca is None:
         return None
     if email and not _EMAIL.fullmatch(email):
@@ -282,7 +285,8 @@ def _certificates(current: CertificateSettings, body: SettingsBody) -> Certifica
 
 
 def _ingress(current: IngressSettings, body: SettingsBody) -> IngressSettings | None:
-    image, proxies = body.ingress_image, body.ingress_trusted_proxies
+    image = body.ingress_image
+    proxies = body.ingress_trusted_proxies
     if image is not None and (not REFERENCE.fullmatch(image) or len(image) > REFERENCE_CHARS_MAX):
         raise invalid("ingress_image", 'must be an image reference, such as "caddy:2"')
     changed = current
@@ -299,7 +303,9 @@ def _ingress(current: IngressSettings, body: SettingsBody) -> IngressSettings | 
 
 
 def _dns(current: DnsSettings, body: SettingsBody) -> DnsSettings:
-    provider, zone, ttl_s = current.provider, current.zone, current.ttl_s
+    provider = current.provider
+    zone = current.zone
+    ttl_s = current.ttl_s
     if body.dns_provider is not None:
         provider = "" if body.dns_provider == OFF else body.dns_provider.lower()
         if provider and not PROVIDER.fullmatch(provider):
@@ -352,7 +358,8 @@ def _check_unused(state: ClusterState, address: str | None) -> None:
 
 def _trusted_proxies(text: str) -> tuple[str, ...]:
     """Parse addresses and networks that are separated by commas or white space."""
-    key, words = "ingress_trusted_proxies", text.replace(",", " ").split()
+    key = "ingress_trusted_proxies"
+    words = text.replace(",", " ").split()
     if len(words) > TRUSTED_PROXIES_MAX:
         raise invalid(key, f"must list at most {TRUSTED_PROXIES_MAX} networks")
     problem = "must list addresses or networks, such as 192.0.2.7,10.0.0.0/24"

@@ -40,7 +40,8 @@ class RollBackBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 async def list_deployments(call: Call) -> Reply[Page[DeploymentView]]:
     """List deployments. With `latest=1`, list only each job's newest deployment."""
-    state, name = call.state, call.query.get("job", "")
+    state = call.state
+    name = call.query.get("job", "")
     first = -1 if query.flag(call.query, "latest") else 0
     rows = [
         (f"{job.name}/{deployment.version:0{_VERSION_DIGITS}}", job, deployment)
@@ -121,7 +122,8 @@ def deployment_view(
     awaits = False
     for name, group in sorted(({} if spec is None else spec.groups).items()):
         is_gated = is_newest and deployment.is_open and job.is_gated(name)
-        count, canaries = group.count, group.canaries
+        count = group.count
+        canaries = group.canaries
         if spec is not None and spec.is_everywhere(group):
             count = count_everywhere(
                 state, job, group, [task for task in tasks if task.group == name]

@@ -116,7 +116,8 @@ async def summaries(call: Call, jobs: Sequence[Job]) -> list[tuple[Job, JobSumma
 
     Yield to the event loop periodically, because summarising a hundred large jobs is slow.
     """
-    state, slots = call.state, call.api.slots
+    state = call.state
+    slots = call.api.slots
     results: list[tuple[Job, JobSummary]] = []
     yield_at = slots.tasks_scanned + TASKS_PER_YIELD
     for job in jobs:
@@ -141,7 +142,8 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
     Submitting an unchanged job has no effect and creates no new version.
     """
     expected = call.expected_version()
-    format_, origin = _format(call), origin_of(call)
+    format_ = _format(call)
+    origin = origin_of(call)
     spec, data, notes, edited, project, unset, spelling, checkout = await read_job(call)
     if unset and not query.flag(call.query, "accept_defaults"):
         raise Problem(
@@ -161,7 +163,8 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
     # An edit is based on the job's newest version, so keep that version's format and origin.
     if edited is not None:
         newest, edits, same = edited
-        format_, origin = newest.format, newest.origin
+        format_ = newest.format
+        origin = newest.origin
         checkout = newest.checkout
         expected = newest.version if expected is None else expected
     await call.find(images.check_bundles, spec)
@@ -250,7 +253,9 @@ async def read_job(call: Call) -> _ReadJob:
     if media_type(call) not in _YAML:
         check_media_type(call, JSON, TOML, _YAML[0])
     data = await _read_text(call)
-    kind, state, is_edit = media_type(call), call.state, query.flag(call.query, "edit")
+    kind = media_type(call)
+    state = call.state
+    is_edit = query.flag(call.query, "edit")
 
     def read() -> _ReadJob:
         submitted = _job_of(call, kind, data, state)
@@ -282,7 +287,8 @@ def refused_sites(call: Call, spec: JobSpec) -> dict[str, str]:
     owners = {str(site): owner.name for site, (owner, _) in site_owners(state.jobs).items()}
     app = call.identity.app or owner_of(state.apps, NameKind.JOB.of(spec.name))
     may_share = is_operator(state.trust, call.actor)
-    grants, dashboard = state.apps.get(app, App()), state.settings.ingress.dashboard_site
+    grants = state.apps.get(app, App())
+    dashboard = state.settings.ingress.dashboard_site
     rights = SiteRights(owners, may_share, app, grants, dashboard, call.state.stored)
     return rights.refusals(spec)
 
@@ -305,15 +311,18 @@ def _composed(kind: str, data: bytes, project: str) -> Composed:
 
 
 def _job_of(call: Call, kind: str, data: bytes, state: ClusterState) -> _ReadJob:
-    project, assumed = call.query.get("project", ""), {}
+    project = call.query.get("project", "")
+    assumed = {}
     if kind in _YAML:
         from cube.compose.project import keep_volume_names, yield_taken_sites
 
         composed = _composed(kind, data, project)
         composed = keep_volume_names(composed, volume_names_of(state, composed.spec.name))
         composed, left_out = yield_taken_sites(composed, refused_sites(call, composed.spec))
-        spec, notes = composed.spec, (*composed.warnings, *left_out, *composed.remarks)
-        project, assumed = composed.project, composed.assumed
+        spec = composed.spec
+        notes = (*composed.warnings, *left_out, *composed.remarks)
+        project = composed.project
+        assumed = composed.assumed
         checkout = composed.checkout
         format_ = COMPOSE
     else:
@@ -453,7 +462,8 @@ async def roll_back_job(call: Call) -> Reply[JobChanged]:
 
 def _newly_public(state: ClusterState, name: str, proposed: Proposed) -> tuple[str, ...]:
     """Describe what the version that a command has added exposes beyond the previous one."""
-    job, outcome = state.job_named(name), proposed.outcome
+    job = state.job_named(name)
+    outcome = proposed.outcome
     if job is None or not isinstance(outcome, JobAccepted) or not outcome.changed:
         return ()
     old, new = job.spec_of(outcome.version - 1), job.spec_of(outcome.version)

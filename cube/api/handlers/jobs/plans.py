@@ -135,7 +135,8 @@ async def prepare_job(call: Call) -> Reply[PreparedJob]:
 def _replacement(
     call: Call, spec: JobSpec, spelling: Spelling, checkout: Checkout | None
 ) -> PreparedJob:
-    origin, job = origin_of(call), call.state.job_named(spec.name)
+    origin = origin_of(call)
+    job = call.state.job_named(spec.name)
     inputs_changed = query.flag(call.query, "inputs_changed")
     if job is None:
         return PreparedJob()
@@ -162,7 +163,8 @@ def _with_new_names(call: Call, state: ClusterState, spec: JobSpec) -> ClusterSt
     so it cannot claim the names itself. Raise Problem if the application cannot own the job's name,
     or is not allowed to use one of the job's secrets or configs.
     """
-    app, job = call.identity.app, NameKind.JOB.of(spec.name)
+    app = call.identity.app
+    job = NameKind.JOB.of(spec.name)
     known = state.apps[app]
     stored = (NameKind(value.kind.value).of(value.name) for value in state.stored.values())
     used = sorted({NameKind(ref.kind.value).of(ref.name) for ref in refs_of(spec)})
@@ -246,11 +248,13 @@ def _newer_images(state: ClusterState, old: Job | None, new: JobVersion) -> tupl
     """Return a change for each group whose image tag is unchanged but now points to a new digest."""
     if old is None:
         return ()
-    found, before = [], old.versions[-1]
+    found = []
+    before = old.versions[-1]
     images = (*render.cluster_images(state, new), *new.looked_up)
     for name, group in sorted(new.spec.groups.items()):
         image = group.image
-        was, now = before.digests.get(image, ""), new.digests.get(image, "")
+        was = before.digests.get(image, "")
+        now = new.digests.get(image, "")
         is_kept = name in old.spec.groups and old.spec.groups[name].image == image
         if is_kept and image in images and now != was and not digest_in(image):
             found.append(ChangeView(f"groups.{name}.image", pinned(image, was), pinned(image, now)))
@@ -262,7 +266,8 @@ def _newer_values(state: ClusterState, old: Job | None, spec: JobSpec) -> tuple[
     uses = {} if old is None else old.versions[-1].uses
     newer = []
     for ref in refs_of(spec):
-        stored, version = state.stored.get(ref.key), uses.get(ref.key, 0)
+        stored = state.stored.get(ref.key)
+        version = uses.get(ref.key, 0)
         if version and stored is not None and stored.newest.version != version:
             path = f"{ref.kind.value}s.{ref.name}"
             newer.append(ChangeView(path, version, stored.newest.version))
@@ -285,7 +290,8 @@ async def plan_node(call: Call) -> Reply[NodePlanView]:
 
     def view(found: DryRun) -> NodePlanView:
         plan = _node_plan(state, node, body.action, found.jobs, found.cut)
-        volumes, warnings = drained_volumes(state, node), drain_warnings(state, node, found.jobs)
+        volumes = drained_volumes(state, node)
+        warnings = drain_warnings(state, node, found.jobs)
         return msgspec.structs.replace(plan, volumes=volumes, warnings=warnings)
 
     return await _dry_run_reply(call, state, commands.SetDrain(node.id, deadline_ms), view)

@@ -54,7 +54,8 @@ async def look_up(call: Call, spec: JobSpec) -> dict[str, tuple[str, ...]]:
 
 def _is_unknown(state: ClusterState, spec: JobSpec, group: GroupSpec) -> bool:
     """Return True if the group's image may come from a registry, with platforms that may be new."""
-    image, policy = group.image, group.docker.pull
+    image = group.image
+    policy = group.docker.pull
     if not image or policy == "never" or pushed_platforms(state.repositories, image):
         return False
     job = state.job_named(spec.name)

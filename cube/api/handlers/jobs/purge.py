@@ -41,7 +41,9 @@ class PurgeBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 async def list_belongings(call: Call) -> Reply[BelongingsView]:
     """List the volumes, secrets, configs and images of a job, even if the job has been removed."""
     # An application's view of the state hides the other jobs that use its names.
-    name, state, app = call.path("job"), call.api.cluster.state(), call.identity.app
+    name = call.path("job")
+    state = call.api.cluster.state()
+    app = call.identity.app
     is_visible = not app or owner_of(state.apps, NameKind.JOB.of(name)) == app
 
     def views() -> tuple[BelongingView, ...]:

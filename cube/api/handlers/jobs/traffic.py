@@ -45,7 +45,8 @@ async def show_traffic(call: Call) -> Reply[TrafficView]:
 
 
 def _local(call: Call, job: Job) -> TrafficView:
-    traffic, now_ms = call.api.traffic, call.api.host_clock.now_ms()
+    traffic = call.api.traffic
+    now_ms = call.api.host_clock.now_ms()
     history = {} if traffic is None else traffic.history(job.id)
     from_ms = (now_ms // STEP_MS + 1 - STEPS_MAX) * STEP_MS
     names = sorted(map(str, sites_of(job.spec)))

@@ -90,7 +90,8 @@ class ComposeData(NamedTuple):
 
     def _lost_host_names(self) -> Iterator[str]:
         for one in self.takeover.offers:
-            service, host_name = one.volume.service, one.volume.host_name
+            service = one.volume.service
+            host_name = one.volume.host_name
             groups = (g for name, g in self.spec.groups.items() if is_same_name(name, service))
             if host_name and any(group.docker.hostname != host_name for group in groups):
                 yield (
@@ -131,7 +132,8 @@ class ComposeData(NamedTuple):
 async def list_compose_volumes(call: Call) -> Reply[ComposeVolumes]:
     """List the named volumes that exist on a node, and a Compose project's anonymous volumes."""
     node = find_node(call.state, call.path("node"))
-    project, names = call.query.get("project", ""), call.query.get("volumes", "").split(",")
+    project = call.query.get("project", "")
+    names = call.query.get("volumes", "").split(",")
     return call.json(await _list(call, node, project, names))
 
 

@@ -60,7 +60,8 @@ class ImportBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 async def plan_import(call: Call) -> Reply[ReplacePlan]:
     """Show where an import would put the data, and what it would replace. Nothing is changed."""
-    state, size_bytes = call.state, whole_number(call.query.get("size", "0"))
+    state = call.state
+    size_bytes = whole_number(call.query.get("size", "0"))
     if size_bytes is None:
         raise Problem("bad_parameter", "size must be a number of bytes")
     request, plan = _plan(
@@ -181,7 +182,8 @@ async def export_volume(call: Call) -> web.StreamResponse:
     await read_empty_body(call)
     with contextlib.suppress(Unavailable):  # data can be rescued from a cluster without a quorum
         await call.catch_up()
-    state, reference = call.state, call.path("volume")
+    state = call.state
+    reference = call.path("volume")
     copy = find_set_aside(state, reference, "") or find_any_volume(state, reference)[0]
     if (node := state.nodes.get(copy.node_id)) is None:
         raise Problem("refused", "its node was removed", hint=f"cube volume history {reference}")

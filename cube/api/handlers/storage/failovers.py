@@ -139,7 +139,8 @@ def _copy_to_use(
 
 def _consequences(state: ClusterState, volume_set: VolumeSet, copy: StandbyCopy) -> tuple[str, ...]:
     name = volume_set.named_volumes[0]
-    home, target = node_name(state, volume_set.node_id, name), state.nodes[copy.node_id]
+    home = node_name(state, volume_set.node_id, name)
+    target = state.nodes[copy.node_id]
     lines = [f"all writes after {format_time(copy.at_ms)} are abandoned"]
     if copy.in_sync or is_last_copy(state, volume_set.node_id, copy):
         moved = f"the data on {home} is set aside, and the tasks restart on {target.name}"
@@ -159,10 +160,8 @@ def _consequences(state: ClusterState, volume_set: VolumeSet, copy: StandbyCopy)
         lines.append(
             f"warning: the backup from {newer} is newer; to use it: cube volume restore {name}"
         )
-    tasks, unleased = (
-        plans.service_tasks(state, volume_set),
-        leases_of_set(state, volume_set).unleased,
-    )
+    tasks = plans.service_tasks(state, volume_set)
+    unleased = leases_of_set(state, volume_set).unleased
     if volume_set.node_id not in state.nodes:  # its tasks are no longer recorded
         unleased = listed(tasks, NAMES_SHOWN_MAX)
     if unleased:

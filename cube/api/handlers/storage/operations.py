@@ -248,10 +248,13 @@ async def list_set_aside(call: Call) -> Reply[Page[SetAsideView]]:
 
 async def show_history(call: Call) -> Reply[VolumeHistory]:
     """Show a volume's backups, standby, recent operations and old copies that were set aside."""
-    state, now_ms = call.state, call.api.now_ms()
+    state = call.state
+    now_ms = call.api.now_ms()
     data, volume_set = find_any_volume(state, call.path("volume"))
-    name, node = data.name, node_name(state, data.node_id, data.name)
-    snapshots, failure = [], None
+    name = data.name
+    node = node_name(state, data.node_id, data.name)
+    snapshots = []
+    failure = None
     try:
         snapshots = await read_snapshots(call, name) if state.settings.volumes.repository else []
     except VolumeFailed as error:

@@ -285,7 +285,8 @@ def _require_repository(state: ClusterState, volume_set: VolumeSet, reference: s
 
 def _rescue(state: ClusterState, volume_set: VolumeSet) -> str:
     """Say how to use the standby if the set's node is up and known to lack the data."""
-    node_id, name = volume_set.node_id, volume_set.names[0]
+    node_id = volume_set.node_id
+    name = volume_set.names[0]
     is_missing = state.storage.missing(node_id, volume_set.names)
     return describe_rescue(state, node_id, name) if is_missing else ""
 
@@ -406,8 +407,10 @@ def replace_plan(
     """Return the effect of an import or an undo. Raise Problem if it cannot succeed."""
     check_start(state, request)
     volume_set = set_or_alone(state, request.source, request.names[0])
-    target, tasks = state.nodes[request.target], service_tasks(state, volume_set)
-    source, lines = node_name(state, request.source, request.names[0]), list(consequences)
+    target = state.nodes[request.target]
+    tasks = service_tasks(state, volume_set)
+    source = node_name(state, request.source, request.names[0])
+    lines = list(consequences)
     if lines and request.source in state.nodes:
         lines.append(f"the current data is set aside on {source}, not deleted")
     if request.source != request.target:

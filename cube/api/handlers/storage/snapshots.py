@@ -67,7 +67,8 @@ def _other_reader(call: Call) -> Node | None:
 
 
 async def _ask(call: Call, node: Node, name: str, id_: str) -> SnapshotListing:
-    path, limit_s = "/v1/internal/snapshots", SNAPSHOTS_TIMEOUT_S + FORWARDING_S
+    path = "/v1/internal/snapshots"
+    limit_s = SNAPSHOTS_TIMEOUT_S + FORWARDING_S
     parameters = {"volume": name} | ({"snapshot": id_} if id_ else {})
     try:
         return await read_from(call, node, path, SnapshotListing, limit_s, parameters)

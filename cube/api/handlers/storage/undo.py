@@ -60,7 +60,8 @@ def _plan(
         target=copy.node_id,
         set_aside=copy.engine_name,
     )
-    node, since = state.name_of_node(copy.node_id), format_time(copy.at_ms)
+    node = state.name_of_node(copy.node_id)
+    since = format_time(copy.at_ms)
     if state.nodes[copy.node_id].status is not NodeStatus.READY:
         detail = (
             f"the data to revert to is on {node}, which is {status_of(state.nodes[copy.node_id])}"

@@ -234,7 +234,8 @@ class _Relay:
     """
 
     def __init__(self, source: Socket, sink: Socket) -> None:
-        self._source, self._sink = source, sink
+        self._source = source
+        self._sink = sink
         self.has_ended = False
 
     async def run(self) -> None:

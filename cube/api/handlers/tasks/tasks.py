@@ -113,7 +113,8 @@ async def _rows(
     call: Call, wanted: TaskFilter, after: Place | None
 ) -> AsyncIterator[Iterable[tuple[Place, Row]]]:
     """Yield the candidate rows after the cursor `after` in list order, one batch per job."""
-    state, states = call.state, wanted.states
+    state = call.state
+    states = wanted.states
     if wanted.node_id is not None:
         yield _sorted_rows(state.tasks_of_node(wanted.node_id), after)
         return
@@ -158,12 +159,14 @@ async def show_task(call: Call) -> Reply[TaskView]:
 
     With `checks=0`, omit the checks, whose results must be fetched from the task's node.
     """
-    state, row = call.state, find_task(call.state, call.api.slots, call.path("task"))
+    state = call.state
+    row = find_task(call.state, call.api.slots, call.path("task"))
     if isinstance(row, Unplaced):
         found = call.api.cluster.explain(state, row.job.name)
         view = render_tasks.unplaced_view(row, with_hidden_obstacles(call, row.job.name, found))
     else:
-        node, range_ = state.nodes.get(row.node_id), state.settings.network.range
+        node = state.nodes.get(row.node_id)
+        range_ = state.settings.network.range
         view = render_tasks.task_view(
             row, node, state.group_of(row), range_, public_ports_of(state, row)
         )

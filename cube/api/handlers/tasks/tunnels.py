@@ -130,7 +130,8 @@ async def _connect_to_task(call: Call, task: Task, port: int) -> Endpoint:
 
 
 def _audit(call: Call, task: Task, port: int, outcome: str, code: str) -> None:
-    api, target = call.api, f"{task.name}:{port}"
+    api = call.api
+    target = f"{task.name}:{port}"
     kind = (call.actor, call.remote, task.id, port, outcome)
     if not api.tunnels.is_due(kind, api.clock.monotonic_ms()):
         return
@@ -205,7 +206,8 @@ class _Tunnel:
     """
 
     def __init__(self, client: Socket, target: Endpoint) -> None:
-        self._client, self._target = client, target
+        self._client = client
+        self._target = target
         self._upload_ended = asyncio.Event()
         self._failure: OSError | None = None
 

@@ -82,7 +82,8 @@ def explained(what: str, again: str) -> Iterator[None]:
         why = describe_failure(error.failure, OperationKind.RESTORE, "", "this host").why
         check = "check the address and the credentials"
         if error.failure.code is FailureCode.WRONG_PASSWORD:
-            why, check = "wrong password for the repository", "check the password"
+            why = "wrong password for the repository"
+            check = "check the password"
         elif error.failure.code in (FailureCode.NO_TOOLS, FailureCode.ENGINE):
             check = "install what is missing, and check that Docker is running"
         raise CommandError(FAILED, what, clean(why), f"{check}, then run: {again}") from None

@@ -169,7 +169,8 @@ class RotationWatch:
             if self._status.phase and self._status.id != self._id:
                 lost = "the new keys were lost with the node that had them; continuing with a fresh set"
                 note(REPLACED_AGAIN if repeats else lost)
-                self._id, self._phase = self._status.id, _PHASES[0]
+                self._id = self._status.id
+                self._phase = _PHASES[0]
                 self._settings.follow_ca()
         self._report_phases("")
 

@@ -245,7 +245,8 @@ def _client_of(context_name: str | None) -> Client:
     contexts = Contexts(os.environ)
     context = contexts.get(context_name or "")
     assert context is not None
-    token, ca_file = contexts.token(context.name), contexts.ca_file(context.name)
+    token = contexts.token(context.name)
+    ca_file = contexts.ca_file(context.name)
     return Client(context.addresses, Credentials(token=token, ca_file=ca_file))
 
 

@@ -151,7 +151,8 @@ def describe(ports: Iterable[tuple[str, int]]) -> str:
 
 def firewall_problem(hosts: Sequence[Host], blocked: Sequence[Route]) -> CommandError | None:
     """Return the error that names the missing firewall rules, or None if none is missing."""
-    why, hints = [], []
+    why = []
+    hints = []
     for address in dict.fromkeys(route.address for route in blocked):
         routes = [route for route in blocked if route.address == address]
         ports = sorted({(route.protocol, route.port) for route in routes})

@@ -41,8 +41,10 @@ SPARE_VOTERS_MIN = 3  # with fewer voters, none can be spared
 
 def reboot(settings: Settings, names: Sequence[str], *, yes: bool) -> None:
     """Reboot the hosts one at a time. Raise CommandError at the first failure."""
-    steps, client = rolling.find_steps(settings, names), settings.client
-    jobs, tasks = {job.name: job for job in client.jobs()}, client.tasks(one_offs=True)
+    steps = rolling.find_steps(settings, names)
+    client = settings.client
+    jobs = {job.name: job for job in client.jobs()}
+    tasks = client.tasks(one_offs=True)
     voters = [voter.id for voter in client.status().voters]
     lines = []
     for node, host in steps:
@@ -109,7 +111,8 @@ def interruptions(
 
 
 def _cycle(settings: Settings, step: Step) -> None:
-    client, node = settings.client, step.node
+    client = settings.client
+    node = step.node
     was_draining = client.node(node.id).draining  # then it is the user's to undrain
     as_before = health.as_now(client, node.id)
     try:
@@ -160,7 +163,8 @@ def _restart(host: Host, timeout_s: float) -> None:
     result = remote.attempt(host.destination, "systemctl reboot")
     if result.code not in (0, EXIT_SSH):  # the connection may close first
         raise remote.failure(host.destination, "reboot", result)
-    give_up_at, why = time.monotonic() + timeout_s, ""
+    give_up_at = time.monotonic() + timeout_s
+    why = ""
     while time.monotonic() < give_up_at:
         time.sleep(POLL_S)
         try:

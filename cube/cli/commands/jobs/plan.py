@@ -296,7 +296,8 @@ def _split_by_mount(change: ChangeView) -> list[ChangeView]:
         what = f"{mount.get('type')} {source}".rstrip()
         return f"{mount.get('target')}: {what}{', read-only' if is_read_only else ''}"
 
-    path, key = change.path, change.compose_key
+    path = change.path
+    key = change.compose_key
     removed = [ChangeView(path, shown(item), None, key) for item in old if item not in new]
     added = [ChangeView(path, None, shown(item), key) for item in new if item not in old]
     return [*removed, *added] or [change]

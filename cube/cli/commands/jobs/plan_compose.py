@@ -136,7 +136,8 @@ def _check_rows(row: ChangeView) -> list[ChangeView]:
     old, new = (side[0] if side else {} for side in sides)
     rows = []
     for key in {**old, **new}:
-        before, after = old.get(key), new.get(key)
+        before = old.get(key)
+        after = new.get(key)
         if before == after or (not (old and new) and (old | new)[key] == _CHECK_DEFAULTS.get(key)):
             continue
         if key == "command":
@@ -157,7 +158,8 @@ def _port_rows(row: ChangeView, by_path: Mapping[str, ChangeView]) -> Iterator[C
     if fields["protocol"] is None or fields["target"] is None or field not in fields:
         yield replace(row, compose_key=label + _split(row.path)[1].removeprefix("ports"))
     elif field == "target":
-        outer, more = fields["publish"] or fields["host"], (fields["count"] or 1) - 1
+        outer = fields["publish"] or fields["host"]
+        more = (fields["count"] or 1) - 1
         numbers = [n for n in (outer, fields["target"]) if isinstance(n, int) and n]
         spans = [f"{n}-{n + more}" if more else str(n) for n in numbers]
         text = ":".join(filter(None, (fields["address"], *spans)))

@@ -96,7 +96,8 @@ def run_command(
     to run a process.
     """
     client = settings.client
-    directory, prepare = "", None
+    directory = ""
+    prepare = None
     before, after = files_and_command(words)
     if not before and not filenames:
         _check_no_file(profiles, project, is_built=is_built)

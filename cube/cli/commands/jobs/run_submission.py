@@ -109,7 +109,8 @@ def review(client: Client, new: Submission) -> Review:
         project=new.project,
         inputs_changed=inputs_changed,
     )
-    job, mistaken = found.job, found.signs_of_other_job
+    job = found.job
+    mistaken = found.signs_of_other_job
     local = (*overwritten(str(tree.get("name")), values), *new.deletions)
     # Even if there is no such job, a removed job with this name may have left volumes.
     if (values or new.to_send) and (spec := _spec_of(tree)):

@@ -273,7 +273,8 @@ def _volume_loss_warnings(client: Client, node: NodeView) -> list[str]:
 
 def _standby_warnings(client: Client, node: NodeView) -> tuple[list[str], list[str]]:
     """Return warnings about the standby copies on a node: the irreplaceable ones, and the others."""
-    last, spare = set[str](), set[str]()
+    last = set[str]()
+    spare = set[str]()
     for volume in client.volumes():
         if volume.standby is not None and volume.standby.copy_node == node.name:
             names = spare if volume.node_status == "ready" else last
@@ -291,7 +292,8 @@ def _standby_warnings(client: Client, node: NodeView) -> tuple[list[str], list[s
 
 def _unused_data_warnings(client: Client, node: NodeView) -> list[str]:
     """Return warnings about the data on a node that is kept although no job uses it."""
-    retired, set_aside = client.volumes(retired=True), client.set_aside_volumes()
+    retired = client.volumes(retired=True)
+    set_aside = client.set_aside_volumes()
     used = {one.name for one in client.volumes() if one.node_id == node.id}
     names = sorted({one.name for one in retired if one.node_id == node.id} - used)
     copies = [one for one in set_aside if one.node_name == node.name and not one.expires_at]

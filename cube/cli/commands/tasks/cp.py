@@ -94,7 +94,8 @@ def _from_task(client: Client, remote: RemotePath, target: Path, *, yes: bool) -
     if target.is_dir():
         into, name = (target.parent, target.name) if is_whole_directory else (target, base)
         if is_whole_directory and name in ("", ".."):
-            into, name = target, ""
+            into = target
+            name = ""
     if not into.is_dir():
         raise CommandError(NOT_FOUND, f"no such local directory: {into}")
     if (into / name).is_dir():
@@ -122,9 +123,11 @@ def _to_task(client: Client, source: Path, remote: RemotePath, *, yes: bool) -> 
     found, owner = _inspect_remote_path(client, remote)
     own = source.name or source.resolve().name
     if found == 0 or path.endswith("/"):
-        directory, name = path, own
+        directory = path
+        name = own
     else:
-        directory, name = posixpath.dirname(path) or ".", posixpath.basename(path)
+        directory = posixpath.dirname(path) or "."
+        name = posixpath.basename(path)
     written = RemotePath(remote.task, posixpath.join(directory, name))
     if not yes and found == 0:
         found, _ = _inspect_remote_path(client, written)
@@ -172,7 +175,8 @@ def _transfer(
 
     The two sides are connected by a pipe, so the slower side throttles the other.
     """
-    counts, failures = Counts(), list[Exception]()
+    counts = Counts()
+    failures = list[Exception]()
 
     def run_local_side() -> None:
         nonlocal counts

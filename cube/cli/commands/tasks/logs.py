@@ -120,7 +120,8 @@ def logs(
         )
     with_replaced = all_ or bool(since)
     if tail is None:
-        tail, all_ = TAIL_DEFAULT, all_ or failed or bool(since)
+        tail = TAIL_DEFAULT
+        all_ = all_ or failed or bool(since)
     client = settings.client
     selector = _parse_selector(client, name)
     if version is not None:
@@ -169,7 +170,8 @@ def _show_requests(
 ) -> None:
     """Print the access log of a job or group. `tail` counts the requests of all nodes together."""
     selector = _parse_selector(client, name)
-    job, group = selector.job, selector.group
+    job = selector.job
+    group = selector.group
     if selector.slot is not None or selector.task_id is not None:
         what = f"{name} is a task, but requests are logged for a job or a group"
         raise CommandError(USAGE, what, hint=f"cube logs {job} --requests")
@@ -198,7 +200,8 @@ def _last(batches: Iterator[list[LogLine]], count: int | None) -> Iterator[list[
 
 
 def _check_may_have_no_tasks(name: str, selector: Wanted, follow: bool) -> None:
-    job, version = selector.job, selector.version
+    job = selector.job
+    version = selector.version
     if version is not None:
         hint = f"cube job versions {job}\ncube logs {name} --version {version} --failed"
         raise CommandError(NOT_FOUND, f"there are no stored tasks of {job} v{version}", hint=hint)
@@ -288,7 +291,8 @@ class _Printer:
 
     def show(self, lines: list[LogLine]) -> None:
         pieces: list[bytes] = []  # written at once, in case stdout is unbuffered
-        task_id, prefix = None, b""
+        task_id = None
+        prefix = b""
         self.has_printed |= bool(lines)
         for line in lines:
             text = f"-- cube: {line.text} --" if line.stream == "cube" else line.text
@@ -296,7 +300,8 @@ class _Printer:
                 pieces.append(self._as_json(line, text).encode())
                 continue
             if task_id != line.task_id:
-                task_id, prefix = line.task_id, self._prefix(line)
+                task_id = line.task_id
+                prefix = self._prefix(line)
             stamp = f"{line.at or '-'} ".encode() if self._timestamps else b""
             data = self._sanitize(text).encode() if self._sanitizes else line.raw or text.encode()
             pieces += (prefix, stamp, data, b"\n")

@@ -49,7 +49,8 @@ def port_forward(settings: Settings, name: str, texts: tuple[str, ...]) -> int:
     target = _target_of(client, name, texts)
     with contextlib.ExitStack() as stack:
         remote_ports: dict[socket.socket, str] = {}
-        lines, task = [], ""
+        lines = []
+        task = ""
         for ports in wanted:
             task, number = _check(client, target, ports.remote)
             local = number if ports.local is None else ports.local
@@ -80,7 +81,8 @@ def parse_ports(text: str) -> Ports:
         raise CommandError(
             USAGE, f"expected [LOCAL:]REMOTE, got {text!r}", hint="5432, or 15432:5432"
         )
-    local, remote = None if found[1] is None else int(found[1] or 0), found[2]
+    local = None if found[1] is None else int(found[1] or 0)
+    remote = found[2]
     if (local or 0) > PORT_MAX or (remote.isdigit() and not 0 < int(remote) <= PORT_MAX):
         raise CommandError(USAGE, f"{text}: a port must be a number from 1 to {PORT_MAX}")
     return Ports(local, remote)
@@ -137,7 +139,8 @@ class _Progress:
     def __init__(self, task: str) -> None:
         self._lock = threading.Lock()
         self._task = task
-        self._failure, self._failed_at = "", 0.0
+        self._failure = ""
+        self._failed_at = 0.0
 
     def on_task(self, task: str) -> None:
         with self._lock:
@@ -150,5 +153,6 @@ class _Progress:
         text = str(error) if known is None else known.what
         with self._lock:
             if text != self._failure or time.monotonic() - self._failed_at >= REPEAT_S:
-                self._failure, self._failed_at = text, time.monotonic()
+                self._failure = text
+                self._failed_at = time.monotonic()
                 note(f"cube: {text}")

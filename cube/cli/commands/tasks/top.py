@@ -220,7 +220,8 @@ def show(settings: Settings, sample: Sample, rows: Sequence[Row]) -> None:
 
 def _host_cells(node: NodeView) -> list[str]:
     """Return the table cells for a node's used cores, total cores, used memory and total memory."""
-    used, host = node.used, node.host
+    used = node.used
+    host = node.host
     if used is None:
         return ["–"] * 4
     cores, memory = ("–", "–") if host is None else (f"{host.cpu:g}", format_size(host.memory))
@@ -236,7 +237,9 @@ def _size(value: float | None) -> str:
 
 
 def _live(settings: Settings, client: Client, job: str | None, sort: str, first: Sample) -> None:
-    before, now, notice = first, first, ""
+    before = first
+    now = first
+    notice = ""
     with _alternate_screen():
         while True:
             rows = sorted_rows(rates(before, now), sort)

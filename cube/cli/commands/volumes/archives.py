@@ -48,7 +48,8 @@ def volume_import(settings: Settings, name: str, path: str, node_name: str, yes:
     its tasks restart, but only after everything has arrived. Otherwise, the first job that mounts a
     volume of this name gets the data.
     """
-    client, is_running = settings.client, False
+    client = settings.client
+    is_running = False
 
     def examined(piece: Piece) -> Piece:
         nonlocal is_running
@@ -159,7 +160,8 @@ def _check_destination(name: str, path: str, *, yes: bool) -> None:
 
 def with_progress(pieces: Iterator[Piece], total_bytes: int) -> Generator[bytes, None, None]:
     """Yield the pieces' data, and draw a progress bar if there is a terminal."""
-    has_terminal, due_s = sys.stderr.isatty(), 0.0
+    has_terminal = sys.stderr.isatty()
+    due_s = 0.0
     try:
         for chunk, done_bytes in pieces:
             if has_terminal and time.monotonic() >= due_s:

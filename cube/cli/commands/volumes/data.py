@@ -350,7 +350,8 @@ def _print_history(history: VolumeHistory, reference: str, *, may_restore: bool)
 
 
 def _operation_row(operation: OperationView) -> list[str]:
-    source, target = source_of(operation), operation.target
+    source = source_of(operation)
+    target = operation.target
     detail = operation.snapshot and f"from {operation.snapshot[:SNAPSHOT_CHARS]}"
     detail += operation.as_name and f" as {operation.as_name}"
     return [

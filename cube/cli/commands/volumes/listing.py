@@ -97,7 +97,8 @@ def _measure(client: Client, node: str, disk: Disk) -> None:
         is_refused = isinstance(error, ApiProblem) and error.code in ("forbidden", "refused")
         disk.problem = "" if is_refused else f"{node} did not measure its volumes: {error}"
         return
-    disk.sizes, disk.unmeasured = space.sizes, space.unmeasured
+    disk.sizes = space.sizes
+    disk.unmeasured = space.unmeasured
     if not space.unmeasured:
         disk.problem = ""
 
@@ -109,7 +110,8 @@ def volume_ls(settings: Settings) -> None:
     The list includes volumes that no longer belong to a job, and data that was set aside.
     """
     client = settings.client
-    volumes, nodes = client.volumes(), client.nodes()
+    volumes = client.volumes()
+    nodes = client.nodes()
     disks = read_disks(settings, nodes, measure=settings.output != "name")
     set_aside: list[SetAsideView] = []
     with contextlib.suppress(ApiProblem):  # application tokens cannot list these
@@ -211,7 +213,8 @@ def _row(style: Style, volume: VolumeView, disks: Mapping[str, Disk]) -> list[st
         where += " (data missing)"
     elif volume.node_status != "ready":
         where += f" ({style.state(volume.node_status)})"
-    backup, loss = "–", "lose everything"
+    backup = "–"
+    loss = "lose everything"
     if volume.name.startswith("/"):
         backup = "not covered"
     elif volume.backup is not None and volume.lost:
@@ -219,7 +222,8 @@ def _row(style: Style, volume: VolumeView, disks: Mapping[str, Disk]) -> list[st
         backup = f"at most {age(volume.backup.at)} old"
         loss = f"lose at most the last {age(volume.backup.at)}"
     elif volume.backup is not None:
-        backup, loss = f"{age(volume.backup.at)} old", f"lose the last {age(volume.backup.at)}"
+        backup = f"{age(volume.backup.at)} old"
+        loss = f"lose the last {age(volume.backup.at)}"
     elif volume.backup_interval:
         backup = "none yet"
     if volume.backup_failure is not None:
@@ -273,7 +277,8 @@ def _standby_loss(standby: StandbyView) -> str:
 
 
 def _other_row(node: str, item: NodeVolumeView, disks: Mapping[str, Disk]) -> list[str]:
-    owners, backup = ", ".join(item.claims[:SHOWN_MAX]), "not covered" if item.claims else "–"
+    owners = ", ".join(item.claims[:SHOWN_MAX])
+    backup = "not covered" if item.claims else "–"
     loss = "lose everything" if item.claims else "–"
     size = _size(disks, node, item.name)
     return [item.reference or item.name, node, owners or "–", "–", size, "–", backup, loss, "–"]

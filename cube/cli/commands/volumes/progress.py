@@ -86,7 +86,8 @@ def wait_for(settings: Settings, operation: OperationView, tasks: Sequence[str] 
 def _until_done(
     settings: Settings, shown: Display, operation: OperationView, deadline: float | None
 ) -> OperationView:
-    name, is_lock_shown = operation.volumes[0], False
+    name = operation.volumes[0]
+    is_lock_shown = False
     while True:
         if operation.awaits_lock and not is_lock_shown:
             is_lock_shown = True

@@ -106,7 +106,9 @@ def _nodes_with_volume(
     Nodes on one host may share an engine, so a copy that they all list counts only once.
     """
     client = settings.client
-    nodes, retired, set_aside = client.nodes(), [], []
+    nodes = client.nodes()
+    retired = []
+    set_aside = []
     with contextlib.suppress(ApiProblem):  # application tokens cannot list set-aside data
         retired, set_aside = client.volumes(retired=True), client.set_aside_volumes()
     places = {one.node_name for one in (*owned, *retired) if one.name == name and not one.lost}

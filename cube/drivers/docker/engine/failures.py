@@ -165,7 +165,8 @@ def own_pull_failed(image: str, text: str) -> DriverFailed:
     The cluster's state lists the image, so any missing parts are on unresponsive nodes or have been
     lost.
     """
-    lowered, message = text.lower(), f"cannot pull {image} from this cluster: {shorten(text)}"
+    lowered = text.lower()
+    message = f"cannot pull {image} from this cluster: {shorten(text)}"
     if _UNREACHABLE.search(lowered):
         return DriverFailed("registry_unreachable", message, transient=True)
     known = explain(text)

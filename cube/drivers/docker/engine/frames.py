@@ -19,7 +19,8 @@ class Frames:
     def feed(self, more: bytes) -> list[tuple[str, bytes]]:
         """Add data and return the frames that are now complete. Raise ValueError if it is invalid."""
         frames: list[tuple[str, bytes]] = []
-        data, at = self.rest + more, 0
+        data = self.rest + more
+        at = 0
         while (start := at + HEADER.size) <= len(data):
             kind, size = HEADER.unpack_from(data, at)
             if kind > max(STREAMS) or size > FRAME_BYTES_MAX:
@@ -62,7 +63,8 @@ class Chunks:
     def feed(self, more: bytes) -> list[bytes]:
         """Add data and return the chunks that are now complete. Raise ValueError if it is invalid."""
         chunks: list[bytes] = []
-        data, at = self._rest + more, 0
+        data = self._rest + more
+        at = 0
         while (end := data.find(b"\r\n", at, at + SIZE_CHARS_MAX)) >= 0:
             size = int(data[at:end], 16)
             if not 0 <= size <= FRAME_BYTES_MAX:

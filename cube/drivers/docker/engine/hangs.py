@@ -99,7 +99,8 @@ class Hangs:
             return send(request, **options)
         self.check(reference)
         self.check(f"{reference}/{action}")
-        quick_s, limit_s = self._settings.quick_timeout_ms / 1000, options.get("timeout") or 0
+        quick_s = self._settings.quick_timeout_ms / 1000
+        limit_s = options.get("timeout") or 0
         if action not in _QUICK_ACTIONS or limit_s <= quick_s:
             return send(request, **options)
         try:

@@ -40,7 +40,9 @@ BOOTSTRAP = (
 READY = b"ready"
 TOO_LATE = b"too late"  # printed instead of READY if the lease has already expired
 # The values of a record's `stage`. They are equally long, so that a full disk can store a change.
-WATCHING, EXPIRED, STOPPED = "watches", "expired", "stopped"
+WATCHING = "watches"
+EXPIRED = "expired"
+STOPPED = "stopped"
 OOM_SCORE_ADJ = b"-1000"  # the kernel must never kill a guard and leave its container
 EXIT_REPLACED = 3
 IDLE_S = 1.0  # interval for checking that a container that was killed stays dead
@@ -54,7 +56,8 @@ class Guard:
 
     def __init__(self, order: Order) -> None:
         self._order = order
-        self._container, self._record = first(order, "container"), first(order, "record")
+        self._container = first(order, "container")
+        self._record = first(order, "record")
         self._stop_signal = int(first(order, "stop_signal"))  # 0 means the image's signal
         self._lease = LeaseWatch(order)
         self._engine = reach.EngineClient(order)

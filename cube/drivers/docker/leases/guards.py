@@ -194,7 +194,8 @@ class Guards:
                 reader, writer = os.pipe()
                 stack.callback(os.close, reader)
                 try:
-                    order, label = self._order(task_id, watched.attempt), f"guard of {task_id}"
+                    order = self._order(task_id, watched.attempt)
+                    label = f"guard of {task_id}"
                     pid = spawn(guard.BOOTSTRAP, order, writer, null, label, self._renewals)
                 finally:
                     os.close(writer)

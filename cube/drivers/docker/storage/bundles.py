@@ -60,11 +60,13 @@ class Bundles:
     """The bundles of one node's containers. Use it from a single event loop."""
 
     def __init__(self, node_id: NodeId, registry: OwnRegistry, boot: str) -> None:
-        self._node_id, self._registry = node_id, registry
+        self._node_id = node_id
+        self._registry = registry
         # The engine does not sync what it unpacks, so the files are trusted only until a reboot.
         self._boot = boot.encode()
         # Bundles have a scratch container of their own, so that other tasks need not wait for them.
-        self._lane, self._lock = f"{node_id}.bundles", asyncio.Lock()
+        self._lane = f"{node_id}.bundles"
+        self._lock = asyncio.Lock()
         self._held: dict[TaskId, set[str]] = {}  # volumes that may have no container yet
         self._complete: set[tuple[str, str]] = set()  # names and creation times of volumes
         self._may_have_volumes = True
@@ -168,7 +170,8 @@ class Bundles:
         work: Callable[[Client, Callable[[str], OpenBundle]], T],
     ) -> T:
         """Run `work` on a thread, from which it can read the bundles until this call ends."""
-        loop, is_over = asyncio.get_running_loop(), False
+        loop = asyncio.get_running_loop()
+        is_over = False
 
         async def next_piece(source: AsyncIterator[bytes]) -> bytes | None:
             return await anext(source, None)
@@ -280,21 +283,27 @@ class PackReader:
     """A reader of a bundle's files, in the listing's order. It fetches only the packs with them."""
 
     def __init__(self, listing: Listing, pieces: Callable[[Blob], Iterator[bytes]]) -> None:
-        self._packs, self._pieces = iter(listing.packs), pieces
+        self._packs = iter(listing.packs)
+        self._pieces = pieces
         self._offsets: dict[str, int] = {}
         offset = 0
         for entry in listing.entries:
             self._offsets[entry.name], offset = offset, offset + entry.size_bytes
-        self._pack, self._position, self._pack_end = Pieces(iter(())), 0, 0
+        self._pack = Pieces(iter(()))
+        self._position = 0
+        self._pack_end = 0
 
     def read(self, entry: Entry) -> Iterator[bytes]:
         """Yield a file's contents. Raise DriverFailed if they do not match its digest."""
         first = self._offsets[entry.name]
-        end, digest, last = first + entry.size_bytes, hashlib.sha256(), b""
+        end = first + entry.size_bytes
+        digest = hashlib.sha256()
+        last = b""
         while self._position < end:
             while self._pack_end <= max(first, self._position):
                 pack = next(self._packs)
-                self._pack, self._position = Pieces(self._pieces(pack)), self._pack_end
+                self._pack = Pieces(self._pieces(pack))
+                self._position = self._pack_end
                 self._pack_end += pack.size_bytes
             is_before = self._position < first
             stop = min(first if is_before else end, self._pack_end)

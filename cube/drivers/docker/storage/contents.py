@@ -217,13 +217,15 @@ def has_newer_files(top: str, created_ns: int, started_ns: int, mounted: Contain
     times alone would miss what the task wrote before its latest start, at `started_ns`.
     `mounted` holds the relative paths of mount points. May raise OSError.
     """
-    pending, count = [""], 0
+    pending = [""]
+    count = 0
     while pending:
         with scan(top, directory := pending.pop()) as entries:
             for entry in entries:
                 if (path := posixpath.join(directory, entry.name)) in mounted:
                     continue
-                info, count = entry.stat(follow_symlinks=False), count + 1
+                info = entry.stat(follow_symlinks=False)
+                count = count + 1
                 is_new = stat.S_ISREG(info.st_mode) and info.st_mtime_ns > created_ns
                 if is_new or info.st_ctime_ns > started_ns or count > ENTRIES_MAX:
                     return True

@@ -153,7 +153,9 @@ class _Session:
     """Access to one volume through a scratch container."""
 
     def __init__(self, client: Client, container_id: str, mount_point: str) -> None:
-        self._client, self.id, self._root = client, container_id, mount_point
+        self._client = client
+        self.id = container_id
+        self._root = mount_point
 
     def mode(self, name: str) -> int:
         """Return Go's FileMode for a path in the volume, or 0 if the path does not exist."""
@@ -310,14 +312,17 @@ class _Volume:
 
         Return None if something is in the way that cannot be backed up.
         """
-        entry, name, members = file.entry, file.entry.name, []
+        entry = file.entry
+        name = file.entry.name
+        members = []
         for parent in parents_of(name):
             if parent not in found:
                 found[parent] = Present(DIRECTORY_MARK)
                 members.append(Member(parent, tarfile.DIRTYPE, 0o755, self.owner))
             elif found[parent].mark != DIRECTORY_MARK:
                 return None
-        present, mark = found.get(name), mark_of(entry)
+        present = found.get(name)
+        mark = mark_of(entry)
         written = Member.of(entry, resolve_owner(file.owner, self.owner), file.read)
         # An entry that a task's user has got stays with that user, who may need to write to it.
         has_new_owner = (

@@ -64,7 +64,8 @@ class EditFinder:
         if len(self._directories) > REMEMBERED_MAX:
             self._directories.clear()
             self._known.clear()
-        found, until_s = set(), time.monotonic() + HASHING_S_MAX
+        found = set()
+        until_s = time.monotonic() + HASHING_S_MAX
         for name in names:
             with contextlib.suppress(docker.errors.NotFound):
                 if name not in self._directories:
@@ -78,8 +79,10 @@ class EditFinder:
         try:
             known = self._manifest(top)
             if running != known.running or time.monotonic() >= known.valid_until_s:
-                known.is_unchanged, known.valid_until_s = False, 0.0
-                known.is_unchanged, known.running = _matches(top, known, until_s), running
+                known.is_unchanged = False
+                known.valid_until_s = 0.0
+                known.is_unchanged = _matches(top, known, until_s)
+                known.running = running
                 if known.entries > SPARE_ENTRIES:
                     known.valid_until_s = time.monotonic() + REST_PER_ENTRY_S * known.entries
         except OSError:
@@ -144,7 +147,8 @@ def _files(top: str, entries_max: int) -> Iterator[tuple[_Stamp, int]]:
                     count += 1
                     if count > entries_max or prefix.count("/") > DEPTH_MAX:
                         raise OSError("too many files")
-                    info, path = entry.stat(follow_symlinks=False), prefix + entry.name
+                    info = entry.stat(follow_symlinks=False)
+                    path = prefix + entry.name
                     if stat.S_ISDIR(info.st_mode):
                         yield from walk(entry.name, directory, f"{path}/")
                     else:

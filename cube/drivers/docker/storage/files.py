@@ -34,7 +34,9 @@ from cube.ports.session import Session
 # transferring a chunk takes far less time, so a silence this long means that the engine has hung
 IDLE_TIMEOUT_S = 120.0
 ACCOUNTS_BYTES_MAX = 1 << 20  # size limit for a container's /etc/passwd
-OK, NOT_FOUND, SERVER_ERROR = 200, 404, 500
+OK = 200
+NOT_FOUND = 404
+SERVER_ERROR = 500
 STAT_HEADER = "X-Docker-Container-Path-Stat"
 DIRECTORY, LINK = 1 << 31, 1 << 27  # bits in Go's FileMode
 ID_DIGITS = len(str(ID_MAX))
@@ -186,7 +188,8 @@ def owner_of(user: str, accounts: Callable[[str], str]) -> FileOwner:
     text of the container's /etc/passwd or /etc/group, or "".
     """
     name, _, group = user.partition(":")
-    uid, gid = _id(name), 0
+    uid = _id(name)
+    gid = 0
     if name:
         for fields in map(_fields, accounts("/etc/passwd").split("\n")):
             if name == fields[0] or (name.isdecimal() and name == fields[2]):
@@ -233,7 +236,8 @@ class FileSession:
     """A cube.ports.session.Session that has already finished, with fixed output and exit code."""
 
     def __init__(self, code: int | None = None, output: bytes = b"") -> None:
-        self._code, self._output = code, output
+        self._code = code
+        self._output = output
 
     async def output(self) -> AsyncIterator[ExecOutput]:
         if self._output:
@@ -284,7 +288,8 @@ class PutSession(FileSession):
 
     def __init__(self, connection: Connection, path: str) -> None:
         super().__init__()
-        self._connection, self._path = connection, path
+        self._connection = connection
+        self._path = path
         self._is_complete = False
         self._waiting: asyncio.Timeout | None = None
 

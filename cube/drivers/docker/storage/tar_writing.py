@@ -38,10 +38,13 @@ class Member(NamedTuple):
 
 def archive_of(root: str, members: Iterable[Member]) -> Iterator[bytes]:
     """Yield an archive that unpacks the members below the absolute path `root`."""
-    chunk, now_s = bytearray(), int(time.time())
+    chunk = bytearray()
+    now_s = int(time.time())
     for member in members:
         header = tarfile.TarInfo(f"{root}/{member.name}".strip("/"))
-        header.type, header.size, header.mtime = member.type, member.size_bytes, now_s
+        header.type = member.type
+        header.size = member.size_bytes
+        header.mtime = now_s
         header.mode = member.mode & 0o777
         header.uid, header.gid = member.owner
         header.linkname = f"{root[1:]}/{member.target}" if header.islnk() else member.target
@@ -59,7 +62,8 @@ class Pieces(io.RawIOBase):
     """A file that reads from an iterator of byte strings."""
 
     def __init__(self, pieces: Iterator[bytes]) -> None:
-        self._pieces, self._rest = pieces, memoryview(b"")
+        self._pieces = pieces
+        self._rest = memoryview(b"")
 
     def readable(self) -> bool:
         return True

@@ -43,7 +43,9 @@ HANDSHAKE_WAIT_S = 0.5
 
 def set_up(names: Names) -> None:
     """Enable forwarding and set the interface sysctls that the rules rely on."""
-    gate, tunnel, inbound = names.gateway, names.tunnel, names.inbound
+    gate = names.gateway
+    tunnel = names.tunnel
+    inbound = names.inbound
     _write("ip_forward", 1)
     # In a container, the setting may be read-only.
     with contextlib.suppress(OSError):

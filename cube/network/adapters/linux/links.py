@@ -65,7 +65,8 @@ def make(wanted: NodeNetwork, names: Names, current: HostState, port: int) -> st
     Each interface is created with its MAC address. Otherwise udev assigns one a moment later, which
     can overwrite Cube's, and makes the kernel drop the interface's permanent neighbours.
     """
-    gate, lines = gateway(wanted.range, wanted.number), []
+    gate = gateway(wanted.range, wanted.number)
+    lines = []
     if names.gateway not in current.links:
         peer = f"peer name {names.parent} address {mac(wanted.number, 2)}"
         lines.append(f"link add {names.gateway} address {mac(wanted.number, 1)} type veth {peer}")
@@ -185,16 +186,15 @@ def _routes(
     services = services_network(wanted.range)
     yield (names.marks, services), f"{services} dev {names.gateway} {source}"
     for peer in remote(wanted):
-        peer_gateway, to = (
-            gateway(wanted.range, peer.number),
-            node_network(wanted.range, peer.number),
-        )
+        peer_gateway = gateway(wanted.range, peer.number)
+        to = node_network(wanted.range, peer.number)
         via = f"via {peer_gateway} dev {names.tunnel} onlink"
         next_hop = via if wanted.transport is Transport.PLAIN else f"dev {names.tunnel}"
         mtu = inbound_mtu = ""
         if limit := limits.get(peer.number):
             # Before Linux 5.13, only a locked MTU applies to forwarded packets.
-            mtu, inbound_mtu = f" mtu lock {limit}", f" mtu lock {limit - INBOUND_BYTES}"
+            mtu = f" mtu lock {limit}"
+            inbound_mtu = f" mtu lock {limit - INBOUND_BYTES}"
             probe = probe_address(wanted.range, peer.number)  # it must notice a repair
             yield (names.marks, probe), f"{probe} {next_hop} {source}"
         yield (names.marks, to), f"{to} {next_hop} {source}{mtu}"
@@ -211,7 +211,8 @@ def _rules(wanted: NodeNetwork, names: Names) -> Iterator[str]:
     external connections are routed by their mark. Third, traffic from the node's tasks goes through
     this node's tunnel. The last rule covers all other traffic from the host.
     """
-    gate, net = gateway(wanted.range, wanted.number), node_network(wanted.range, wanted.number)
+    gate = gateway(wanted.range, wanted.number)
+    net = node_network(wanted.range, wanted.number)
     yield _rule(0, f"from {gate} to {wanted.range}", names.marks)
     for peer in remote(wanted):
         mark = names.mark(peer.number)

@@ -23,7 +23,8 @@ from cube.network.adapters.linux.tools import run
 from cube.network.core.values import NodeNetwork
 
 PORT = 7706
-PING, PONG = b"ping", b"pong"
+PING = b"ping"
+PONG = b"pong"
 # DNS query for the A record of `cube` (RFC 1035, 4.1)
 QUERY = b"\0\1\1\0\0\1\0\0\0\0\0\0\4cube\0\0\1\0\1"
 # Firewalls let established flows through, so each round uses a different source port. The kernel
@@ -32,7 +33,8 @@ SENDERS = 12
 PACKET_BYTES_MAX = 512  # the rest of a probe is padding
 HEADER_BYTES = 28  # IP and UDP
 # Socket option and value that forbid fragments, and ignore what ICMP says about the path (ip(7)).
-IP_MTU_DISCOVER, IP_PMTUDISC_PROBE = 10, 3
+IP_MTU_DISCOVER = 10
+IP_PMTUDISC_PROBE = 3
 _CLONE_NEWNET = 0x40000000
 
 
@@ -107,7 +109,8 @@ class LinuxProbe:
                 endpoints, namespace = pool.submit(_sockets_in_new_namespace).result()
         except OSError as error:
             raise Unavailable(f"cannot create a network namespace: {error.strerror}") from error
-        path, gate = f"/proc/{os.getpid()}/fd/{namespace}", gateway(network.range, network.number)
+        path = f"/proc/{os.getpid()}/fd/{namespace}"
+        gate = gateway(network.range, network.number)
         parent = Names(self.interface, network.number).parent
         try:
             link = f"link add link {parent} name eth0 address {self._mac_address()} netns {path}"

@@ -31,12 +31,15 @@ from cube.network.core.values import DownHost, NodeNetwork
 log = logging.getLogger(__name__)
 
 # Packets get lost, and older kernels answer only 1,000 stray SYNs per second.
-ROUNDS_MAX, ROUND_S = 8, 1.0
+ROUNDS_MAX = 8
+ROUND_S = 1.0
 HOST_TIMEOUT_S = 2.0  # long enough for a second SYN
 # A host that outlives its agent is watched for ten minutes, in case it dies too.
-HOST_CHECKS_MAX, HOST_CHECK_S = 300, 2.0
+HOST_CHECKS_MAX = 300
+HOST_CHECK_S = 2.0
 RETURN_PAUSES_S = (1.0, 4.0, 15.0)  # other nodes may be slow to learn that this one is back
-SYN, SYN_ACK = 0x02, 0x12
+SYN = 0x02
+SYN_ACK = 0x12
 
 _ENDS = r"src=(\S+) dst=(\S+) sport=(\d+) dport=(\d+) "
 _OPEN = re.compile(rf" (?:ESTABLISHED|FIN_WAIT|CLOSE_WAIT) {_ENDS}.*?{_ENDS}(?:.*?mark=(\d+))?")
@@ -86,7 +89,8 @@ def strays(
     ports = {one.address: one.ports for one in silent}
     published = {entry.port for entry in network.published}
     for one in connections:
-        (client, _), (server, port) = one.client, one.server
+        (client, _) = one.client
+        (server, port) = one.server
         client_node = node_number_of(network.range, client)
         server_node = node_number_of(network.range, server)
         is_ours = client_node == network.number or port in published

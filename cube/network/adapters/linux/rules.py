@@ -216,7 +216,8 @@ def _destination_nat(wanted: NodeNetwork, names: Names, processes_at: str) -> st
 
     Only the client's node forwards a kept address, so that two nodes cannot disagree about it.
     """
-    services, tasks = services_network(wanted.range), tasks_network(wanted.range)
+    services = services_network(wanted.range)
+    tasks = tasks_network(wanted.range)
     local = f"ip daddr != {tasks} fib daddr type local dnat ip to meta l4proto . th dport"
     at_one = f"ip daddr != {{ 127.0.0.0/8, {wanted.range} }} fib daddr type local"
     lines = [
@@ -467,7 +468,8 @@ def _postrouting(wanted: NodeNetwork, names: Names, all_interfaces: str) -> str:
     The resolver owns its port. Its answers are new flows if the query was not tracked (see
     dns_fallback.py).
     """
-    tasks, net = tasks_network(wanted.range), node_network(wanted.range, wanted.number)
+    tasks = tasks_network(wanted.range)
+    net = node_network(wanted.range, wanted.number)
     gate = gateway(wanted.range, wanted.number)
     outbound = interval(outbound_ports(wanted.port_ranges))
     claimed = port_matches("claimed", "sport", wanted.port_ranges)

@@ -52,7 +52,8 @@ def filled(
 ) -> Iterator[NftSet]:
     """Yield all sets and maps of the node's table, always in the same order."""
     yield from _balanced("vips", "ip daddr", "ip daddr", _vips(wanted))
-    port, at = "ip daddr . meta l4proto . th dport", "ip daddr . th dport"
+    port = "ip daddr . meta l4proto . th dport"
+    at = "ip daddr . th dport"
     yield from _balanced("vip_ports", port, at, _vip_ports(wanted, processes_at))
     port = "meta l4proto . th dport"
     yield from _balanced("published", port, at, _published(wanted, processes_at))
@@ -117,7 +118,8 @@ def filled(
 
 def _loopback(wanted: NodeNetwork) -> Iterator[NftSet]:
     """Yield the sets and maps for the ports that are limited to one address."""
-    port, at = "meta l4proto . th dport", "ip daddr . th dport"
+    port = "meta l4proto . th dport"
+    at = "ip daddr . th dport"
     loopback = [
         f"{entry.address} . {entry.protocol} . {entry.port} : {_format_endpoint(entry.endpoint)}"
         for entry in {(p.address, p.protocol, p.port): p for p in wanted.loopback_ports}.values()

@@ -67,7 +67,8 @@ def _wireguard_go_pids(name: str) -> list[int]:
 
     Other namespaces may have an interface with the same name.
     """
-    namespace, pids = os.stat("/proc/self/ns/net").st_ino, []
+    namespace = os.stat("/proc/self/ns/net").st_ino
+    pids = []
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
             with contextlib.suppress(OSError):

@@ -78,7 +78,8 @@ def misdirected(
     """Return conntrack's options for the flows that bypass the forwarding of a changed address."""
     found: set[tuple[str, ...]] = set()
     for flow in flows:
-        to, source = flow.destination, flow.reply_source
+        to = flow.destination
+        source = flow.reply_source
         if to in changed and source != now.get(to, (to,))[0]:
             found.add(("--orig-dst", to, "--reply-src", source))
         # Packets to the address would count as replies to a task that is gone.

@@ -24,12 +24,20 @@ BUFFER_BYTES = 1 << 20
 MESSAGES_MAX = 10_000
 
 NFTABLES = 12  # netlink family, missing from the socket module
-NFTABLES_GROUP, LINK_GROUP, ADDRESS_GROUP, ROUTE_GROUP, RULE_GROUP = 7, 1, 5, 7, 8
+NFTABLES_GROUP = 7
+LINK_GROUP = 1
+ADDRESS_GROUP = 5
+ROUTE_GROUP = 7
+RULE_GROUP = 8
 TABLES = 10 << 8  # base of the nftables message types
 # message types for deleting a table, chain, rule, set or element
 NFT_DELETE_TYPES = {TABLES | kind for kind in (2, 5, 8, 11, 14)}
 DEL_RULE_OF_TABLE = TABLES | 8
-NEW_LINK, DEL_LINK, DEL_ADDRESS, DEL_ROUTE, DEL_RULE = 16, 17, 21, 25, 33
+NEW_LINK = 16
+DEL_LINK = 17
+DEL_ADDRESS = 21
+DEL_ROUTE = 25
+DEL_RULE = 33
 IFF_UP = 1
 
 
@@ -43,7 +51,9 @@ class Watch:
     def __init__(
         self, call: Callable[[], None], names: Callable[[], Names | None], own: Collection[int]
     ) -> None:
-        self._call, self._names, self._own = call, names, own
+        self._call = call
+        self._names = names
+        self._own = own
         self._loop = asyncio.get_running_loop()
         self._next_at = 0.0
         self.is_disturbed = False  # the code that repairs the network resets this flag
@@ -68,7 +78,8 @@ class Watch:
             self._timer = None
 
     def _read(self, sock: socket.socket) -> None:
-        names, is_disturbed = self._names(), False
+        names = self._names()
+        is_disturbed = False
         with contextlib.suppress(BlockingIOError):
             for _ in range(MESSAGES_MAX):
                 try:

@@ -188,7 +188,8 @@ class _Ordering:
 
     def run(self) -> Issued:
         self._sign_in()
-        key_pem, acme_order = self._order.certificate_key, self._resume_order()
+        key_pem = self._order.certificate_key
+        acme_order = self._resume_order()
         if acme_order is None:
             key_pem = _new_key()
             csr = crypto_util.make_csr(key_pem.encode(), [self._order.name])

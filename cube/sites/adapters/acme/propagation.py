@@ -21,7 +21,8 @@ import dns.resolver
 WAIT_S = 60.0
 # the time that a change gets to spread if no server can be asked, as when port 53 is blocked
 BLIND_WAIT_S = 20.0
-QUERY_TIMEOUT_S, POLL_INTERVAL_S = 3.0, 1.0
+QUERY_TIMEOUT_S = 3.0
+POLL_INTERVAL_S = 1.0
 SERVERS_MAX = 8
 
 

@@ -51,7 +51,8 @@ class HostedZone:
     """A Zone whose `options` are the provider module's own, such as `auth_token`."""
 
     def __init__(self, settings: DnsSettings, options: dict[str, str]) -> None:
-        provider, zone = settings.provider, settings.zone
+        provider = settings.provider
+        zone = settings.zone
         if provider not in (names := provider_names()):
             near = difflib.get_close_matches(provider, [*names, RFC2136], n=1)
             raise ZoneError(DnsError.UNKNOWN_PROVIDER, f"did you mean {near[0]}?" if near else "")
@@ -94,7 +95,8 @@ class HostedZone:
         return Listing(tuple(sorted(rows)), ttl_s)
 
     def change(self, change: Change) -> None:
-        name, rows = change.name, self._rows_of(change.name)
+        name = change.name
+        rows = self._rows_of(change.name)
         self._general["ttl"] = change.ttl_s
         missing = [record for record in change.add if record not in rows]
         surplus = [record for record in change.remove if record in rows]

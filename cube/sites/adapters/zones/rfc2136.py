@@ -56,7 +56,8 @@ class DynamicZone:
         self._send(dns.update.UpdateMessage(zone))  # changes nothing, but needs the permission
 
     def read(self, name: str) -> Listing:
-        answer, exists = self._query(name), functools.cache(self._exists)
+        answer = self._query(name)
+        exists = functools.cache(self._exists)
         if exists(name):
             return answer
         wildcard = covering_wildcard(name, self._zone, exists, self._query)
@@ -65,7 +66,8 @@ class DynamicZone:
         return Listing(wildcard=wildcard)
 
     def _query(self, name: str) -> Listing:
-        records, ttl_s = [], 0
+        records = []
+        ttl_s = 0
         for kind in (RecordType.CNAME, RecordType.A, RecordType.AAAA, RecordType.TXT):
             reply = self._send(dns.message.make_query(name, kind.value, flags=0))
             # An empty answer names its zone, which may be a subzone on the same server.
@@ -89,7 +91,8 @@ class DynamicZone:
 
     def change(self, change: Change) -> None:
         # The update is atomic. Deletions come first, because nothing can be added next to a CNAME.
-        update, name = dns.update.UpdateMessage(self._zone), dns.name.from_text(change.name)
+        update = dns.update.UpdateMessage(self._zone)
+        name = dns.name.from_text(change.name)
         for record in change.remove:
             update.delete(name, _data(record))
         for record in change.add:
