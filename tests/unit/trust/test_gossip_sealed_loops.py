@@ -24,11 +24,6 @@ ALIVE = MemberState.ALIVE
 KEY, NEXT_KEY = b"k" * 32, b"n" * 32
 
 
-# A greeting is a packet that notifies a peer of a restart. Between a quarter and a half of all
-# restarts need no greeting, so the test tries many restarts.
-RESTARTS = 30
-
-
 async def refuse(_sender: str, _data: bytes) -> bytes:
     raise Unavailable("only listening")
 
@@ -96,23 +91,26 @@ async def test_restarted_member_exchanges_packets_with_all_members_again(
     assert [m.loop.counts["bad"] for m in (a, b)] == bad
 
 
-async def test_restarted_gossip_member_announces_its_restart_when_it_cannot_rule_out_a_replay(
-    members: list[Member],
-) -> None:
-    """The member restarts without any join addresses, so it cannot tell the first packets that it
-    receives from replays. It answers them with a greeting, which notifies the sender of the
-    restart.
+async def test_restarted_member_greets_a_sender_whose_packet_may_be_a_replay() -> None:
+    """The greeting makes the sender skip the sequence numbers that it may have used before.
 
-    No greeting is needed if another member happens to probe the restarted member at that moment.
+    Neither member has a join address, so no other traffic can reveal the restart.
     """
-    c = members[2]
-    for _ in range(RESTARTS):
-        await c.loop.stop()
-        await c.start()
-        await until(lambda: all_alive(members))
-        if c.loop.counts["greetings"]:
-            return
-    pytest.fail("it never greeted anybody")
+    net = MemoryNet()
+    a, b = Member("a", net), Member("b", net)
+    await a.start()
+    await b.start()
+    b.seal.open(a.seal.seal(b"before the restart"))
+    await b.loop.stop()
+    await b.start()
+    try:
+        a.socket.send(b.socket.address, a.seal.seal(b"after the restart"))
+        await until(lambda: a.loop.counts["received"] > 0)
+        assert b.loop.counts["greetings"] == 1
+        assert b.seal.open(a.seal.seal(b"after the greeting")) == b"after the greeting"
+    finally:
+        await a.loop.stop()
+        await b.loop.stop()
 
 
 async def test_member_is_heard_by_a_restarted_member_that_had_never_answered_it() -> None:
