@@ -71,12 +71,14 @@ def test_metadata_is_refused_from_the_first_packet_unless_allowed(tmp_path: Path
         for one in (web, bridged, role):
             for host in (1, 2):
                 one.dial(cluster.network.address(host), 7700).close()
-        for port in (7701, 7702):
-            for one, host in ((role, 1), (bridged, 2)):
-                with pytest.raises(ConnectionRefusedError):
-                    one.dial(cluster.network.address(host), port)
 
         def is_explained() -> bool:
+            # Try again each time, because the kernel forgets refusals when the rules are reloaded.
+            assert not reaches_metadata(web) and not reaches_metadata(bridged)
+            for port in (7701, 7702):
+                for container, host in ((role, 1), (bridged, 2)):
+                    with pytest.raises(ConnectionRefusedError):
+                        container.dial(cluster.network.address(host), port)
             lines = cluster.cube("why", "shop").splitlines()
             named = {line.split(".")[1] for line in lines if "the cloud's metadata" in line}
             return named == {"web", "bridged"} and any("Raft or gossip" in one for one in lines)
