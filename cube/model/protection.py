@@ -14,9 +14,6 @@ from cube.model.network.ingress import SiteName, covering_site, sites_of
 from cube.model.spelling import Spelling
 from cube.model.units import listed
 
-_NO_LOGIN = "removes the login of"
-_NO_ALLOW_LIST = "removes the allow list of"
-
 
 def removals(
     old: JobSpec, new: JobSpec, spelling: Spelling, *, only_whole: bool = False
@@ -28,8 +25,7 @@ def removals(
     return [
         f"{spelling.group(group)}: {change} https://{place}"
         for place, group, before, after in _shared_places(old, new)
-        for change in _weakenings(before, after)
-        if not only_whole or change in (_NO_LOGIN, _NO_ALLOW_LIST)
+        for change in _weakenings(before, after, only_whole=only_whole)
     ]
 
 
@@ -61,13 +57,21 @@ def _shared_places(
                 yield place, new_sites[now], before, after
 
 
-def _weakenings(before: Sequence[Guard], after: Sequence[Guard]) -> Iterator[str]:
+def _weakenings(
+    before: Sequence[Guard], after: Sequence[Guard], *, only_whole: bool = False
+) -> Iterator[str]:
     old, new = ({one.login.secret for one in side if one.login} for side in (before, after))
     if old - new:
-        yield "changes who can log in to" if new else _NO_LOGIN
+        if not new:
+            yield "removes the login of"
+        elif not only_whole:
+            yield "changes who can log in to"
     lists = [one.allow for one in after if one.allow]
     if not all(any(_is_within(mine, one.allow) for mine in lists) for one in before if one.allow):
-        yield "allows more addresses to reach" if lists else _NO_ALLOW_LIST
+        if not lists:
+            yield "removes the allow list of"
+        elif not only_whole:
+            yield "allows more addresses to reach"
 
 
 def _is_within(inner: Sequence[str], outer: Sequence[str]) -> bool:
