@@ -141,12 +141,12 @@ def version_view(state: ClusterState, job: Job, version: JobVersion) -> JobVersi
         version.digests,
         name_of(state, version.actor),
         tuple(exposure.notices(job.spec, version.spec, job.spelling)),
-        reverts=_reverted_secrets(state, job, version),
+        reverts=reverted_secrets(state, job, version),
         rollback_target=version is job.rollback_target,
     )
 
 
-def _reverted_secrets(state: ClusterState, job: Job, target: JobVersion) -> tuple[str, ...]:
+def reverted_secrets(state: ClusterState, job: Job, target: JobVersion) -> tuple[str, ...]:
     """Return a warning for each manually set secret that a rollback to `target` would revert."""
     changed = (
         state.stored.get(key)
@@ -154,8 +154,8 @@ def _reverted_secrets(state: ClusterState, job: Job, target: JobVersion) -> tupl
         if 0 < target.uses.get(key, 0) < current
     )
     return tuple(
-        f"secret {stored.name} was changed manually since v{target.version}, and the tasks would "
-        "revert to its old value"
+        f"secret {stored.name} was changed manually since v{target.version}, and the rollback "
+        "gives the tasks its old value"
         for stored in changed
         if stored and stored.kind is StoredKind.SECRET and stored.newest.origin != FROM_FILES
     )

@@ -187,7 +187,7 @@ def _check_conflicts(table: Table, group: GroupSpec, job_type: JobType) -> None:
     if group.everywhere and job_type not in (JobType.SERVICE, JobType.SYSTEM):
         service = spelling.pair(spelling.path("type"), '"service"')
         one_shot = spelling.setting("one_shot", "true")
-        hint = f"to run it once on each node, use {service} and {one_shot}"
+        hint = f"to run it once on each node, use {service} at the top level and {one_shot}"
         table.error("everywhere", f"has no effect in a job of type {job_type.value}", hint)
     for position, mount in enumerate(group.mounts if group.everywhere else ()):
         if mount.shared:
@@ -203,7 +203,7 @@ def _check_conflicts(table: Table, group: GroupSpec, job_type: JobType) -> None:
         table.error("one_shot", f"conflicts with {always}", 'use "on-failure" or "never"')
     if group.time_limit_ms and not (group.one_shot or job_type in (JobType.BATCH, JobType.CRON)):
         types = spelling.pair(spelling.path("type"), '"batch" or "cron"')
-        hint = f"set {types}, or {spelling.setting('one_shot', 'true')}"
+        hint = f"set {types} at the top level, or {spelling.setting('one_shot', 'true')}"
         table.error("time_limit", "applies only to tasks that run to completion", hint)
     if group.docker != DockerOptions():
         _check_docker_conflicts(table.table("docker"), group)

@@ -45,7 +45,8 @@ class ProgressBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 async def show_drain(call: Call) -> Reply[DrainView]:
     """Show the progress of a node's drain. Nothing is changed.
 
-    Ask once before you start the drain, and then until it is `done`.
+    Ask once before you start the drain, when `moving` lists the tasks that would have to leave.
+    Then ask until it is `done`, or no longer `draining` because it was cancelled.
     """
     state = call.state
     node = find_node(state, call.path("node"))

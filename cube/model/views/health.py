@@ -91,7 +91,7 @@ def _of_chosen_nodes(nodes: Sequence[NodeView], node_ids: Sequence[str]) -> Iter
         if node_id in by_id:
             yield from _of_node(by_id[node_id], ["docker"])
         else:
-            yield _Fault(f"the cluster does not list node {node_id}")
+            yield _Fault(f"no node has the id {node_id}")
 
 
 def _of_node(node: NodeView, drivers: Collection[str]) -> Iterator[_Fault]:

@@ -244,7 +244,10 @@ def restart(draft: Draft, body: c.RestartJob) -> Outcome:
 
 def _restart_group(draft: Draft, job: Job, group: str) -> Outcome:
     if group not in job.spec.groups:
-        return Rejected(RejectReason.NOT_FOUND, f"job {job.name} has no group {group}")
+        return Rejected(
+            RejectReason.NOT_FOUND,
+            f"job {job.name} has no group {group}; see `cube status {job.name}`",
+        )
     # A new version starts a stopped job and continues a halted rollout, in the other groups too.
     if job.stopped:
         return Rejected(RejectReason.REFUSED, f"{job.name} is stopped; run `cube start {job.name}`")

@@ -450,14 +450,22 @@ async def restart_job(call: Call) -> Reply[JobChanged]:
 
 
 async def roll_back_job(call: Call) -> Reply[JobChanged]:
-    """Roll a job back by deploying an older version as a new version."""
+    """Roll a job back by deploying an older version as a new version.
+
+    The job's versions show beforehand what a rollback `exposes` and which secrets it `reverts`.
+    """
     name = call.path("job")
     expected = call.expected_version()
     body, data = await read_json(call, RollBackBody)
     if body.version is not None and body.version < 1:
         raise Problem("invalid", "version: must be 1 or more")
+    await call.catch_up()
+    reverts: tuple[str, ...] = ()
+    if job := call.state.job_named(name):
+        target = job.entry_of(body.version) if body.version else job.rollback_target
+        reverts = render.reverted_secrets(call.state, job, target) if target else ()
     proposed = await call.propose(commands.RollBackJob(name, body.version, expected), data)
-    return _changed(call, name, proposed, _newly_public(call.state, name, proposed))
+    return _changed(call, name, proposed, _newly_public(call.state, name, proposed) + reverts)
 
 
 def _newly_public(state: ClusterState, name: str, proposed: Proposed) -> tuple[str, ...]:

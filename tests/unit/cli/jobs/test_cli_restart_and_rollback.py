@@ -73,12 +73,14 @@ async def test_api_and_command_line_warn_that_a_rollback_reverts_a_secret(words:
         await cube(api, "secret set password", stdin="rotated")
         versions: Any = await api.get("/v1/jobs/vault/versions")
         done = await cube(api, words)
+        forced = await cube(api, f"{words} --yes")
     old, new = versions["items"]
     assert old["rollback_target"] and not new["rollback_target"] and not new["reverts"]
     [warning] = old["reverts"]
     assert "secret password was changed manually since v1" in warning
     assert done.code == 2
     assert warning in done.err
+    assert warning in forced.err
 
 
 async def test_rollback_asks_if_the_agent_is_too_old_to_warn(
