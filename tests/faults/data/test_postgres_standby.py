@@ -358,6 +358,7 @@ def test_old_home_is_seeded_if_the_next_primary_never_had_its_wal(bank: Bank) ->
         bank.power_on(first)
         bank.team.command_host = third.number
         bank.wait("all nodes are ready", lambda: cluster.all_ready(len(cluster.agents)))
+        bank.wait_until_in_sync()  # the reboot may have slowed the standby down
         bank.pull_plug(second)
         bank.wait_for_commit()
         assert bank.wait_until_in_sync()[:2] == (third, first)
