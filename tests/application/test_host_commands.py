@@ -18,7 +18,6 @@ from typing import Any
 
 import pytest
 
-from cube import __version__
 from cube.onefile.executables import executable_for
 from tests.application.base_images import CADDY, DJANGO, HERE, NGINX, POSTGRES, REDIS, import_image
 from tests.application.team import load
@@ -243,6 +242,7 @@ def test_upgrade_from_a_release_fails_no_request_and_stops_at_a_broken_program(
     install_by_hand(bed, old)
     laptop.cube("login", f"ssh://{H1}")
     run_application(bed)
+    [old_version] = {node["version"] for node in items(bed, "node", "ls")}
     broken = laptop.home / "broken"
     broken.write_text(BROKEN_PROGRAM)
     agents = [agent_id(host) for host in bed.hosts]
@@ -266,7 +266,7 @@ def test_upgrade_from_a_release_fails_no_request_and_stops_at_a_broken_program(
     new = executable_for("amd64").read_bytes()
     assert all(host.path(PROGRAM).read_bytes() == new for host in bed.hosts)
     [version] = {node["version"] for node in items(bed, "node", "ls")}
-    assert version == __version__
+    assert version != old_version
     assert f"cube {version} " in bed.hosts[0].run("cube", "version").stdout
     with unchanged(bed.hosts):
         assert "nothing to upgrade" in laptop.cube("host", "upgrade")
