@@ -15,12 +15,14 @@ import msgspec
 from cube.agent.node_gc import retention_of
 from cube.config.settings import GcSection
 from cube.model import commands as c
+from cube.model.encoding import codec
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.job import CheckSpec, CheckType, DriverName, JobType, PortSpec
 from cube.model.lifecycle import TaskState
 from cube.model.task import Task
 from cube.ports.driver import Driver
+from cube.ports.log import ENTRY_BYTES_MAX
 from cube.ports.prober import Probed
 from cube.trust.stored_values import StoredValues
 from cube.worker.core.machine import Worker
@@ -167,6 +169,7 @@ class World:
         self.start_agent()
 
     async def _propose(self, body: c.ReportTasks) -> None:
+        assert len(codec.encode_part(body)) < ENTRY_BYTES_MAX
         await asyncio.sleep(COMMIT_MS / 1000)
         if not self.leader:
             raise Unavailable("no leader")

@@ -12,7 +12,7 @@ from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.lifecycle import Health, TaskState
 
 PLACEMENTS_MAX = 10_000  # maximum placements per plan; the scheduler produces at most 3,000
-REPORTS_MAX = 200  # per ReportTasks command, so that the longest messages still fit in one entry
+REPORTS_MAX = 1_000  # maximum number of reports per ReportTasks command
 
 
 class GroupPlacement(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -25,6 +25,7 @@ MINUTE_MS = 60_000
 # number of in-place restarts within the restart policy's window at which a task is considered to be
 # in a crash loop
 LOOP_RESTARTS = 2
+BATCH_CHARS_MAX = 100_000  # of messages, so that a batch fits in one log entry
 
 
 class ReportQueue:
@@ -90,18 +91,21 @@ class ReportQueue:
         self._only_crash_loops = loops
 
     def _due_reports(self, locals_: dict[TaskId, LocalTask], now_ms: int) -> list[TaskReport]:
-        """Return up to REPORTS_MAX reports that are due.
+        """Return as many of the due reports as fit in one batch.
 
         Tasks that have nothing to report are removed from the set of tasks to check.
         """
         reports: list[TaskReport] = []
+        chars = 0
         for task_id in list(self._dirty):
             local = locals_.get(task_id)
             if local is None or not _needs_report(local, self.state_index):
                 del self._dirty[task_id]
             elif _earliest_send_ms(local, self._settings, now_ms) <= now_ms:
-                reports.append(local.report)
-                if len(reports) == REPORTS_MAX:
+                report = local.report
+                reports.append(report)
+                chars += len(report.message) + len(report.cause)
+                if len(reports) == REPORTS_MAX or chars >= BATCH_CHARS_MAX:
                     break
         return reports
 

@@ -423,6 +423,15 @@ def test_stop_is_retried_until_the_engine_responds() -> None:
 # Nodes with many tasks
 
 
+def test_reports_with_long_messages_are_split_to_fit_in_log_entries() -> None:
+    async def scenario(world: World) -> None:
+        env = {"FAKE_PREPARE_ERROR": "image_missing:" + "\N{COLLISION SYMBOL}" * 500}
+        ids = world.run(count=1000, resources=Resources(1, 1, 0), env=env)
+        await world.until(lambda: all(world.task(id_).ended for id_ in ids))
+
+    in_world(scenario)
+
+
 def test_reports_of_a_thousand_tasks_are_batched_into_few_log_entries() -> None:
     async def scenario(world: World) -> None:
         ids = world.run(count=1000, resources=Resources(1, 1, 0))
