@@ -22,7 +22,6 @@ from cube.model.job import CheckSpec, CheckType, DriverName, JobType, PortSpec
 from cube.model.lifecycle import TaskState
 from cube.model.task import Task
 from cube.ports.driver import Driver
-from cube.ports.log import ENTRY_BYTES_MAX
 from cube.ports.prober import Probed
 from cube.trust.stored_values import StoredValues
 from cube.worker.core.machine import Worker
@@ -90,6 +89,7 @@ class World:
         self.lose_answers = False
         self.reports: list[c.TaskReport] = []
         self.commits_ms: list[int] = []
+        self.batch_bytes: list[int] = []
         self.skipped: list[c.TaskReport] = []
         # additional drivers that the agent gets the next time it starts
         self.beside: dict[str, Driver] = {}
@@ -169,13 +169,13 @@ class World:
         self.start_agent()
 
     async def _propose(self, body: c.ReportTasks) -> None:
-        assert len(codec.encode_part(body)) < ENTRY_BYTES_MAX
         await asyncio.sleep(COMMIT_MS / 1000)
         if not self.leader:
             raise Unavailable("no leader")
         before = self.states.state
         self.states.do(body)
         self.commits_ms.append(VirtualClock().monotonic_ms())
+        self.batch_bytes.append(len(codec.encode_part(body)))
         self.reports.extend(body.reports)
         for report in body.reports:
             old, new = before.tasks.get(report.task_id), self.states.state.tasks.get(report.task_id)

@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from cube.model import commands as c
+from cube.model.errors import DriverFailed
 from cube.model.job import (
     JobType,
     RestartCondition,
@@ -18,6 +19,7 @@ from cube.model.launch import RunState
 from cube.model.lifecycle import Health, NodeStatus, TaskState
 from cube.model.resources import Resources
 from cube.ports.host_ports import PortUser
+from cube.ports.log import ENTRY_BYTES_MAX
 from cube.scheduler.failures import failures_of
 from cube.worker.core.local_task import Phase
 from cube.worker.core.settings import WorkerSettings
@@ -423,11 +425,18 @@ def test_stop_is_retried_until_the_engine_responds() -> None:
 # Nodes with many tasks
 
 
-def test_reports_with_long_messages_are_split_to_fit_in_log_entries() -> None:
+def test_reports_with_long_messages_are_split_to_fit_in_log_entries(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def fail(*_: object) -> None:
+        raise DriverFailed("bad_option", "\N{COLLISION SYMBOL}" * 500, transient=False)
+
+    monkeypatch.setattr(FakeDriver, "prepare", fail)
+
     async def scenario(world: World) -> None:
-        env = {"FAKE_PREPARE_ERROR": "image_missing:" + "\N{COLLISION SYMBOL}" * 500}
-        ids = world.run(count=1000, resources=Resources(1, 1, 0), env=env)
+        ids = world.run(count=1000, resources=Resources(1, 1, 0))
         await world.until(lambda: all(world.task(id_).ended for id_ in ids))
+        assert max(world.batch_bytes) < ENTRY_BYTES_MAX < sum(world.batch_bytes)
 
     in_world(scenario)
 
