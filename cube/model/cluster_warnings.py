@@ -8,7 +8,7 @@ import msgspec
 
 
 class Topic(enum.StrEnum):
-    """What a warning is about. The warnings of a topic are announced as one problem."""
+    """The subject of a warning. All warnings on a topic are announced as one problem."""
 
     LOG = "log"
     VOTERS = "voters"
@@ -31,7 +31,7 @@ class Topic(enum.StrEnum):
 
 
 class WarningText(msgspec.Struct, frozen=True, order=True):
-    """What is wrong, and its consequences or what to do about it."""
+    """The summary of a problem, with its consequences or its remedy."""
 
     summary: str
     detail: str = ""
