@@ -10,9 +10,9 @@ from typing import NamedTuple
 
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States
-from cube.model.cluster import ClusterState
+from cube.model.cluster import ClusterState, Job
 from cube.model.errors import VolumeFailed
-from cube.model.ids import NodeId, TaskIds
+from cube.model.ids import NodeId, TaskId, TaskIds
 from cube.model.standby_tasks import database_task, mount_point
 from cube.model.storage.operations import FailureCode
 from cube.model.storage.standbys import Standby
@@ -38,7 +38,7 @@ from cube.volumes.adapters.staging import EngineStaging
 from cube.volumes.adapters.toolbox import VOLUMES, Tool, Toolbox, ToolMount
 from cube.volumes.core.moves import app_of_volume
 from cube.volumes.core.tools import Purpose
-from cube.volumes.moves import check_space
+from cube.volumes.moves import check_space, pulling
 
 TOOL_TIMEOUT_S = 600.0
 
@@ -66,7 +66,7 @@ class NodeDatabases:
     toolbox: Callable[[], Toolbox]
     disk: Callable[[], VolumeDisk]
     staging: Callable[[], EngineStaging]
-    pull_image: Callable[[ClusterState, Task], Awaitable[None]]
+    pull_image: Callable[[ClusterState, Task], Awaitable[str]]
 
     def __post_init__(self) -> None:
         self.home = HomeLoop(
@@ -122,6 +122,37 @@ class NodeDatabases:
     async def detach(self, engine_name: str) -> None:
         """Remove Cube's settings from any database in a Docker volume that nothing is using."""
         await self._run_tool(scripts.DETACH, engine_name)
+
+    async def image_id(self, state: ClusterState, job: Job, group: str, version: int) -> str:
+        """Return the engine's id of the group's image in a version of the job, for a Tool.
+
+        The image is fetched as for a task, with the job's login and limits. No task needs to exist.
+        """
+        unplaced = Task(
+            id=TaskId(""),
+            job_id=job.id,
+            job=job.name,
+            group=group,
+            slot=0,
+            version=version,
+            node_id=NodeId(""),
+            driver="docker",
+        )
+        # An image that was only loaded on another node is copied from a task there.
+        elsewhere = (
+            task
+            for task in state.tasks_of_job(job.id)
+            if task.live and task.node_id != self.node_id
+            if (task.group, task.version) == (group, version)
+        )
+        task = next(elsewhere, unplaced)
+        if (spec := state.group_of(task)) is None:
+            raise VolumeFailed(FailureCode.JOB_CHANGED)
+        async with pulling():
+            digest = await self.pull_image(state, task)
+        if not (found := await self.toolbox().find_image(spec.image, digest)):
+            raise VolumeFailed(FailureCode.IMAGE, f"{spec.image} is not on the node")
+        return found
 
     async def _run_tool(self, script: str, engine_name: str, *arguments: str) -> None:
         tool = Tool(

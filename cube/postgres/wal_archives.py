@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from cube.model.cluster import ClusterState
 from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId
-from cube.model.images.references import pinned
 from cube.model.sessions import one_line
 from cube.model.standby_tasks import asks_for_stream
 from cube.model.storage.operations import (
@@ -35,7 +34,7 @@ from cube.volumes.adapters.toolbox import SCRATCH, VOLUMES, Tool, ToolMount
 from cube.volumes.core.moves import app_of_volume, copy_limit_s
 from cube.volumes.core.restic_listing import ListedSnapshot
 from cube.volumes.core.tools import Purpose
-from cube.volumes.moves import check_space, pull_images
+from cube.volumes.moves import check_space
 from cube.volumes.operation_loop import RunningOperation
 
 UPLOAD_TIMEOUT_S = 3_600.0
@@ -142,21 +141,12 @@ class NodeArchives:
 
     async def _image(self, state: ClusterState, request: StartVolumeOperation) -> str:
         """Return the id of the database's image, which is pulled if necessary."""
-        volume_set = set_or_alone(state, request.source, request.names[0])
-        references = [
-            reference
-            for job_id, group, _ in volume_set.slots
-            if asks_for_stream(job := state.jobs.get(job_id), request.names[0])
-            if job is not None and group in job.spec.groups
-            for image in [job.spec.groups[group].image]
-            for reference in (pinned(image, job.versions[-1].digests.get(image, "")), image)
-        ]
-        find = self.databases.toolbox().find_image
-        if request.source != request.target or not await find(references[:1]):
-            await pull_images(self.databases.pull_image, state, volume_set)
-        if not (found := await find(references)):
-            raise VolumeFailed(FailureCode.IMAGE, "the database's image is needed to replay WAL")
-        return found
+        name = request.names[0]
+        for record in set_or_alone(state, request.source, name).records:
+            job = state.jobs.get(record.job_id)
+            if job and asks_for_stream(job, name) and record.group in job.spec.groups:
+                return await self.databases.image_id(state, job, record.group, job.version)
+        raise VolumeFailed(FailureCode.JOB_CHANGED)
 
 
 class _Store:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 
 from cube.asyncutil.timeouts import within
 from cube.cluster.state_feed import States
@@ -135,11 +136,18 @@ class MoveRunner:
 
 async def pull_images(pull_image: PullImage, state: ClusterState, volume_set: VolumeSet) -> None:
     """Pull the images of the set's tasks that are to be replaced here. May raise VolumeFailed."""
+    async with pulling():
+        for task in tasks_of_set(state, volume_set):
+            if task.live or task.state is TaskState.LOST:
+                await pull_image(state, task)
+
+
+@contextlib.asynccontextmanager
+async def pulling() -> AsyncIterator[None]:
+    """Limit the time of the pulls in the block, and turn their failures into VolumeFailed."""
     try:
         async with asyncio.timeout(PULL_TIMEOUT_S):
-            for task in tasks_of_set(state, volume_set):
-                if task.live or task.state is TaskState.LOST:
-                    await pull_image(state, task)
+            yield
     except DriverFailed as error:
         raise VolumeFailed(FailureCode.IMAGE, error.message) from error
     except TimeoutError:

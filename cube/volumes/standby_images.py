@@ -20,11 +20,11 @@ IMAGE_DIFFERS = "image_differs"  # the code for a user's image that only has the
 _log = logging.getLogger(__name__)
 
 
-async def fetch_image(pull: PullImage, copy: CopyImage, state: ClusterState, task: Task) -> None:
+async def fetch_image(pull: PullImage, copy: CopyImage, state: ClusterState, task: Task) -> str:
     """Pull the task's image, or copy it from the task's node if that is the only way.
 
-    The task must have started, so that its digest is known if it has one. Raise DriverFailed
-    if it could not start on this node, or only with another image.
+    Return its digest here, or "" if it has none. The task must have started, so that its digest is
+    known. Raise DriverFailed if it could not start on this node, or only with another image.
     """
     group = state.group_of(task)
     home = state.nodes.get(task.node_id)
@@ -52,10 +52,10 @@ async def fetch_image(pull: PullImage, copy: CopyImage, state: ClusterState, tas
         if is_local:
             raise
         await copy_from_home()
-        await pull(state, task)
-    else:
-        if not is_local and digest != state.digest_for(task):
-            await copy_from_home()  # no registry has the digest, so the task would run by its tag
+        return await pull(state, task) or ""
+    if not is_local and digest != state.digest_for(task):
+        await copy_from_home()  # no registry has the digest, so the task would run by its tag
+    return digest or ""
 
 
 def _is_known_to_differ(state: ClusterState, task: Task, image: str) -> bool:

@@ -13,13 +13,14 @@ import json
 import logging
 import socket
 import urllib.parse
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeVar
 
 import docker.errors
 
+from cube.drivers.docker import image_store
 from cube.drivers.docker.engine.connection import (
     HEAD_BYTES_MAX,
     STREAM_ERRORS,
@@ -34,6 +35,7 @@ from cube.drivers.docker.labels import LABEL_CLUSTER
 from cube.host import entropy
 from cube.model.errors import DriverFailed, VolumeFailed
 from cube.model.ids import ClusterId, NodeId
+from cube.model.images.references import pinned
 from cube.model.storage.operations import DETAIL_CHARS_MAX, FailureCode
 from cube.volumes.adapters.toolbox_image import ToolsImage, ensure_image, plan_image
 from cube.volumes.core.tools import Mounts, Purpose, Trust
@@ -341,15 +343,16 @@ class Toolbox:
             self._images[key] = image
         return image.name
 
-    async def find_image(self, references: Sequence[str]) -> str:
-        """Return the id of the first of these images that the engine has, or ""."""
+    async def find_image(self, image: str, digest: str) -> str:
+        """Return the id of the image with this digest, or else with this name, or "".
+
+        The engine knows the cluster's own images only under the address of the node's registry.
+        """
 
         def find(client: Client) -> str:
-            for reference in references:
-                with contextlib.suppress(docker.errors.NotFound):
-                    image = client.inspect_image(reference)  # type: ignore[no-untyped-call]
-                    return str(image["Id"])
-            return ""
+            name = image_store.name_by_digest(client, digest) if digest else ""
+            found = image_store.inspect(client, name or pinned(image, digest))
+            return str(found["Id"]) if found else ""
 
         return await self.call(find)
 
