@@ -211,7 +211,9 @@ class NodeDatabases:
         await check_space(self.disk(), await primary.size_bytes())
         at_ms = self.clock.now_ms()
         before = await wal_position(primary.psql)
-        async with contextlib.aclosing(primary.base_backup()) as chunks:
+        standby = self.states.state.storage.standby_of(self.node_id, name)
+        password = self._password(standby.id) if standby else ""
+        async with contextlib.aclosing(primary.base_backup(password)) as chunks:
             await unpack(self.toolbox(), volume, chunks)
         tags = self._archive_tags(name, before, await wal_position(primary.psql))
         await self._run_tool(scripts.ARRANGE, volume, connection.path, connection.owner)

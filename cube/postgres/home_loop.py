@@ -126,7 +126,6 @@ class _Watch:
         self._gate = Gate()
         self._refusal = standby.stream.refusal if standby and standby.stream else None
         self._undone_at_ms = 0  # in cluster time
-        self._password = ""  # the one that the server has been given
 
     @property
     def _standby(self) -> Standby | None:
@@ -148,6 +147,7 @@ class _Watch:
     async def run(self) -> None:
         now_ms = self._loop.clock.monotonic_ms
         inspect_at_ms = 0
+        was_streaming = False
         name = standby_name(self._standby_id) if self._standby_id else ""
         checkpoints: asyncio.Task[None] | None = None
         try:
@@ -157,6 +157,9 @@ class _Watch:
                     checkpoints = None
                     self._gate.on_checkpointed()
                 seen = await self.primary.replication(name)
+                if was_streaming and not seen.is_streaming:
+                    inspect_at_ms = 0  # a quick repair may let it return before it is given up
+                was_streaming = seen.is_streaming
                 step = self._gate.next_step(
                     seen, self._standby, now_ms(), may_join=self._may_join()
                 )
@@ -217,11 +220,9 @@ class _Watch:
         if self._refusal is not None:
             await self.report_refusal(self._refusal)
             return
-        if (password := self._loop.password(standby.id)) != self._password:
-            self.is_preparing = True
-            await self.primary.prepare(password)
-            self._password = password
-            self.is_preparing = False
+        self.is_preparing = not standby.in_sync  # a repair may collide with the user's statement
+        await self.primary.prepare(self._loop.password(standby.id))
+        self.is_preparing = False
         database = Database(
             system_id=server.system_id,
             directory=server.directory,
@@ -261,6 +262,8 @@ class _Watch:
         await self.primary.drop_slots(name)
         if not name:
             await self._finish()
+        elif self.standby_in_sync and seen.flushed is None:
+            await self.primary.restore_slot(name)
         elif (standby := self._standby) and standby.in_sync and standby.stream and seen.flushed:
             lag_bytes = max(0, seen.flushed - seen.replayed) // LAG_STEP_BYTES * LAG_STEP_BYTES
             if lag_bytes != standby.stream.lag_bytes or standby.failed_failovers:

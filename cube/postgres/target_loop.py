@@ -32,6 +32,7 @@ IN_SYNC_POLL_S = 10.0  # also how often the configuration files are copied
 RETRY_MS_MIN = 1_000
 RETRY_MS_MAX = 60_000
 FAILURES_MAX = 3  # in a row, before the first is recorded; the primary may just be restarting
+IN_SYNC_FAILURES_MAX = 5  # these outlast the repair of its role, as after a restored dump
 STUCK_MS = 300_000  # a copy that cannot follow a reachable primary for this long is seeded again
 START_TIMEOUT_S = 120.0
 PERCENT_STEP = 5
@@ -87,7 +88,7 @@ class TargetLoop:
                 failures += 1
                 if failures <= FAILURES_MAX:
                     _log.info("standby_not_following id=%s cause=%r", id_, str(error))
-                if failures >= FAILURES_MAX:
+                if failures >= (IN_SYNC_FAILURES_MAX if standby.in_sync else FAILURES_MAX):
                     await self._record_failure(id_, error.failure)
                 wait_s = doubling_ms(failures, RETRY_MS_MIN, RETRY_MS_MAX) / 1000
             else:

@@ -108,6 +108,8 @@ class FakePrimary(_Exec):
         return server(synchronous_standby_names=waits_for, data_directory=directory)
 
     async def prepare(self, password: str) -> None:
+        if (await self._server()).files.password == password:
+            return
         process = await self._server(writes=True)
         if self._host.name in self._world.breaking:
             raise VolumeFailed(FailureCode.REPLICATION, "a statement has failed")
@@ -139,6 +141,10 @@ class FakePrimary(_Exec):
         await self._server()
         process.is_waiting = bool(process.files.waits_for)
         self._world.on_checkpoint(process)
+
+    async def restore_slot(self, name: str) -> None:
+        process = await self._server()
+        process.change(slots=process.files.slots | {name})
 
     async def drop_slots(self, kept: str) -> None:
         process = await self._server()

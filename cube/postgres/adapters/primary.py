@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import contextlib
 import hashlib
@@ -27,7 +28,8 @@ QUERY_TIMEOUT_S = 30.0
 CHECKPOINT_TIMEOUT_S = 3_600.0
 BACKUP_STALL_S = 900.0
 SCRAM_ITERATIONS = 4_096
-_AGENT, _HELPER = "cube agent", "cube helper"  # the connections' application names
+MAKE_WAY_S = 1.0  # how often the agent checks whether one of Cube's sessions is in the user's way
+_AGENT, _HELPER, ARCHIVER = "cube agent", "cube helper", "cube archive"  # application names
 _END = b"-- end --\n"
 _OWNER = re.compile(r"[0-9]{1,10}:[0-9]{1,10}")
 # The options in scripts.py cannot turn these off, because older versions lack them.
@@ -37,29 +39,59 @@ select set_config(name, '0', false) from {_TIMEOUTS};
 set synchronous_commit = local;
 set log_statement = none; set log_min_duration_statement = -1; set log_duration = off;
 """
+# A statement that drops, renames, moves or copies a database locks it, and then waits five seconds
+# for the other sessions to leave. End Cube's lasting ones, and say whether this one must leave too.
+_MAKE_WAY = f"""
+select bool_or(case when pid = pg_backend_pid() then true
+    when backend_start < now() - interval '2s' then pg_terminate_backend(pid) is null end)
+from pg_stat_activity
+where (application_name in ('{_AGENT}', '{_HELPER}', '{ARCHIVER}') or usename = '{ROLE}')
+    and datid in (select objid from pg_locks where locktype = 'object' and granted
+        and classid = 'pg_database'::regclass and mode in ('ShareLock', 'AccessExclusiveLock'));
+"""
 # A dead standby's slot must not fill the disk. The other two let an old primary follow a new one.
-_DEFAULTS = """(values ('max_slot_wal_keep_size', '4GB'), ('wal_keep_size', '1GB'),
-    ('wal_log_hints', 'on')) as ours (name, value)"""
-_PREPARE = f"""
-select 'create role {ROLE}' where to_regrole('{ROLE}') is null \\gexec
-select format('alter role {ROLE} set %I = 0', name) from {_TIMEOUTS} \\gexec
-grant pg_read_all_stats, pg_read_all_settings to {ROLE};
-grant execute on function pg_ls_dir(text, boolean, boolean), pg_stat_file(text, boolean),
-    pg_read_binary_file(text), pg_read_binary_file(text, bigint, bigint, boolean) to {ROLE};
-select format('alter system set %I = %L', name, value)
-    from {_DEFAULTS} join pg_settings using (name) where source = 'default' \\gexec
+_DEFAULTS = {"max_slot_wal_keep_size": "4GB", "wal_keep_size": "1GB", "wal_log_hints": "on"}
+_CONFIGURED = """
+select lower(name) from pg_file_settings
+union select name from pg_settings where source = 'command line';
 """
+_ALTERED = """
+select name || '=' || setting from pg_file_settings where sourcefile like '%/postgresql.auto.conf';
+"""
+# The role is a superuser, because grants would be part of a user's database and of its dumps. This
+# prints nothing if it is missing, and its password if all else is in order.
+_CHECK_ROLE = f"""
+select case when rolsuper and rolcanlogin and rolreplication and rolconnlimit = -1
+        and coalesce(rolvaliduntil, 'infinity') = 'infinity'
+        and array(select name || '=0' from {_TIMEOUTS}) <@ array(select unnest(setconfig)
+            from pg_db_role_setting where setrole = pg_authid.oid and setdatabase = 0)
+    then coalesce(rolpassword, 'none') else 'changed' end
+from pg_authid where rolname = '{ROLE}';
+"""
+# A role that somebody has given objects to is only renamed.
+_REMOVE_ROLE = f"""
+select 'drop owned by {ROLE}' from pg_authid where rolname = '{ROLE}'
+    and oid not in (select refobjid from pg_shdepend where deptype = 'o') \\gexec
+select case when oid not in (select refobjid from pg_shdepend) then 'drop role {ROLE}'
+    else 'alter role {ROLE} nologin nosuperuser; alter role {ROLE} rename to {ROLE}_' || oid end
+from pg_authid where rolname = '{ROLE}' \\gexec
+"""
+# An ordinary role is replaced instead of promoted, because whoever created it may still control it.
 # The password changes with the cluster's key, so sessions of the old one may be a thief's.
-_SET_PASSWORD = """
-select rolpassword is distinct from '{verifier}' as is_new from pg_authid where rolname = '{role}' \\gset
-alter role {role} login replication password '{verifier}';
-select pg_terminate_backend(pid) from pg_stat_activity where usename = '{role}' and :'is_new';
-"""
-_UNDO = f"""
-select 'drop owned by {ROLE}', 'drop role {ROLE}' where to_regrole('{ROLE}') is not null \\gexec
-select format('alter system reset %I', name) from {_DEFAULTS} join pg_file_settings using (name)
-    where setting = value and sourcefile like '%/postgresql.auto.conf' \\gexec
-select pg_reload_conf();
+_REPAIR_ROLE = f"""
+begin; set local lock_timeout = '1s';
+select coalesce(max(oid), 0) as old_role, bool_or(rolsuper) is not true as is_replaced,
+    bool_or(rolsuper and rolpassword = :'verifier') is not true as is_new
+from pg_authid where rolname = '{ROLE}' \\gset
+\\if :is_replaced
+{_REMOVE_ROLE}
+create role {ROLE} superuser;
+\\endif
+alter role {ROLE} login replication connection limit -1 valid until 'infinity' password :'verifier';
+select format('alter role {ROLE} set %I = 0', name) from {_TIMEOUTS} \\gexec
+commit;
+select pg_terminate_backend(pid) from pg_stat_activity
+where :'is_new' and (usesysid = :old_role or application_name ^@ '{PREFIX}');
 """
 # This session has changed synchronous_commit for itself, which `reset_val` does not show.
 _INSPECT = f"""
@@ -77,12 +109,18 @@ select json_build_object(
     'fixed', coalesce(json_agg(name) filter (where source = 'command line'), '[]'))
 from pg_settings where name = any ('{{{",".join(SETTINGS)}}}');
 """
+# A standby whose role has been dropped goes on streaming, without a user name.
 _REPLICATION = """
 select json_build_array(
     current_setting('synchronous_standby_names'), pg_current_wal_flush_lsn() - '0/0',
     max(flush_lsn - '0/0'), coalesce(max(replay_lsn - '0/0'), 0),
     coalesce(bool_or(state = 'streaming'), false), coalesce(bool_or(sync_state = 'sync'), false))
-from pg_stat_replication where application_name = '{name}' and usename = '{role}';
+from pg_stat_replication
+where application_name = '{name}' and (usename = '{role}' or usename is null);
+"""
+_RESTORE_SLOT = """
+select pg_create_physical_replication_slot('{name}', true)
+where not exists (select from pg_replication_slots where slot_name = '{name}');
 """
 _DROP_SLOTS = """
 select case when active then pg_terminate_backend(active_pid)::text
@@ -152,6 +190,9 @@ class PsqlPrimary:
         self._psql: Psql | None = None
         self._files: list[str] = []  # the output of scripts.LOOK
         self._hba_file = ""
+        self._make_way_at_s = 0.0
+        self._had_role = False
+        self._loaded_at: bytes | None = None  # when the server read the files that were checked
 
     async def open(self, *, is_exclusive: bool = True) -> bool:
         self._psql = await Psql.open(self._shell, _AGENT if is_exclusive else _HELPER)
@@ -184,20 +225,50 @@ class PsqlPrimary:
         )
 
     async def prepare(self, password: str) -> None:
-        await self._shell.run(scripts.ADMIT, self._hba_file)
-        login = _SET_PASSWORD.format(role=ROLE, verifier=scram_verifier(password))
-        await self.psql.run(f"{_PREPARE}{login} select pg_reload_conf();")
+        verifier = scram_verifier(password)
+        found = (await self.psql.run(_CHECK_ROLE)).strip()
+        # A dump drops the role just before it creates it, which would fail if it were back already.
+        if found != verifier.encode() and (found or not self._had_role):
+            await self.psql.run(f"\\set verifier '{verifier}'{_REPAIR_ROLE}")
+        self._had_role = bool(found) or not self._had_role
+        # Waiting for the user's own reload avoids loading files that are still being edited.
+        loaded_at = await self.psql.run("select pg_conf_load_time();")
+        if loaded_at != self._loaded_at:
+            await self._repair_files()
+            self._loaded_at = loaded_at
+
+    async def _repair_files(self) -> None:
+        if await self._shell.run(scripts.ADMIT, self._hba_file, scripts.RULES):
+            await self.psql.run("select pg_reload_conf();")
+        configured = (await self.psql.run(_CONFIGURED)).splitlines()
+        for name, value in _DEFAULTS.items():
+            if name.encode() not in configured:
+                await self._configure(name, value)
+
+    async def _configure(self, name: str, value: str) -> None:
+        """Change one of the server's settings, or reset it if the value is empty."""
+        if await self.psql.run("select current_setting('allow_alter_system', true);") == b"off\n":
+            await self._shell.run(scripts.CONFIGURE, name, value and f"{name} = '{value}'\n")
+            await self.psql.run("select pg_reload_conf();")
+        else:
+            change = f"set {name} = '{value}'" if value else f"reset {name}"
+            await self.psql.run(f"alter system {change}; select pg_reload_conf();")
 
     async def replication(self, name: str) -> Replication:
+        await self._make_way()
         return await self.psql.fetch(_REPLICATION.format(name=name, role=ROLE), Replication)
 
+    async def _make_way(self) -> None:
+        """Move to another database if the user's statement needs this one to itself."""
+        if (now_s := asyncio.get_running_loop().time()) < self._make_way_at_s:
+            return
+        self._make_way_at_s = now_s + MAKE_WAY_S
+        if await self.psql.run(_MAKE_WAY) == b"t\n":
+            await self.psql.close()
+            await self._reopen(_AGENT)
+
     async def wait_for(self, name: str) -> None:
-        change = (
-            f"set synchronous_standby_names = '{name}'"
-            if name
-            else "reset synchronous_standby_names"
-        )
-        await self.psql.run(f"alter system {change}; select pg_reload_conf();")
+        await self._configure("synchronous_standby_names", name)
 
     async def stop_waiting(self) -> None:
         await self._shell.run(scripts.RELEASE)
@@ -210,6 +281,9 @@ class PsqlPrimary:
         finally:
             await psql.close()
 
+    async def restore_slot(self, name: str) -> None:
+        await self.psql.run(_RESTORE_SLOT.format(name=name))
+
     async def drop_slots(self, kept: str) -> None:
         await self.psql.run(_DROP_SLOTS.format(prefix=PREFIX, kept=kept))
 
@@ -217,19 +291,28 @@ class PsqlPrimary:
         slots = f"select count(*) from pg_replication_slots where slot_name ^@ '{PREFIX}';"
         if await self.psql.fetch(slots, int):
             raise VolumeFailed(FailureCode.REPLICATION, "a standby is still connected")
-        await self.psql.run(_UNDO)
+        await self.psql.run(_REMOVE_ROLE)
+        server = await self.psql.fetch(_INSPECT, Server)
+        await self._shell.run(scripts.ADMIT, server.settings.get("hba_file", ""), "")
+        altered = (await self.psql.run(f"{_ALTERED} select pg_reload_conf();")).splitlines()
+        for name, value in _DEFAULTS.items():
+            if f"{name}={value}".encode() in altered:
+                await self._configure(name, "")
 
     async def size_bytes(self) -> int:
         query = "select sum(pg_database_size(oid)) from pg_database;"
         return await self.psql.fetch(query, ByteCount)
 
-    async def base_backup(self) -> AsyncGenerator[bytes, None]:
-        """Yield a tar archive of the data directory, with the WAL that makes it consistent."""
-        # The WAL is sent last. This slot keeps it until the connection is closed.
-        slot = f"cube_backup_{secrets.token_hex(4)}"
-        await self.psql.run(f"select pg_create_physical_replication_slot('{slot}', true, true);")
-        script = await self._shell.start(scripts.BASE_BACKUP)
+    async def base_backup(self, password: str) -> AsyncGenerator[bytes, None]:
+        """Yield a tar archive of the data directory, with the WAL that makes it consistent.
+
+        `password` is the standby's, or "". The session is closed meanwhile, to be in nobody's way.
+        """
+        await self.psql.close()
+        script = await self._shell.start(scripts.BASE_BACKUP, f"cube_backup_{secrets.token_hex(4)}")
         try:
+            async with limited(QUERY_TIMEOUT_S):
+                await script.session.write(f"{password}\n".encode())
             chunks = script.chunks()
             while True:
                 async with limited(BACKUP_STALL_S):
@@ -237,10 +320,16 @@ class PsqlPrimary:
                     if chunk is None and await script.session.exit_code() != 0:
                         raise script.failure()
                 if chunk is None:
-                    return
+                    break
                 yield chunk
         finally:
             await script.session.close()
+        await self._reopen(_HELPER)
+
+    async def _reopen(self, name: str) -> None:
+        if (psql := await Psql.open(self._shell, name)) is None:
+            raise VolumeFailed(FailureCode.REPLICATION, "the server has restarted")
+        self._psql = psql
 
     async def close(self) -> None:
         if self._psql is not None:

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from cube.postgres.adapters.primary import Psql
+from cube.postgres.adapters.primary import ARCHIVER, Psql
 from cube.postgres.core.archive import Position, TimeMs
 
-_MARKER = "cube archive"  # the application name of a connection that commits for the archive
 _NOW_MS = "floor(extract(epoch from clock_timestamp()) * 1000)::bigint"
 _POSITION = f"""
 select json_build_object(
@@ -23,8 +22,8 @@ from pg_current_wal_flush_lsn() lsn;
 # primary that has been replaced adds nothing to the archive; the next attempt ends that wait.
 _COMMIT = f"""
 select pg_terminate_backend(pid) from pg_stat_activity
-    where application_name = '{_MARKER}' \\g /dev/null
-set application_name = '{_MARKER}'; set log_min_messages = fatal; set synchronous_commit = on;
+    where application_name = '{ARCHIVER}' \\g /dev/null
+set application_name = '{ARCHIVER}'; set log_min_messages = fatal; set synchronous_commit = on;
 select {_NOW_MS} from pg_current_xact_id(), pg_create_restore_point('cube');
 """
 

@@ -21,10 +21,15 @@ class Primary(Protocol):
     async def inspect(self) -> Server: ...
 
     async def prepare(self, password: str) -> None:
-        """Let a standby log in, and limit the WAL that is kept for it. Call inspect() first."""
+        """Let a standby log in, and limit the WAL that is kept for it. Call inspect() first.
+
+        Call this regularly. It repairs what the user has changed, and otherwise writes nothing.
+        """
         ...
 
-    async def replication(self, name: str) -> Replication: ...
+    async def replication(self, name: str) -> Replication:
+        """Look at the standby. Call this often, because it also makes way for DROP DATABASE."""
+        ...
 
     async def wait_for(self, name: str) -> None:
         """Make commits wait for the standby of this name, or for none if it is empty."""
@@ -36,6 +41,10 @@ class Primary(Protocol):
 
     async def checkpoint(self) -> None:
         """Return once the checkpointer has read every earlier change of the settings."""
+        ...
+
+    async def restore_slot(self, name: str) -> None:
+        """Create the standby's replication slot if somebody has dropped it."""
         ...
 
     async def drop_slots(self, kept: str) -> None:

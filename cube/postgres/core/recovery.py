@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import datetime
 
+from cube.postgres.core.scripts import PLAIN_RECOVERY
+
 # In a helper container, with the volume at $0. Print the data directory's owner and its path.
 LOCATE = """
 label=$(find "$0" -maxdepth 4 -type f -name backup_label | head -n 1)
@@ -18,8 +20,8 @@ _OPTIONS = (
     "-c shared_buffers=128MB -c huge_pages=off -c dynamic_shared_memory_type=mmap -c fsync=on",
     "-c shared_preload_libraries= -c autovacuum=off -c max_logical_replication_workers=0",
     "-c logging_collector=off -c log_destination=stderr -c lc_messages=C -c log_line_prefix=",
-    "-c archive_mode=off -c archive_cleanup_command= -c recovery_end_command=",
-    "-c recovery_min_apply_delay=0 -c recovery_target_action=promote",
+    PLAIN_RECOVERY,
+    "-c archive_mode=off -c recovery_target_action=promote",
     "-c recovery_target_inclusive=on -c recovery_target_timeline=$3",
     "-c 'recovery_target_time=$4' -c 'restore_command=cp $2/%f %p 2>/dev/null'",
     "-c max_prepared_transactions=$(control 'max_prepared_xacts setting')",

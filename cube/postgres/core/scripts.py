@@ -25,15 +25,38 @@ _SETTINGS = (
     "-cstandard_conforming_strings=on"
 )
 
-# A copy's owner must not change, because a helper container may run this as root.
-STOP_WAITING = f"""
-stop_waiting() {{
-    [ -f "$1" ] || return 0
-    cp -p "$1" "$1.cube" || return
+# These come first in pg_hba.conf, because the first line that matches decides.
+RULES = f"host replication {ROLE} all scram-sha-256\nhost all {ROLE} all scram-sha-256\n"
+# A primary ignores what an earlier recovery has left in its settings, but a copy would obey it. Any
+# real target must follow these, because the server rejects even an empty one after that.
+PLAIN_RECOVERY = (
+    "-c recovery_target= -c recovery_target_lsn= -c recovery_target_name= -c recovery_target_time= "
+    "-c recovery_target_xid= -c recovery_target_timeline=latest -c recovery_min_apply_delay=0 "
+    "-c restore_command= -c archive_cleanup_command= -c recovery_end_command= "
+    '$([ "$(cat "$PGDATA/PG_VERSION")" -ge 16 ] || echo -c promote_trigger_file=)'
+)
+
+# Remove the lines that match the pattern $2 from the file $1, and put the text $3 first. The file's
+# owner must not change, because this may run as root.
+_REWRITE = """
+rewrite() {
+    cp -p "$1" "$1.cube" && printf %s "$3" >"$1.cube" || return
     while IFS= read -r line || [ -n "$line" ]; do
-        case $line in "synchronous_standby_names = '{PREFIX}"*) ;; *) printf '%s\\n' "$line" ;; esac
-    done <"$1" >"$1.cube" && sync "$1.cube" && mv "$1.cube" "$1" && sync "${{1%/*}}"
-}}
+        case $line in $2) ;; *) printf '%s\\n' "$line" || return ;; esac
+    done <"$1" >>"$1.cube" && sync "$1.cube" && mv "$1.cube" "$1" && sync "${1%/*}"
+}
+"""
+STOP_WAITING = f"""{_REWRITE}
+stop_waiting() {{ [ ! -f "$1" ] || rewrite "$1" "synchronous_standby_names = '{PREFIX}*" ''; }}
+"""
+# Choose the first of the given databases that `probe` can connect to. Any of them may be gone, or
+# locked while it is dropped or copied. If none answers, the next login reports why.
+_CHOOSE_DATABASE = """
+choose_database() {
+    export PGDATABASE
+    for PGDATABASE; do ! probe </dev/null >/dev/null 2>&1 || return 0; done
+    PGDATABASE=$1
+}
 """
 
 # In the database's container
@@ -50,17 +73,36 @@ command -v psql >/dev/null || {{ echo 'the image has no psql' >&2; exit 1; }}
 unset PGHOSTADDR PGSERVICE
 export PGOPTIONS='{_SETTINGS}'
 export PGPORT PGHOST PGUSER="${{POSTGRES_USER:-postgres}}" PGPASSWORD="$POSTGRES_PASSWORD"
-export PGDATABASE=postgres PGCLIENTENCODING=UTF8 LC_ALL=C
+export PGCLIENTENCODING=UTF8 LC_ALL=C
+# Peer authentication admits only the server's own user.
+as_owner=$(command -v gosu || command -v su-exec) &&
+    as_owner="$as_owner $(stat -L -c %u:%g "$PGDATA")" && $as_owner true 2>/dev/null || as_owner=
 """
-PSQL = f'{_LOGIN}PGAPPNAME="$1" exec psql -XqAtw -v ON_ERROR_STOP=1'
-BASE_BACKUP = f"{_LOGIN}exec pg_basebackup -w -D - -F tar -X fetch -c fast --no-manifest"
+PSQL = f"""{_LOGIN}{_CHOOSE_DATABASE}
+probe() {{ PGCONNECT_TIMEOUT=2 $as_owner psql -Xw; }}
+choose_database postgres "${{POSTGRES_DB:-$PGUSER}}" template1
+PGAPPNAME="$1" exec $as_owner psql -XqAtw -v ON_ERROR_STOP=1
+"""
+# The WAL is sent last, so the slot $1 keeps it meanwhile. Neither connection uses a database. The
+# input is the standby's password, in case pg_hba.conf does not let the superuser replicate.
+BASE_BACKUP = f"""{_LOGIN}
+read -r password
+$as_owner psql -Xw replication=true </dev/null 2>/dev/null || [ -z "$password" ] ||
+    PGHOST=127.0.0.1 PGUSER={ROLE} PGPASSWORD=$password
+[ "$(cat "$PGDATA/PG_VERSION")" = 13 ] || PGOPTIONS="$PGOPTIONS -cidle_session_timeout=0"
+$as_owner psql -Xqw -v ON_ERROR_STOP=1 -o /dev/null -d replication=true \\
+    -c "CREATE_REPLICATION_SLOT $1 TEMPORARY PHYSICAL RESERVE_WAL" \\
+    -c '\\! pg_basebackup -w -D - -F tar -X fetch -c fast --no-manifest || kill $PPID'
+"""
+# Replace the setting $1 with the text $2, in a server that does not allow ALTER SYSTEM.
+CONFIGURE = f'{_REWRITE}rewrite "$PGDATA/postgresql.auto.conf" "$1 = *" "$2"'
 RELEASE = f"""{STOP_WAITING}
 file=$PGDATA/postgresql.auto.conf
 case $(cat "$file" 2>/dev/null) in *{PREFIX}*) ;; *) exit 0 ;; esac
 stop_waiting "$file" && kill -HUP "$(head -n 1 "$PGDATA/postmaster.pid")"
 """
 
-_HAS_RULES = f'case $(cat "$hba") in *"host replication {ROLE} "*) ;; *) false ;; esac'
+_HAS_RULES = f'case $(cat "$hba") in *replication*{ROLE}*) ;; *) false ;; esac'
 # Print the owner of the data directory $1, whether the file $3 can admit a standby, and any file in
 # the volume $2 that is outside that directory.
 LOOK = f"""
@@ -77,13 +119,17 @@ while case $inner in "$2"/*) ;; *) false ;; esac; do
     inner=${{inner%/*}}
 done
 """
-ADMIT = f"""
-hba=$1
-{_HAS_RULES} || {{
-    echo
-    echo "host replication {ROLE} all scram-sha-256"
-    echo "host postgres {ROLE} all scram-sha-256"
-}} >>"$hba"
+# Make $2 the only rules of Cube's in the file $1, and print a word if that has changed it. A file
+# that cannot be replaced may have the user's own rules for the role.
+ADMIT = f"""{_REWRITE}
+hba=$(readlink -f "$1")
+[ -z "$2" ] || case $(cat "$hba" && echo .) in "$2"*) exit 0 ;; esac
+if ! rewrite "$hba" 'host * {ROLE} all scram-sha-256' "$2" 2>/dev/null; then
+    rm -f "$hba.cube" 2>/dev/null
+    if [ -z "$2" ] || {_HAS_RULES}; then exit 0; fi
+    printf '\\n%s' "$2" >>"$hba" || exit
+fi
+echo changed
 """
 
 # In the standby's container. The arguments are the data directory, the primary's host and port, and
@@ -94,7 +140,7 @@ _OPTIONS = (
     "-c fsync=on",
     f"-c listen_addresses= -c unix_socket_directories={RUN_DIRECTORY} -c ssl=off",
     "-c logging_collector=off -c external_pid_file=/dev/null",
-    "-c recovery_min_apply_delay=0 -c restore_command=",
+    PLAIN_RECOVERY,
     "-c wal_retrieve_retry_interval=500 -c wal_receiver_timeout=5s",
     "-c primary_slot_name=$name -c 'primary_conninfo=$login options=$timeout application_name=$name'",
 )
@@ -124,8 +170,9 @@ where data is not null order by path like '%.conf', length(path) desc"""
 _COMMAND_LINE = """(select convert_to(string_agg(format('-c %s%s=%s%s', q, name,
         replace(setting, q, q || chr(92) || q || q), q), ' ' order by name), 'SQL_ASCII')
     from pg_settings, chr(39) q
-    where source = 'command line' or name in ('config_file', 'hba_file', 'ident_file'))"""
-_STANDBY = f"""
+    where source = 'command line' and name !~ '^recovery_target'
+        or name in ('config_file', 'hba_file', 'ident_file'))"""
+_STANDBY = f"""{_CHOOSE_DATABASE}
 set -eu
 umask 077
 run={RUN_DIRECTORY} name=$4 newline='
@@ -134,11 +181,17 @@ unset PGPASSWORD PGHOSTADDR PGSERVICE PGAPPNAME
 # Without the timeout, a sender that writes to a dead host can block the primary's checkpoints.
 timeout=-ctcp_user_timeout=10000
 export PGDATA="$1" HOME=$run PGOPTIONS="{_SETTINGS} $timeout"
-login="host=$2 port=$3 dbname=postgres user={ROLE} passfile=$run/password connect_timeout=3"
+login="host=$2 port=$3 user={ROLE} passfile=$run/password connect_timeout=3"
 login="$login client_encoding=SQL_ASCII"  # no conversion
 read -r password
 echo "*:*:*:*:$password" >$run/password.$$ && mv $run/password.$$ $run/password
 ask() {{ LC_ALL=C psql -XqAtw -F ' ' -v ON_ERROR_STOP=1 -d "$login" -c "$1"; }}
+probe() {{ ask ''; }}
+# The choice is remembered, because each failed login is an error in the primary's log.
+log_in() {{
+    choose_database $(cat $run/database 2>/dev/null) postgres template1
+    echo $PGDATABASE >$run/database
+}}
 # A pid file from another container says nothing about this one.
 runs() {{ [ -e $run/started ] && pg_ctl status >/dev/null; }}
 start() {{
@@ -162,6 +215,7 @@ fetch() {{
 }}
 # WAL does not carry these files, so the promoted server would otherwise lose later changes.
 copy_settings() {{
+    log_in
     files=$(ask "{_FILES}")
     printf '%s\\n' "$files" | while read -r hash code file; do
         [ "$(hash_of "$file")" = "$hash" ] ||
@@ -189,6 +243,7 @@ ask "select coalesce((select case when active then 'streaming' else '$condition'
 _OLDEST_SEGMENT = """select min(substr(name, 9)) from pg_ls_dir('pg_wal', true, false) name
     where name ~ '^[0-9A-F]{24}$'"""
 RESERVE = f"""{_STANDBY}
+log_in
 ask "select system_identifier, timeline_id, (select sum(pg_database_size(oid)) from pg_database)
     from pg_control_system(), pg_control_checkpoint()"
 ! runs || pg_ctl stop -s -w -m fast
@@ -206,6 +261,7 @@ CONTROL_DATA = f"{_STANDBY}LC_ALL=C pg_controldata || true"
 # seeded after the fork does. The label begins with "START WAL LOCATION: 0/3000028 (file NAME)".
 REWIND = f"""{_STANDBY}
 rm -f "$PGDATA/postmaster.pid"
+log_in
 PGOPTIONS='{_SETTINGS}' pg_rewind -D "$PGDATA" --source-server "$login" >&2
 [ -e "$PGDATA/backup_label" ] || exit 0
 first=$(head -n 1 "$PGDATA/backup_label" | cut -d '(' -f 2 | cut -c 14-29 | tr -cd 0-9A-F)

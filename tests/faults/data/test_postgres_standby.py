@@ -275,11 +275,15 @@ def test_users_objects_and_defaults_do_not_redirect_cubes_queries(bank: Bank) ->
 
 def test_commits_do_not_wait_for_a_standby_that_cube_cannot_watch(bank: Bank) -> None:
     bank.wait_until_in_sync()
-    agent = "select pg_terminate_backend(pid) from pg_stat_activity where datname = 'postgres'"
-    bank.sql("alter database postgres allow_connections false", agent)
+    in_data_directory = "exec", "bank.db.0", "--", "env", "-C", bank.path, "sh", "-c"
+    reject = "cp pg_hba.conf hba && echo local all all reject | cat - hba >pg_hba.conf"
+    bank.team.cube(*in_data_directory, reject)
+    agent = "select pg_terminate_backend(pid) from pg_stat_activity where client_port = -1"
+    bank.sql("select pg_reload_conf()", agent)
     bank.wait("commits go on alone", lambda: bank.sql("show synchronous_standby_names") == "")
     assert not bank.volume()["standby"]["in_sync"]
-    bank.sql("alter database postgres allow_connections true")
+    bank.team.cube(*in_data_directory, "cat hba >pg_hba.conf && rm hba")
+    bank.sql("select pg_reload_conf()")
 
 
 def test_new_password_of_the_standbys_role_ends_the_sessions_of_the_old_one(bank: Bank) -> None:
