@@ -86,7 +86,9 @@ class NodeBackups:
         )
 
     async def snapshots(self, name: str, id_: str = "") -> list[VolumeSnapshot]:
-        return [backup.snapshot for backup in await self.repository().backups(id_, name)]
+        from cube.postgres.wal_archives import list_backups
+
+        return await list_backups(self.repository(), name, id_)
 
     async def check_repository(self, address: str) -> str:
         return await self.repository(address).ensure()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import msgspec
 
 from cube.api.render import rfc3339
@@ -35,6 +37,7 @@ from cube.model.views.volumes import (
     OperationView,
     SetAsideView,
     StandbyView,
+    TimeRange,
 )
 from cube.ports.volumes import VolumeSnapshot
 from cube.scheduler.why.standbys import describe_outlook, standby_problem
@@ -99,6 +102,21 @@ def last_backup_view(data: VolumeData) -> BackupView | None:
     backup = data.backup
     return BackupView(
         snapshot=backup.snapshot, at=rfc3339(backup.at_ms), size_bytes=backup.size_bytes
+    )
+
+
+def restorable_times(
+    state: ClusterState, snapshots: Iterable[VolumeSnapshot], data: VolumeData
+) -> tuple[TimeRange, ...]:
+    """Return the ranges of seconds to whose end a database can be restored."""
+    starts_ms: dict[int, int] = {}  # by end, so that adjoining spans are merged
+    for one in snapshots:
+        if one.wal.last_ms and not snapshot_view(state, one, data).foreign:
+            starts_ms[one.wal.end_ms] = starts_ms.pop(one.wal.start_ms, one.wal.start_ms)
+    return tuple(
+        TimeRange(whole_second(start_ms), whole_second(end_ms - 1000))
+        for end_ms, start_ms in starts_ms.items()
+        if start_ms // 1000 < end_ms // 1000
     )
 
 

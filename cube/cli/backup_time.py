@@ -105,7 +105,8 @@ def restore_hints(volumes: Sequence[VolumeView]) -> list[str]:
         if volume.standby is not None and volume.is_standby_newest
     ]
     hints += [
-        f"{volume.name} has a backup that is at most {age(volume.backup.at)} old; "
+        f"{volume.name} has a backup that is at most {age(volume.backup.at)} old"
+        f"{', and the WAL since then' if volume.wal_archived else ''}; "
         f"to use it: cube volume restore {volume.name}@{volume.node_name}"
         for volume in volumes
         if volume.backup is not None

@@ -353,7 +353,7 @@ EXAMPLES: dict[str, str] = {
     "volume backup": "cube volume backup blog_blog-db",
     "volume history": "cube volume history blog_blog-db",
     "volume restore": """
-        cube volume restore shop_db  # from the newest backup
+        cube volume restore shop_db  # the newest saved data
         cube volume restore shop_db --at 2h  # as it was two hours ago
         cube volume restore shop_db --at 02:00 --as check  # into a new volume
         cube volume restore shop_db.cube-original --as old  # set-aside data

@@ -9,9 +9,17 @@ from cube.model.derived import once_per_object
 from cube.model.job import JobSpec, VolumeOptions
 from cube.model.security.apps import NameKind
 from cube.model.standby_rules import standby_interval_ms
+from cube.model.storage.operations import VolumeData
 from cube.model.storage.volumes import volumes_of
 from cube.model.task import Task
-from cube.model.volume_sets import VolumeSet, app_of, is_tied_to_node, jobs_of_set, tasks_of_set
+from cube.model.volume_sets import (
+    VolumeSet,
+    app_of,
+    is_tied_to_node,
+    jobs_of_set,
+    set_or_alone,
+    tasks_of_set,
+)
 
 DEFAULT_OPTIONS = VolumeOptions()
 
@@ -127,3 +135,12 @@ def archives_wal(state: ClusterState, volume_set: VolumeSet) -> bool:
     """Return True if the set is a database whose backups allow a restore to any second."""
     options = options_of_set(state, volume_set)
     return options.is_postgres and bool(options.backup_ms) and len(volume_set.names) == 1
+
+
+def is_wal_archived(state: ClusterState, data: VolumeData) -> bool:
+    """Return True if the volume's commits since its backup have been uploaded every minute."""
+    # A restored cluster makes no backups, but the one that had the volume did.
+    is_on = state.settings.volumes.makes_backups or data.node_id not in state.nodes
+    if not (is_on and data.backup and data.lineage) or data.archive_failure:
+        return False
+    return archives_wal(state, set_or_alone(state, data.node_id, data.name))

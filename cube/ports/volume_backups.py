@@ -66,8 +66,8 @@ class BackupRepository(Protocol):
         """
         ...
 
-    async def backups(self, snapshot: str = "", name: str = "") -> list[StoredBackup]:
-        """Return all volume backups, oldest first, or only those that hold the volume `name`.
+    async def backups(self, snapshot: str = "") -> list[StoredBackup]:
+        """Return all volume backups, oldest first.
 
         If `snapshot` is set, read only the backup with that id. Only then is `sizes` filled in.
         """

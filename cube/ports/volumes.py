@@ -161,6 +161,22 @@ class VolumeTransfer(Protocol):
         ...
 
 
+class WalSpan(msgspec.Struct, frozen=True):
+    """The times from `start_ms` to just before `end_ms`, to which a base backup can be restored.
+
+    `is_cut` means that later WAL was uploaded, but does not continue this backup.
+    """
+
+    start_ms: int = 0
+    end_ms: int = 0
+    is_cut: bool = False
+
+    @property
+    def last_ms(self) -> int:
+        """Return the latest of the times, or 0 if there are none."""
+        return self.end_ms - 1 if self.end_ms > self.start_ms else 0
+
+
 class VolumeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     """A backup of one volume set in the repository, which holds the data as it was at `at_ms`."""
 
@@ -169,6 +185,12 @@ class VolumeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     series: dict[str, str]  # each volume's backup series (VolumeData.series), by volume name
     size_bytes: int = 0  # the total size of the volumes, or 0 if it is unknown
     apps: dict[str, str] = {}  # the application that owned each volume, if any did, by volume name
+    wal: WalSpan = WalSpan()
+
+    @property
+    def reach_ms(self) -> int:
+        """Return the time of the newest data that the backup and its archived WAL hold."""
+        return max(self.at_ms, self.wal.end_ms)
 
 
 class VolumeArchive(NamedTuple):

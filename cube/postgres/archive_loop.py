@@ -16,7 +16,7 @@ from cube.cluster.state_feed import States
 from cube.model.cluster import ClusterState
 from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId
-from cube.model.storage.operations import FailureCode, OperationKind, VolumeFailure
+from cube.model.storage.operations import BackupRecord, FailureCode, VolumeFailure
 from cube.model.storage.streams import RecordArchive
 from cube.model.volume_options import archives_wal
 from cube.model.volume_sets import set_of
@@ -31,6 +31,7 @@ from cube.postgres.core.archive import (
     next_piece,
 )
 from cube.postgres.workers import Workers, is_accepted
+from cube.volumes.core.moves import app_of_volume
 
 UPLOAD_S = 60.0
 STARTING_S = 5.0  # how often a server that does not answer yet is asked
@@ -128,7 +129,10 @@ class ArchiveLoop:
     def _wanted(self, state: ClusterState) -> dict[str, object]:
         settings = state.settings.volumes
         return {
-            data.name: (data.copy_id, data.lineage, settings.identity, archives_wal(state, found))
+            data.name: (
+                (data.copy_id, data.lineage, settings.identity, archives_wal(state, found)),
+                (data.series, app_of_volume(state, data.name)),  # a new owner needs a base backup
+            )
             for data in state.storage.data.values()
             if data.lineage and data.node_id == self.node_id and settings.makes_backups
             if (found := set_of(state, self.node_id, data.name)) is not None
@@ -162,7 +166,7 @@ class _Archiver:
         self._uploaded: Position | None = None
         self._uploading = asyncio.Lock()
         self._base_at_ms = 0
-        self._awaits_base = False
+        self._backup: BackupRecord | None = None  # the last one before the previous upload
 
     async def run(self) -> None:
         clock = self._loop.clock
@@ -190,37 +194,24 @@ class _Archiver:
     async def upload(self, *, is_forced: bool = False) -> Position | None:
         """Upload any new commits. Return the server's position, or None if it is not archived."""
         async with self._uploading:
-            if self._awaits_base and self._is_backup_running():
-                return None
+            backup = self._loop.states.state.storage.data_of(self._loop.node_id, self._name).backup
+            if backup != self._backup:  # the next piece may have to reach back to its start
+                self._archive = None
+                is_forced = True
             last = self._uploaded
             unless = ""
             if last and not is_forced and self._loop.clock.now_ms() < last.at_ms + IDLE_MS:
                 unless = last.activity
             position = await self._store.position(unless) if self._is_on else None
             if position is not None and position.activity != unless:
-                is_backup_running = self._is_backup_running()
                 archive = self._archive or await self._store.read()
-                # A chain's first piece must reach back to the start of a backup that precedes it.
-                chains = {piece.chain for piece in archive.pieces}
-                self._awaits_base = (
-                    is_backup_running and position.chain(self._lineage) not in chains
-                )
-                if self._awaits_base:
-                    self._archive = None
-                    return None
                 piece, files = next_piece(archive, self._lineage, position)
                 await self._store.upload(piece, files)
                 self._archive = Archive(archive.bases, [*archive.pieces, piece])
                 self._uploaded = position
+                self._backup = backup
                 _log.debug("wal_archived volume=%s files=%d", self._name, len(files))
             return position
-
-    def _is_backup_running(self) -> bool:
-        return any(
-            operation.request.kind is OperationKind.BACKUP
-            and operation.uses(self._loop.node_id, self._name)
-            for operation in self._loop.states.state.storage.active()
-        )
 
     async def _read(self) -> Archive:
         async with self._uploading:

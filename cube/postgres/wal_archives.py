@@ -6,6 +6,8 @@ import contextlib
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
 
+from msgspec.structs import replace
+
 from cube.model.cluster import ClusterState
 from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId
@@ -21,6 +23,7 @@ from cube.model.storage.operations import (
     written_names,
 )
 from cube.model.volume_sets import set_or_alone
+from cube.ports.volumes import VolumeSnapshot, WalSpan
 from cube.postgres.adapters.wal import commit_marker, wal_position
 from cube.postgres.archive_loop import ArchiveLoop
 from cube.postgres.core import archive, recovery
@@ -33,6 +36,7 @@ from cube.volumes.adapters.tool_shell import open_shell, output_of
 from cube.volumes.adapters.toolbox import SCRATCH, VOLUMES, Tool, ToolMount
 from cube.volumes.core.moves import app_of_volume, copy_limit_s
 from cube.volumes.core.restic_listing import ListedSnapshot
+from cube.volumes.core.restic_output import BackupList
 from cube.volumes.core.tools import Purpose
 from cube.volumes.moves import check_space
 from cube.volumes.operation_loop import RunningOperation
@@ -219,6 +223,25 @@ async def download(restic: Restic, pieces: Sequence[Piece], volume: str) -> None
     for piece in pieces:
         arguments = "restore", "--no-lock", f"--target={_WAL}/new", "--", piece.snapshot
         await restic.run(*arguments, access=access, script=_DOWNLOAD)
+
+
+async def list_backups(restic: Restic, name: str, id_: str) -> list[VolumeSnapshot]:
+    """Return what LocalVolumes.snapshots does. One listing yields the backups and their WAL."""
+    backups = BackupList(name)
+    by_owner: dict[str, list[tuple[str, Sequence[str]]]] = {}
+
+    def add(listed: ListedSnapshot) -> None:
+        backups.add(listed)
+        if listed.tags and (owner := archive.owner_in(listed.tags, name)):
+            by_owner.setdefault(owner, []).append((listed.id, listed.tags))
+
+    if await restic.identify():  # this has a shorter timeout than the listing
+        await restic.list_snapshots(add, id_)
+    spans: dict[str, WalSpan] = {}
+    for own in by_owner.values():
+        spans |= archive.spans(archive.archive_of(own))
+    snapshots = (backup.snapshot for backup in backups.oldest_first())
+    return [replace(one, wal=spans.get(one.id, one.wal)) for one in snapshots]
 
 
 def _owner_tag(state: ClusterState, node_id: NodeId, name: str) -> str:

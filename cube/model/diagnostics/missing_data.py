@@ -10,6 +10,7 @@ from cube.model.storage.volumes import Volume
 from cube.model.units import format_time
 from cube.model.volume_claims import WARNINGS_MAX, records_named, volume_reference
 from cube.model.volume_contents import mounted_by, unrecorded_volumes
+from cube.model.volume_options import is_wal_archived
 from cube.model.volume_sets import set_of, set_or_alone
 
 EMPTIED_SHOWN_MS = 86_400_000
@@ -34,7 +35,8 @@ def remedies(state: ClusterState, data: VolumeData) -> list[str]:
         until_ms = copy.complete_until_ms(state.now_ms)
         sources.append((until_ms, f"failover {reference}    uses the standby on {node}"))
     if data.backup is not None:
-        sources.append((data.backup.at_ms, f"restore {reference}    uses the backup"))
+        what = "the archived WAL and the backup" if is_wal_archived(state, data) else "the backup"
+        sources.append((data.backup.at_ms, f"restore {reference}    uses {what}"))
     earlier = [one for one in state.storage.set_aside if one.name == data.name and not one.lost]
     for old in earlier[-1:]:
         node = state.name_of_node(old.node_id)

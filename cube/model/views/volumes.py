@@ -111,7 +111,8 @@ class VolumeView(msgspec.Struct, frozen=True, kw_only=True):
     `standby` is null if the volume has none and needs none. `failover` is the volume's newest
     failover that has not been acknowledged. `target` is the path of an anonymous volume, and
     `missing` is true if the data has vanished from the node. An `unchanged` volume holds only the
-    project's files, which any node can get again.
+    project's files, which any node can get again. `wal_archived` is true if a restore would also
+    recover the commits since `backup`, except for about the last minute's.
     """
 
     name: str
@@ -134,6 +135,7 @@ class VolumeView(msgspec.Struct, frozen=True, kw_only=True):
     target: str = ""
     missing: bool = False
     unchanged: bool = False
+    wal_archived: bool = False
 
     @property
     def is_standby_newest(self) -> bool:
@@ -247,10 +249,18 @@ class SetAsideView(msgspec.Struct, frozen=True, kw_only=True):
         return f"cube volume restore {self.reference} --node {self.node_name} --as NAME"
 
 
+class TimeRange(msgspec.Struct, frozen=True):
+    """The seconds from `first` to `last`, inclusive."""
+
+    first: str | None
+    last: str | None
+
+
 class VolumeHistory(msgspec.Struct, frozen=True, kw_only=True):
     """A volume's backups, recent operations, previous data and failovers, each oldest first.
 
     If the repository could not be read, `backups` is empty and `repository_failure` says why.
+    `restorable` lists the seconds to whose end a database's archived WAL can be replayed.
     """
 
     name: str
@@ -261,6 +271,7 @@ class VolumeHistory(msgspec.Struct, frozen=True, kw_only=True):
     repository_failure: FailureView | None = None
     standby: StandbyView | None = None
     failovers: tuple[FailoverView, ...] = ()
+    restorable: tuple[TimeRange, ...] = ()
 
 
 class MovePlan(msgspec.Struct, frozen=True, kw_only=True):

@@ -13,11 +13,14 @@ disk. If the server has dropped WAL that was not uploaded, a new base backup is 
 
 from __future__ import annotations
 
+import itertools
 import re
 from collections.abc import Iterable, Sequence
 from typing import Annotated, NamedTuple
 
 import msgspec
+
+from cube.ports.volumes import WalSpan
 
 WINDOW_MS = 7 * 86_400_000
 # A piece repeats the files of the previous one until it is this large, so that few need to be kept.
@@ -96,6 +99,11 @@ def owner_tag(name: str, series: str, app: str) -> str:
     return f"wal-of:{name}@{series}={app}"
 
 
+def owner_in(tags: Iterable[str], name: str) -> str:
+    """Return the owner_tag() among the tags if it is that of a volume with this name, or ""."""
+    return next((tag for tag in tags if tag.startswith(f"wal-of:{name}@")), "")
+
+
 def archive_of(snapshots: Iterable[tuple[str, Sequence[str]]]) -> Archive:
     """Return the archive that consists of these snapshots, given as their ids and tags."""
     bases = []
@@ -122,7 +130,9 @@ def next_piece(archive: Archive, lineage: str, position: Position) -> tuple[Piec
         if _SEGMENT.fullmatch(name) and int(name[:8], 16) <= position.timeline
     }
     current = (position.flushed - 1) // size * size
-    starts = []  # in order of preference
+    # A promoted standby lacks the WAL from before its seed, but may have all since a base backup.
+    of_bases = [one.start // size * size for one in archive.bases if one.chain == chain]
+    starts = of_bases[-1:] if has_gap(archive, chain, position.at_ms) else []  # best first
     if earlier := _pieces_of(archive, chain):
         last = earlier[-1]
         # After a failover that lost commits, the archive is ahead of where the new timeline begins.
@@ -130,8 +140,7 @@ def next_piece(archive: Archive, lineage: str, position: Position) -> tuple[Piec
         needed = min(last.end // size * size, current, *forks)
         is_small = last.timeline == position.timeline and last.end - last.start < PIECE_BYTES
         starts += [min(last.start, needed), needed] if is_small else [needed]
-    # A promoted standby lacks the WAL from before its seed, but may have all since a base backup.
-    starts += [one.start // size * size for one in archive.bases if one.chain == chain]
+    starts += of_bases
 
     def is_on_disk(first: int) -> bool:
         offsets = range(first, current, size)
@@ -148,10 +157,22 @@ def replay_to(archive: Archive, at_ms: int) -> Replay | None:
     base = next((one for one in reversed(archive.bases) if one.at_ms <= at_ms), None)
     if base is None:
         return None
-    pieces = _pieces_of(archive, base.chain)
+    pieces = _continuing(archive, base)
     count = next((index + 1 for index, one in enumerate(pieces) if one.at_ms > at_ms), 0)
     needed = _back_to(base, pieces[:count])
     return Replay(base, needed) if needed else None
+
+
+def spans(archive: Archive) -> dict[str, WalSpan]:
+    """Return the times that replay_to() reaches from each base backup, by its snapshot."""
+    found = {}
+    for base, following in itertools.zip_longest(archive.bases, archive.bases[1:]):
+        end_ms = max(one.at_ms for one in (base, *_continuing(archive, base)))
+        is_cut = bool(archive.pieces) and archive.pieces[-1].at_ms > end_ms
+        if following is not None:
+            end_ms = min(end_ms, following.at_ms)
+        found[base.snapshot] = WalSpan(base.at_ms, end_ms, is_cut)
+    return found
 
 
 def last_covered_ms(archive: Archive, before_ms: int) -> int | None:
@@ -170,7 +191,10 @@ def needs_base(archive: Archive, chain: str, now_ms: int) -> bool:
 def has_gap(archive: Archive, chain: str, now_ms: int) -> bool:
     """Return True if WAL is missing since the chain's newest base backup in the window."""
     bases = [one for one in _recent_bases(archive, now_ms) if one.chain == chain]
-    return bool(bases) and not _back_to(bases[-1], _pieces_of(archive, chain))
+    if not bases:
+        return False
+    pieces = _pieces_of(archive, chain)
+    return not pieces or pieces[-1] not in _continuing(archive, bases[-1])
 
 
 def expired_pieces(archive: Archive, now_ms: int) -> list[str]:
@@ -196,6 +220,19 @@ def _pieces_of(archive: Archive, chain: str) -> list[Piece]:
     for piece in archive.pieces:
         if piece.chain == chain and (not pieces or piece.timeline >= pieces[-1].timeline):
             pieces.append(piece)
+    return pieces
+
+
+def _continuing(archive: Archive, base: Base) -> list[Piece]:
+    """Return the pieces of the base backup's chain that no gap separates from it."""
+    pieces = []
+    reached = base.start
+    for piece in _pieces_of(archive, base.chain):
+        if piece.timeline > base.timeline and piece.end < base.start:
+            break  # a failover has given up commits that the backup has
+        if piece.start <= reached:
+            pieces.append(piece)
+            reached = max(reached, piece.end)
     return pieces
 
 

@@ -16,6 +16,7 @@ from cube.model.task import Task
 from cube.model.units import format_duration
 from cube.model.volume_claims import volume_reference
 from cube.model.volume_contents import mounted_by
+from cube.model.volume_options import is_wal_archived
 from cube.model.volume_sets import set_of, tasks_of_set
 from cube.scheduler.locality import local_volumes
 from cube.scheduler.peer_moves import awaited_turn
@@ -99,16 +100,16 @@ def _restore_hint(view: GroupView, volume: Volume) -> str:
     records = state.volumes[volume.job_id].values()
     is_ambiguous = any(one.name == name and one.node_id != volume.node_id for one in records)
     chosen = f"{name}@{node}" if is_ambiguous else name
-    backup = state.storage.data_of(volume.node_id, name).backup
-    if backup is None:
+    data = state.storage.data_of(volume.node_id, name)
+    if data.backup is None:
         return f"cube volume history {chosen}    checks the repository for backups (none known yet)"
-    age = format_duration(max(1000, view.now_ms - backup.at_ms))
-    hint = f"cube volume restore {chosen}    loses all writes since its backup"
-    if (
-        volume.lost_with
-    ):  # a restored cluster does not know of backups that are newer than its state
-        return f"{hint}, at most {age} ago"
-    return f"{hint}, {age} ago; {describe_return(state, volume.node_id, node)}"
+    age = format_duration(max(1000, view.now_ms - data.backup.at_ms))
+    # A restored cluster does not know of backups that are newer than its state.
+    loss = f"all writes since its backup, {'at most ' if volume.lost_with else ''}{age} ago"
+    if is_wal_archived(state, data):
+        loss = "about the last minute of commits"
+    hint = f"cube volume restore {chosen}    loses {loss}"
+    return hint if volume.lost_with else f"{hint}; {describe_return(state, volume.node_id, node)}"
 
 
 def holding_move(view: GroupView, task: Task) -> VolumeOperation | None:

@@ -156,13 +156,13 @@ class Restic:
             await self._on_created(id_)
         return id_
 
-    async def backups(self, snapshot: str = "", name: str = "") -> list[StoredBackup]:
+    async def backups(self, snapshot: str = "") -> list[StoredBackup]:
         if not await self.identify():  # this has a shorter timeout than the listing
             return []
-        return await self._list(snapshot, name)
+        return await self._list(snapshot)
 
-    async def _list(self, snapshot: str, name: str = "") -> list[StoredBackup]:
-        found = output.BackupList(name, keeps_sizes=bool(snapshot))
+    async def _list(self, snapshot: str) -> list[StoredBackup]:
+        found = output.BackupList(keeps_sizes=bool(snapshot))
         await self.list_snapshots(found.add, snapshot)
         return found.oldest_first()
 

@@ -17,6 +17,7 @@ from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import STAGING_PREFIX, FailureCode
 from cube.model.storage.repository import restic_environment
 from cube.ports.volumes import CopyProgress
+from cube.postgres.wal_archives import list_backups
 from cube.volumes.adapters import restic as restic_module
 from cube.volumes.adapters.restic import Restic
 from cube.volumes.adapters.restic_cluster import list_snapshots
@@ -220,7 +221,7 @@ async def test_backups_are_found_among_40_mib_of_other_snapshots(
         for path, data in old.items():
             path.write_bytes(data)
     run("backup", "--tag=volume:db@mine", "--tag=cluster-state:c1", __file__)
-    [backup] = await restic.backups(name="db")
+    [backup] = await list_backups(restic, "db", "")
     [saved] = await list_snapshots(restic)
-    assert (saved.id, saved.cluster_id) == (backup.snapshot.id, "c1")
+    assert (saved.id, saved.cluster_id) == (backup.id, "c1")
     assert len(await restic.backups()) == 65

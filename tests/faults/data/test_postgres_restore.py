@@ -2,14 +2,23 @@
 
 from __future__ import annotations
 
+import datetime
+import json
+import os
+import re
+import subprocess
+import time
 from pathlib import Path
 
 import pytest
 
-from tests.faults.data.postgres import VOLUME, Bank, finished_second, new_bank
+from tests.application.team import Team
+from tests.faults.data.postgres import COMPOSE, VOLUME, Bank, finished_second, new_bank
+from tests.faults.networked import empty_hosts
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark.timeout(900)]
 
+PASSWORD = "correct horse battery staple"
 EARLY = """
 name: early
 services:
@@ -77,3 +86,72 @@ def test_dropped_table_comes_back_by_a_restore_across_a_failover(tmp_path: Path)
         cube("run", "--yes", "early.yaml")
         query = "psql", "-U", "bank", "-Atc", "select note from notes"
         assert cube("exec", "early.db.0", "--", *query).strip() == "early"
+
+
+def newest_snapshot(repository: Path, prefix: str) -> tuple[float, str]:
+    """Return the time and the tag of the last snapshot with such a tag, according to restic."""
+    argv = "restic", "-r", str(repository), "--no-lock", "--no-cache", "snapshots", "--json"
+    listed = subprocess.check_output(argv, env=os.environ | {"RESTIC_PASSWORD": PASSWORD})
+    found = (
+        (datetime.datetime.fromisoformat(snapshot["time"]).timestamp(), tag)
+        for snapshot in json.loads(listed)
+        for tag in snapshot["tags"]
+        if tag.startswith(prefix)
+    )
+    return max(found, default=(0, ""))
+
+
+def write_and_lose_all_hosts(bank: Bank, repository: Path) -> None:
+    """Run a built image, and cut the power once commits after its backup have been uploaded."""
+    cube = bank.team.cube
+    cube("secret", "set", "backup/password", stdin=PASSWORD)
+    cube("cluster", "settings", f"volume_repository={repository}")
+    (context := bank.team.checkout / "db").mkdir()
+    (context / "Dockerfile").write_text(f"FROM {bank.image}\nENV BUILT=1\n")
+    text = COMPOSE.replace("image: {image}", "build: db").format(
+        standby="postgres", options="", path=bank.path, password=bank.password
+    )
+    (bank.team.checkout / "compose.yaml").write_text(text)
+    cube("run", "--yes", "--build", "compose.yaml")
+    deployed_at = time.time()
+    wait_for_backup(bank)
+    with bank.writing():
+        # This uploads the WAL, and so saves waiting for the next minute.
+        cube("volume", "restore", VOLUME, "--at", finished_second(bank.sql), "--as", "bank_early")
+        bank.wait(
+            "the cluster has saved itself",
+            lambda: (
+                newest_snapshot(repository, "cluster-state:")[0] > deployed_at
+                and newest_snapshot(repository, "cluster-images:")[0]
+            ),
+        )
+        for agent in bank.team.cluster.agents:
+            bank.pull_plug(agent)
+
+
+def test_printed_commands_recover_every_uploaded_commit_after_all_hosts_are_lost(
+    tmp_path: Path,
+) -> None:
+    (repository := tmp_path / "backups").mkdir()
+    with new_bank(tmp_path) as lost:
+        write_and_lose_all_hosts(lost, repository)
+    uploaded_ms = int(newest_snapshot(repository, "wal-piece:")[1].rpartition(":")[2])
+    uploaded_at = (uploaded_ms - 1) / 1000 - time.time() + time.monotonic()
+    uploaded = {number: at for number, at in lost.acknowledged.items() if at < uploaded_at}
+    assert uploaded
+
+    with empty_hosts(1) as cluster:
+        bank = Bank(Team(cluster, tmp_path), acknowledged=uploaded)
+        agent = cluster.add()
+        restore = "cluster", "restore", "--repository", str(repository), "--bind", agent.host
+        printed = bank.team.cube(
+            *restore, "--data-dir", str(agent.directory), RESTIC_PASSWORD=PASSWORD
+        )
+        cluster.wait_ready(cluster.start(agent))
+        assert "lose about the last minute" in bank.team.cube("volume", "ls")
+        assert "RESTORABLE FROM" in bank.team.cube("volume", "history", VOLUME)
+        [command] = re.findall(r"^  cube (.*)", printed, re.MULTILINE)
+        bank.team.cube(*command.split(), "--yes")
+        bank.check_ledger()
+        bank.sql("insert into ledger values (0)")
+        cluster.check_logs()

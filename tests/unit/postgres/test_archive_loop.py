@@ -25,7 +25,7 @@ from cube.model.storage.operations import (
     VolumeSettings,
 )
 from cube.postgres.archive_loop import ArchiveLoop
-from cube.postgres.core.archive import Archive, Base, Piece, Position
+from cube.postgres.core.archive import Archive, Base, Piece, Position, replay_to
 from tests.fakes.cluster import FakeCluster
 from tests.support.virtual_time import VirtualClock
 from tests.support.volume_operations import complete, data_on, start
@@ -36,11 +36,12 @@ SEGMENT = 16 << 20
 
 
 class Store:
-    """A server that keeps only its current segment, and a repository."""
+    """A server that keeps only its last segments, and a repository."""
 
     def __init__(self, lineage: str) -> None:
         self.clock, self.chain = VirtualClock(), f"{lineage}.7"
         self.segment, self.commits = 1, 0
+        self.kept_segments = 1
         self.is_busy, self.is_down, self.is_locked = True, False, False
         self.flush: Callable[[str], Awaitable[bool]]
         self.bases: list[Base] = []
@@ -54,7 +55,7 @@ class Store:
             flushed=self.segment * SEGMENT + self.commits,
             at_ms=self.clock.now_ms(),
             segment_bytes=SEGMENT,
-            files=(f"00000001{self.segment:016X}",),
+            files=tuple(f"00000001{self.segment - n:016X}" for n in range(self.kept_segments)),
             activity=str(self.commits),
         )
 
@@ -116,23 +117,27 @@ async def test_base_backup_follows_an_outage_only_if_wal_was_dropped() -> None:
             assert len(store.bases) == bases
 
 
-@pytest.mark.parametrize("has_pieces", [False, True])
+@pytest.mark.parametrize("has_gap", [False, True])
 @virtual
-async def test_first_piece_waits_for_a_running_backup_to_say_where_it_begins(
-    has_pieces: bool,
+async def test_piece_reaches_back_to_a_backup_that_was_running_during_the_previous_upload(
+    has_gap: bool,
 ) -> None:
     cluster = Streaming()
     async with archiving(cluster) as store:
-        assert isinstance(start(cluster, "backup", "a", "a"), Done)
-        if has_pieces:
+        store.is_busy = False
+        store.segment = 6
+        store.kept_segments = 2
+        if has_gap:
             store.pieces.append(Piece(store.chain, 1, SEGMENT, SEGMENT, 0))
+        assert isinstance(start(cluster, "backup", "a", "a"), Done)
         await asyncio.sleep(15)
-        assert len(store.pieces) == (2 if has_pieces else 0)
-        assert store.commits == 1
+        now_ms = store.clock.now_ms()
+        store.bases.append(Base(store.chain, 1, 5 * SEGMENT, now_ms, now_ms))
         record = BackupRecord(snapshot="abc", at_ms=5)
         cluster.do(AdvanceVolumeOperation("first1", OperationStep.DONE, backup=record))
         await asyncio.sleep(10)
-        assert store.pieces
+        assert replay_to(await store.read(), now_ms)
+        assert len(store.bases) == 1
 
 
 @virtual

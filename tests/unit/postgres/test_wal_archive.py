@@ -21,6 +21,7 @@ from cube.postgres.core.archive import (
     next_piece,
     owner_tag,
     replay_to,
+    spans,
 )
 from cube.postgres.core.recovery import target_time
 from cube.volumes.core.restic_listing import ListedSnapshot
@@ -109,7 +110,11 @@ def test_promoted_standby_uploads_the_wal_since_a_base_backup(pieces: list[Piece
 
 
 HISTORY = Archive(
-    bases=[base("A", 1.5, 100), base("B", 20.2, 600), base("C", 4.5, 900, "new.7")],
+    bases=[
+        base("A", 1.5, 100),
+        base("B", 20.2, 600)._replace(timeline=2),
+        base("C", 4.5, 900, "new.7"),
+    ],
     pieces=[
         piece("a", 1, 2.5, 150),
         piece("b", 1, 5.5, 200),
@@ -143,6 +148,21 @@ def test_restore_replays_only_complete_wal_of_one_history(at_s: int, snapshots: 
     replay = replay_to(HISTORY, at_s * 1000)
     found = [replay.base.snapshot, *(one.snapshot for one in replay.pieces)] if replay else []
     assert found == snapshots.split()
+
+
+def test_spans_are_exactly_the_times_that_can_be_replayed() -> None:
+    found = spans(HISTORY)
+    for at_ms in (second * 1000 - less for second in range(1000) for less in (0, 1)):
+        replay = replay_to(HISTORY, at_ms)
+        bases = [name for name, span in found.items() if span.start_ms <= at_ms <= span.last_ms]
+        assert bases == ([replay.base.snapshot] if replay else [])
+
+
+def test_backup_with_commits_that_a_failover_gave_up_is_not_continued() -> None:
+    pieces = [piece("a", 5, 6.5, 150), piece("b", 3, 3.5, 200, 2), piece("c", 3, 7, 300, 2)]
+    archive = Archive([base("A", 5.5, 100)], pieces)
+    assert spans(archive)["A"].end_ms == 150_000
+    assert needs_base(archive, CHAIN, 310_000)
 
 
 @pytest.mark.parametrize(("at_s", "covered_ms"), [(97, None), (550, 399_000), (9999, 949_000)])

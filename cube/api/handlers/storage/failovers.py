@@ -24,6 +24,7 @@ from cube.model.storage.standbys import AcknowledgeFailover, Failover, StandbyCo
 from cube.model.units import format_duration, format_time, listed
 from cube.model.views.volumes import Acknowledged, FailoverPlan, OperationView
 from cube.model.volume_claims import NAMES_SHOWN_MAX, node_name, records_named
+from cube.model.volume_options import is_wal_archived
 from cube.model.volume_sets import VolumeSet
 
 
@@ -154,9 +155,11 @@ def _consequences(state: ClusterState, volume_set: VolumeSet, copy: StandbyCopy)
             absent = absent_part(state, volume_set.node_id, home)
             lines.append(f"if you wait and {absent} comes back, nothing is lost")
         lines.append(f"the data on {home} is set aside, not deleted")
-    backup = state.storage.data_of(volume_set.node_id, name).backup
-    if backup is not None and backup.at_ms > copy.at_ms:
-        newer = format_time(backup.at_ms)
+    data = state.storage.data_of(volume_set.node_id, name)
+    if is_wal_archived(state, data):
+        lines.append(f"warning: a restore may lose less; to compare: cube volume history {name}")
+    elif data.backup is not None and data.backup.at_ms > copy.at_ms:
+        newer = format_time(data.backup.at_ms)
         lines.append(
             f"warning: the backup from {newer} is newer; to use it: cube volume restore {name}"
         )

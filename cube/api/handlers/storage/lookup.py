@@ -151,9 +151,14 @@ def require_plain_default(
     ]
     if not own or not earlier or own[-1].at_ms - own[0].at_ms > NEW_VOLUME_MS:
         return
+    newest = max(own, key=lambda one: one.reach_ms)
+    choices = (
+        (earlier[-1].id[:8], "its earlier data", earlier[-1].at_ms),
+        (rfc3339(newest.wal.last_ms) or newest.id[:8], "its newest backup", newest.reach_ms),
+    )
     hints = (
-        f"cube volume restore {reference} --at {one.id[:8]}    ({what}, {format_time(one.at_ms)})"
-        for one, what in ((earlier[-1], "its earlier data"), (own[-1], "its newest backup"))
+        f"cube volume restore {reference} --at {at}    ({what}, {format_time(at_ms)})"
+        for at, what, at_ms in choices
     )
     detail = f"volume {name} was recently recreated, so its newest backup may not contain the data you want"
     raise Problem("ambiguous", detail, hint="\n".join(hints))

@@ -27,6 +27,7 @@ from cube.api.lookup import shown
 from cube.api.render_volumes import (
     failover_view,
     operation_view,
+    restorable_times,
     set_aside_view,
     snapshot_view,
 )
@@ -52,6 +53,7 @@ from cube.model.views.volumes import (
     VolumeHistory,
 )
 from cube.model.volume_claims import node_name, records_named
+from cube.model.volume_options import archives_wal
 from cube.ports.volumes import CopyProgress
 
 ID_CHARS = 10
@@ -76,7 +78,8 @@ class RestoreBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     The path may then name data that was set aside, which is copied instead of a backup.
 
     `at`, an RFC 3339 time, chooses the newest backup that is not after it. A database with
-    `standby = "postgres"` is restored to exactly that time. `snapshot` takes precedence.
+    `standby = "postgres"` is restored to exactly that time, or by default to its last archived
+    commit. `snapshot` takes precedence, and replays no WAL.
     """
 
     snapshot: str = ""
@@ -283,6 +286,9 @@ async def show_history(call: Call) -> Reply[VolumeHistory]:
             for copy in state.storage.set_aside
             if copy.name == name and copy.node_id in state.nodes and copy.node_id not in others
         ),
+        restorable=restorable_times(state, snapshots, data)
+        if archives_wal(state, volume_set)
+        else (),
         repository_failure=failure,
         standby=standbys[0] if standbys else None,
         failovers=tuple(map(failover_view, failovers_of(state, data.node_id, name))),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 import msgspec
 
@@ -45,7 +45,7 @@ from cube.model.views.volumes import BackupView, MovePlan, ReplacePlan, RestoreP
 from cube.model.volume_claims import node_name, unassigned_copies
 from cube.model.volume_options import archives_wal, options_of_set
 from cube.model.volume_sets import VolumeSet, jobs_of_set, set_or_alone, sets_on
-from cube.ports.volumes import VolumeSnapshot
+from cube.ports.volumes import VolumeSnapshot, WalSpan
 from cube.scheduler.move_targets import best_target, move_obstacles, running_batch_task
 from cube.scheduler.peer_moves import majority_at_risk
 from cube.scheduler.volume_drains import possible_moves
@@ -158,14 +158,16 @@ class RestoreChoice(msgspec.Struct, frozen=True, kw_only=True):
     node: str = ""
     as_name: str = ""
 
+    @property
+    def is_default(self) -> bool:
+        return not self.snapshot and self.at_ms is None
 
-def _replay_until_ms(
-    state: ClusterState, volume_set: VolumeSet, choice: RestoreChoice, now_ms: int
-) -> int:
+
+def _replay_until_ms(newest: VolumeSnapshot, choice: RestoreChoice, now_ms: int) -> int:
     """Return the time up to which a restore replays WAL, or 0 if it only uses a backup."""
-    if choice.snapshot or choice.at_ms is None or not archives_wal(state, volume_set):
-        return 0
-    if choice.at_ms > now_ms + TIME_OFF_MS:
+    if choice.at_ms is None:
+        return newest.wal.last_ms
+    if choice.at_ms > max(now_ms + TIME_OFF_MS, newest.wal.last_ms):
         detail = f"{format_time(choice.at_ms)} is in the future"
         raise Problem("refused", detail, hint=f"set --at to a time before {format_time(now_ms)}")
     return choice.at_ms
@@ -180,7 +182,6 @@ async def plan_restore(
         return _plan_opening(state, id_, aside, choice)
     data, volume_set = find_volume(state, choice.reference)
     _require_repository(state, volume_set, choice.reference)
-    until_ms = _replay_until_ms(state, volume_set, choice, call.api.now_ms())
     source = state.nodes.get(data.node_id)
     target = _restore_target(state, volume_set, choice)
     try:
@@ -193,9 +194,15 @@ async def plan_restore(
             hint = f"cube volume restore {choice.reference} --at {data.backup.snapshot}"
             hint += "    (its last backup)"
         raise Problem("refused", failure.why, hint=hint) from None
-    if not choice.snapshot and choice.at_ms is None:
+    if choice.is_default:
         require_plain_default(state, snapshots, data, choice.reference)
     snapshot = choose_snapshot(snapshots, data, choice.snapshot, choice.at_ms)
+    # WAL may lead past the newest backup, if that one was made while the server was down.
+    own = (one for one in snapshots if not snapshot_view(state, one, data).foreign)
+    newest = max([snapshot, *own], key=lambda one: one.reach_ms)
+    until_ms = 0
+    if not choice.snapshot and archives_wal(state, volume_set):
+        until_ms = _replay_until_ms(newest, choice, call.api.now_ms())
     relocates = target is not source and not choice.as_name
     names = tuple(name for name in volume_set.named_volumes if name in snapshot.series)
     if relocates and (missing := sorted(set(volume_set.named_volumes) - set(names))):
@@ -222,7 +229,9 @@ async def plan_restore(
         command = f"cube volume restore {choice.reference} --at {snapshot.id}{options}"
         raise Problem("refused", warnings[0], hint=f"{command}    (if it is the right data)")
     check_start(state, request)
-    warnings += _standby_warnings(state, volume_set, snapshot, choice)
+    warnings += _standby_warnings(state, volume_set, until_ms or snapshot.at_ms, choice)
+    if choice.is_default and not choice.as_name:
+        warnings += tuple(_wal_warnings(state, volume_set, newest.wal))
     if relocates:
         warnings += bind_mount_warnings(state, volume_set, target)
         _check_fit(state, volume_set, target, f"cube volume restore {choice.reference} --node")
@@ -291,11 +300,28 @@ def _rescue(state: ClusterState, volume_set: VolumeSet) -> str:
     return describe_rescue(state, node_id, name) if is_missing else ""
 
 
+def _wal_warnings(state: ClusterState, volume_set: VolumeSet, wal: WalSpan) -> Iterator[str]:
+    """Yield what may surprise someone who restores a database without choosing a time."""
+    if not archives_wal(state, volume_set):
+        if wal.last_ms:
+            yield (
+                f"commits up to {format_time(wal.last_ms)} are archived; to get them, first run "
+                "the job with backups and a postgres standby"
+            )
+    elif wal.is_cut:
+        yield "later commits cannot be restored, because the archived WAL has a gap"
+    elif wal.last_ms and not is_stranded(state, volume_set):
+        yield (
+            "every archived commit is replayed, including any mistake; to undo one, set --at to a "
+            "time before it"
+        )
+
+
 def _standby_warnings(
-    state: ClusterState, volume_set: VolumeSet, snapshot: VolumeSnapshot, choice: RestoreChoice
+    state: ClusterState, volume_set: VolumeSet, at_ms: int, choice: RestoreChoice
 ) -> tuple[str, ...]:
     """Return a warning if a failover would lose less than the restore."""
-    copy = _newer_standby(state, volume_set, snapshot.at_ms)
+    copy = _newer_standby(state, volume_set, at_ms)
     if copy is None or choice.as_name:
         return ()
     if not is_stranded(state, volume_set):

@@ -50,8 +50,9 @@ function move(volume) {
 }
 
 async function confirmRestore(volume, { snapshot, as_name }) {
-  const plan = await api.get(`${pathOf(volume, "restore")}?${new URLSearchParams({ snapshot, ...(as_name && { as_name }) })}`);
-  const when = `${moment(plan.backup.at)} (${age(plan.backup.at)} ago)`;
+  const plan = await api.get(`${pathOf(volume, "restore")}?${new URLSearchParams({ ...(snapshot && { snapshot }), ...(as_name && { as_name }) })}`);
+  const at = plan.until ?? plan.backup.at;
+  const when = `${moment(at)} (${age(at)} ago)`;
   const effect = as_name
     ? html`<p>The backup of ${when} will become the new volume <b>${as_name}</b> on ${plan.target}. No task is affected.</p>`
     : html`<p><b>${list(plan.volumes)}</b> will go back to ${when}, on ${plan.target}. <b>Tasks will no longer see anything that was written since.</b></p>
@@ -59,16 +60,17 @@ async function confirmRestore(volume, { snapshot, as_name }) {
   ask({
     title: `Restore ${volume.name} on ${plan.target}`, button: "Restore", danger: !as_name, done: `${volume.name} is being restored.`,
     text: html`<div class="bones">${effect}<${Warnings} plan=${plan} /></div>`,
-    command: `cube volume restore ${volume.reference} --at ${plan.backup.at}${as_name && ` --as ${as_name}`}`,
-    run: () => api.post(pathOf(volume, "restore"), { snapshot: plan.backup.snapshot, node: plan.target, as_name }),
+    command: `cube volume restore ${volume.reference} --at ${plan.until ?? plan.backup.snapshot.slice(0, 8)}${as_name && ` --as ${as_name}`}`,
+    run: () => api.post(pathOf(volume, "restore"), { ...(plan.until ? { at } : { snapshot: plan.backup.snapshot }), node: plan.target, as_name }),
   });
 }
 
 async function restore(volume) {
-  const { backups, repository_failure: failure } = await api.get(pathOf(volume, "history"));
+  const { backups, restorable, repository_failure: failure } = await api.get(pathOf(volume, "history"));
   if (failure) throw new Error(`The backups cannot be listed: ${failure.why}.`);
   if (!backups.length) throw new Error(`The repository has no backup of ${volume.name}.`);
   const options = backups.toReversed().map((one) => ({ value: one.snapshot, label: `${moment(one.at)} (${age(one.at)} ago)` }));
+  if (restorable?.length) options.unshift({ value: "", label: "Up to the last archived commit" });
   ask({
     title: `Restore ${volume.name}`, button: "Next", run: (values) => confirmRestore(volume, values),
     fields: [{ name: "snapshot", label: "Backup", value: options[0].value, options }, { name: "as_name", label: "As a new volume (optional)", hint: `${volume.name}_check` }],
@@ -134,14 +136,14 @@ function Measure({ node, copies, onSizes }) {
 }
 
 // As in cube/cli/commands/volumes/listing.py.
-function loss({ backup, standby, unchanged }) {
+function loss({ backup, standby, unchanged, wal_archived }) {
   if (unchanged) return "lose nothing";
   const at = standby?.good_until;
   const utc = (time) => `${time.slice(0, 19).replace("T", " ")} UTC`;
   const who = standby?.keeps_quorum === false ? "no quorum, so no failover" : "Cube asks first";
   if (standby?.in_sync) return `in sync: lose nothing${standby.automatic ? "" : `; ${who}`}`;
   if (standby?.unprotected_since && !standby.outlook) return `unprotected since ${utc(standby.unprotected_since)}`;
-  if (!at || backup?.at.slice(0, 19) > at.slice(0, 19)) return backup ? `lose the last ${age(backup.at)}` : "lose everything";
+  if (!at || backup?.at.slice(0, 19) > at.slice(0, 19)) return wal_archived ? "lose about the last minute" : backup ? `lose the last ${age(backup.at)}` : "lose everything";
   if (standby.outlook) return `lose writes after ${utc(at)}`;
   return `lose the last ${age(at)}; ${standby.automatic ? "fails over automatically" : who}`;
 }

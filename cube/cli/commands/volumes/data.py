@@ -147,7 +147,7 @@ def _start_backup(settings: Settings, name: str) -> OperationView:
     metavar="TIME",
     help="Use the newest backup made at or before this time (02:00, '2026-01-31 02:00', or 2h "
     "for two hours ago), or the backup with this id. With standby: postgres, restore to "
-    "the exact second.",
+    "the exact second instead of the last archived commit.",
 )
 @click.option(
     "--as", "as_name", metavar="NAME", default="", help="Restore into a new volume of this name."
@@ -318,6 +318,10 @@ def _print_history(history: VolumeHistory, reference: str, *, may_restore: bool)
         table(["BACKUP", "TIME", "AGE", "SIZE", ""], rows)
     elif history.repository_failure is None:
         out(f"volume {history.name} has no backups")
+    if history.restorable:
+        out()
+        rows = [[local_time(one.first), local_time(one.last)] for one in history.restorable]
+        table(["RESTORABLE FROM", "TO"], rows)
     if (standby := history.standby) is not None and standby.good_until is not None:
         out()
         size = format_size(standby.size_bytes)
@@ -344,7 +348,8 @@ def _print_history(history: VolumeHistory, reference: str, *, may_restore: bool)
             note(f"to inspect the abandoned writes: {copy.open_command}")
     if history.backups:
         lead = "next" if may_restore else "an operator can run"
-        note(f"{lead}: cube volume restore {reference} --at BACKUP")
+        at = "TIME" if history.restorable else "BACKUP"
+        note(f"{lead}: cube volume restore {reference} --at {at}")
     elif history.repository_failure is None:
         note(f"next: cube volume backup {reference}")
 

@@ -226,6 +226,8 @@ def _row(style: Style, volume: VolumeView, disks: Mapping[str, Disk]) -> list[st
         loss = f"lose the last {age(volume.backup.at)}"
     elif volume.backup_interval:
         backup = "none yet"
+    if volume.wal_archived:
+        loss = "lose about the last minute"
     if volume.backup_failure is not None:
         backup += f" (last attempt {style.state('failed')})"
     if (standby := volume.standby) is not None and volume.is_standby_newest:
