@@ -20,7 +20,7 @@ from cube.model.job import GroupSpec
 from cube.model.levels import SINCE
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage.anonymous import clean_path, is_scratch, keeps_volume_at
-from cube.model.storage.volumes import Volume, retired_id
+from cube.model.storage.volumes import Volume, retired_id, shared_by, volumes_of
 from cube.model.task import Task
 
 DROPS_LEVEL = SINCE["Volume.is_dropped"]
@@ -78,6 +78,38 @@ def after_mounting(
 def is_due_to_drop(job: Job, record: Volume) -> bool:
     """Return True if the job's newest version has proved to work without the volume."""
     return record.unmounted_in == job.version and job.versions[-1].stable
+
+
+def replaced_volumes(job: Job, records: Iterable[Volume]) -> list[Volume]:
+    """Return the job's records of the named volumes that its groups have exchanged for others.
+
+    They are retired once the newest version is stable, so that they leave their slots' sets.
+    """
+    own = [record for record in records if not record.target]
+    replaced = [record for record in own if _is_replaced(job, record)]
+    names = {record.name for record in replaced}
+    names -= {name for group in job.spec.groups.values() for name in shared_by(group)}
+    return replaced + [record for record in own if record.is_for_all and record.name in names]
+
+
+def _is_replaced(job: Job, record: Volume) -> bool:
+    group = job.spec.groups.get(record.group)
+    mounted = set(volumes_of(group)) if group else set[str]()
+    if not mounted or record.name in mounted:
+        return False
+    if any(options.is_postgres for name, options in job.spec.volumes.items() if name in mounted):
+        return True  # a database can have a standby only if it is alone in its set
+    # A rollback needs the volumes of its version on one node, so those keep moving together.
+    earlier = filter(None, (entry.spec.groups.get(record.group) for entry in job.versions))
+    return all(mounted.isdisjoint(one) for one in map(volumes_of, earlier) if record.name in one)
+
+
+def is_being_given_up(state: ClusterState, record: Volume) -> bool:
+    """Return True if the volume will leave its slot when the deployment in progress succeeds."""
+    job = state.jobs.get(record.job_id)
+    if not (job and job.deployment and job.deployment.is_open and state.level >= DROPS_LEVEL):
+        return False
+    return record.unmounted_in == job.version if record.target else _is_replaced(job, record)
 
 
 def is_due_back(state: ClusterState, job: Job, record: Volume) -> bool:

@@ -14,7 +14,7 @@ from cube.model.storage.standbys import Standby
 from cube.model.storage.state import Storage
 from cube.model.storage.streams import LAST_ERROR, LOG_PIPE, RUN_DIRECTORY
 from cube.model.task import Task
-from cube.model.volume_contents import anonymous_volumes_of
+from cube.model.volume_contents import anonymous_volumes_of, mounted_by
 from cube.model.volume_sets import set_of, tasks_of_set
 
 RUN_DIRECTORY_BYTES = 1 << 20
@@ -52,6 +52,7 @@ def database_task(state: ClusterState, node_id: NodeId, name: str) -> Task | Non
     if name in state.storage.held_names(node_id):
         return None
     tasks = [task for task in tasks_of_set(state, volume_set) if not task.one_off]
+    tasks = [task for task in tasks if name in mounted_by(state, task)]
     own = [task for task in tasks if asks_for_stream(state.jobs.get(task.job_id), name)]
     return next(filter(_is_running, own or tasks), None)
 

@@ -8,6 +8,7 @@ from cube.model.cluster import ClusterState, Job
 from cube.model.deployment import Deployment, DeploymentStatus, DeploymentStep
 from cube.model.diagnostics.refusals import NODE_ERRORS
 from cube.model.diagnostics.volume_standbys import stream_cause
+from cube.model.dropped_volumes import is_being_given_up
 from cube.model.job import GroupSpec, OnCheckFailure, OnUpdateFailure
 from cube.model.lifecycle import PARTITIONED, Desired, Health, TaskState
 from cube.model.next_images import failed_pull
@@ -15,6 +16,7 @@ from cube.model.reasons import StopReason, is_planned
 from cube.model.standby_tasks import asks_for_stream, database_task, is_checked
 from cube.model.task import Task
 from cube.model.units import format_duration
+from cube.model.volume_sets import set_or_alone
 from cube.scheduler import dependencies
 from cube.scheduler.closed_ports import misdirected
 from cube.scheduler.failures import FAILED_STATES, crash_loop_ms, failures_of, status_message
@@ -157,6 +159,9 @@ def _are_databases_accepted(
             task = database_task(state, standby.source, name)
             if task is None or task not in group_pass.tasks:
                 continue
+            records = set_or_alone(state, standby.source, name).records
+            if any(is_being_given_up(state, one) for one in records if one.name in standby.names):
+                continue  # the refusal of that volume ends only when the deployment succeeds
             limit_ms = group_pass.group.update.deadline_ms
             if is_checked(state, standby):
                 if stream.refusal is None:

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 
 from cube.model.cluster import ClusterState, Node
 from cube.model.diagnostics.explain import Obstacle, Reason
+from cube.model.dropped_volumes import is_being_given_up
 from cube.model.failovers import is_gone
 from cube.model.ids import NodeId
 from cube.model.lifecycle import INTERRUPTED, NodeStatus
@@ -75,8 +76,11 @@ def _changes(
         target = standby_target(state, volume_set, now_ms)
         if target is None or _is_being_replaced(state, volume_set):
             continue
+        is_postgres = options_of_set(state, volume_set).is_postgres
+        if is_postgres and any(is_being_given_up(state, one) for one in volume_set.records):
+            continue  # a standby of both the old and the new volume would be refused
         is_assigned = standby and (standby.target, standby.names) == (target.id, volume_set.names)
-        if standby and bool(standby.stream) != options_of_set(state, volume_set).is_postgres:
+        if standby and bool(standby.stream) != is_postgres:
             is_assigned = False
         if not is_assigned and not standby_limit(state, volume_set):
             yield AssignStandby(

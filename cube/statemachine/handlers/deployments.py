@@ -262,6 +262,7 @@ def _succeeded(draft: Draft, job: Job, deployment: Deployment) -> Job:
     )
     job = msgspec.structs.replace(job, versions=versions)
     volumes.drop_unmounted(draft, job)
+    volumes.retire_replaced(draft, job)
     for item in job.deployments:
         if item.version == deployment.rolls_back and item.status is DeploymentStatus.FAILED:
             job = _with_status(draft, job, item, DeploymentStatus.ROLLED_BACK, item.message)

@@ -13,7 +13,7 @@ import msgspec
 
 from cube.model.belongings import external_volumes
 from cube.model.cluster import Job, Node
-from cube.model.dropped_volumes import DROPS_LEVEL, is_due_back, is_due_to_drop
+from cube.model.dropped_volumes import DROPS_LEVEL, is_due_back, is_due_to_drop, replaced_volumes
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, JobSpec
 from cube.model.levels import NAMES_LEVEL
@@ -218,6 +218,20 @@ def drop_unmounted(draft: Draft, job: Job) -> None:
     for record in due:
         where = f"on {draft.base.name_of_node(record.node_id)}"
         announce(draft, "volume_dropped", record.name, where)
+
+
+def retire_replaced(draft: Draft, job: Job) -> None:
+    """Retire the named volumes that the job's newest version, now stable, has replaced."""
+    if draft.level < DROPS_LEVEL:
+        return
+    replaced = replaced_volumes(job, draft.volumes_under(job.id))
+    retire(draft, replaced)
+    for record in replaced:
+        # A standby keeps its copy for a rollback, but its server would call the new database.
+        standby = draft.storage.standby_of(record.node_id, record.name)
+        task = draft.task(standby.stream.task_id) if standby and standby.stream else None
+        if task is not None and task.live:
+            set_desired(draft, task, Desired.STOP, StopReason.TASK_STOPPED)
 
 
 def _copy_record(draft: Draft, job: Job, volume: Volume, group: str, slot: int) -> None:
