@@ -131,6 +131,7 @@ class NodeVolumes:
             driver=outside.drivers["docker"],
             propose=node.proposer.propose,
             hold=node.hold,
+            supervisor=node.supervisor,
             new_id=outside.new_id,
             toolbox=lambda: self.toolbox,
             disk=lambda: self.disk,
@@ -143,6 +144,7 @@ class NodeVolumes:
         await feed.caught_up.wait()
         await until(feed, lambda state: _has_databases(state.storage.data))
         async with asyncio.TaskGroup() as group:
+            group.create_task(self.databases.health.run())
             group.create_task(self.databases.home.run())
             group.create_task(self.databases.target.run())
 

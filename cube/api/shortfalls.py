@@ -31,7 +31,7 @@ from cube.model.findings import (
 from cube.model.ids import JobId, NodeId, task_name
 from cube.model.job import GroupSpec, JobType
 from cube.model.lifecycle import PARTITIONED, Desired, Health, TaskState
-from cube.model.reasons import StopReason, TaskReason
+from cube.model.reasons import DATA_REPLACED, StopReason, TaskReason
 from cube.model.task import Task
 from cube.scheduler.failures import (
     FAILED_STATES,
@@ -208,7 +208,9 @@ class JobGaps:
         newest = tasks[-1]
         if group.one_shot and newest.ended and has_run_once(job, tasks):
             return None  # a version that failed here has been rolled back
-        if _keeps_failing(job, tasks, self._now_ms):
+        # The failures before a restore or a failover belong to other data.
+        ends = (at + 1 for at, task in enumerate(tasks[:-1]) if task.stop_reason in DATA_REPLACED)
+        if _keeps_failing(job, tasks[max(ends, default=0) :], self._now_ms):
             causes = (one for task in reversed(tasks) for one in failures_of(task))
             why = next((cause.message for cause in causes), "")
             # A cron job's run is reported once it has failed.

@@ -42,6 +42,10 @@ class LoopSupervisor:
         """
         return any(isinstance(cause, ImportError) for cause in self._failing.values())
 
+    def forget(self, name: str) -> None:
+        """Stop reporting a loop that has ended or recovered."""
+        self._failing.pop(name, None)
+
     async def keep_running(self, name: str, run: Callable[[], Awaitable[None]]) -> None:
         """Call `run()`, and restart it after a pause whenever it raises. Crashes are logged as CRITICAL.
 
@@ -55,7 +59,7 @@ class LoopSupervisor:
         loop = asyncio.get_running_loop()
         while True:
             started_s = loop.time()
-            reset_timer = loop.call_later(STABLE_AFTER_S, self._failing.pop, name, None)
+            reset_timer = loop.call_later(STABLE_AFTER_S, self.forget, name)
             try:
                 await run()
             except Exception as error:

@@ -26,6 +26,7 @@ from cube.model.storage.standbys import (
     Failover,
     StandbyCopy,
 )
+from cube.model.storage.streams import FAULTS_LEVEL
 from cube.model.volume_contents import mounted_by
 from cube.model.volume_sets import VolumeSet, app_of, owners_of_set, set_of, tasks_of_set
 
@@ -45,7 +46,7 @@ def leases_of_set(state: ClusterState, volume_set: VolumeSet) -> SetLeases:
     node_id = volume_set.node_id
     if (copy := usable_copy(state, volume_set)) is not None and copy.in_sync:
         return SetLeases()  # the old database cannot acknowledge a commit without its standby
-    if not is_gone(state, node_id) and state.storage.missing(node_id, volume_set.names):
+    if not is_gone(state, node_id) and _is_unusable(state, node_id, volume_set.names):
         return SetLeases()  # the node stops its tasks, and their replacements wait for that
     waits = [
         (task.name, wait_ms(state.jobs[task.job_id], task))
@@ -64,9 +65,22 @@ def is_gone(state: ClusterState, node_id: NodeId) -> bool:
     return node is None or node.status in (NodeStatus.DOWN, NodeStatus.LEFT)
 
 
+def _is_unusable(state: ClusterState, node_id: NodeId, names: Sequence[str]) -> bool:
+    return bool(state.storage.missing(node_id, names) or state.storage.fault_of(node_id, names[0]))
+
+
+def may_fail_over(
+    state: ClusterState, node_id: NodeId, names: Sequence[str], *, is_automatic: bool
+) -> bool:
+    """Return True if the volumes are out of reach, or a user asks for a standby that is in sync."""
+    standby = state.storage.standby_of(node_id, names[0])
+    is_lossless = standby is not None and standby.in_sync and state.level >= FAULTS_LEVEL
+    return (is_lossless and not is_automatic) or is_out_of_reach(state, node_id, names)
+
+
 def is_out_of_reach(state: ClusterState, node_id: NodeId, names: Sequence[str]) -> bool:
-    """Return True if the volumes may fail over, because their node, engine or data is gone."""
-    if is_gone(state, node_id) or state.storage.missing(node_id, names):
+    """Return True if the volumes' node, engine or data is gone, or their server has a fault."""
+    if is_gone(state, node_id) or _is_unusable(state, node_id, names):
         return True
     volume_set = set_of(state, node_id, names[0])
     return volume_set is not None and given_up_at_ms(state, volume_set) is not None
@@ -134,7 +148,7 @@ def failover_obstacle(
     state: ClusterState, request: StartVolumeOperation, volume_set: VolumeSet
 ) -> str:
     """Describe why the volume set cannot fail over to the target node, or return ""."""
-    if not is_out_of_reach(state, request.source, request.names):
+    if not may_fail_over(state, request.source, request.names, is_automatic=request.is_automatic):
         return f"node {state.name_of_node(request.source)} is not down"
     copy = usable_copy(state, volume_set)
     if copy is None or copy.node_id != request.target:

@@ -187,6 +187,14 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         return self.state is TaskState.LOST and self.reason == TaskReason.ENGINE_GONE
 
     @property
+    def is_abandoned(self) -> bool:
+        """Return True if its database has moved on without waiting for the task to stop.
+
+        The task may be impossible to kill, but it cannot commit without its standby.
+        """
+        return self.state is TaskState.LOST and self.reason == StopReason.VOLUME_FAILED_OVER
+
+    @property
     def stop_reason(self) -> StopReason:
         """Return why the task should stop, parsed from `desired_reason`."""
         if self.desired is Desired.RUN:

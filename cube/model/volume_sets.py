@@ -9,6 +9,7 @@ import msgspec
 from cube.model.cluster import ClusterState, Job
 from cube.model.derived import once_per_change
 from cube.model.ids import JobId, NodeId, TaskId
+from cube.model.lifecycle import TaskState
 from cube.model.security.apps import App, NameKind, owners
 from cube.model.storage.copies import copied_volumes
 from cube.model.storage.operations import OperationKind, VolumeOperation
@@ -293,3 +294,9 @@ def may_freeze(state: ClusterState, task: Task) -> bool:
         for volume_set in sets.values()
         for name in volume_set.names
     )
+
+
+def have_stopped(state: ClusterState, volume_set: VolumeSet) -> bool:
+    """Return True if the set's node has reported that none of its tasks is running."""
+    running = (TaskState.STARTING, TaskState.RUNNING, TaskState.STOPPING)
+    return not any(task.state in running for task in tasks_of_set(state, volume_set))

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
+from cube.asyncutil.loop_supervisor import LoopSupervisor
 from cube.asyncutil.timeouts import within
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States
@@ -75,13 +76,16 @@ class ArchiveLoop:
     states: States
     clock: Clock
     propose: Propose
+    supervisor: LoopSupervisor = field(default_factory=LoopSupervisor)
     store: Callable[[str], contextlib.AbstractAsyncContextManager[WalStore]]
     start_backup: Callable[[str], Awaitable[bool]]
     _archivers: dict[str, _Archiver] = field(default_factory=dict)
     _failures: Counter[str] = field(default_factory=Counter)
 
     async def run(self) -> None:
-        await Workers(self.states, self._wanted, self._keep_archiving).run()
+        await Workers(self.states, self._wanted, self._keep_archiving).run(
+            self.supervisor, "WAL upload"
+        )
 
     async def flush(self, name: str) -> bool:
         """Upload the volume's newest WAL now, if its server runs here. Return False if that fails."""

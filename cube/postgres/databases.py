@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from cube.asyncutil.loop_supervisor import LoopSupervisor
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States
 from cube.model.cluster import ClusterState, Job
@@ -23,6 +24,7 @@ from cube.ports.driver import Driver
 from cube.ports.volume_backups import StagedCopy
 from cube.ports.volumes import VolumeDisk
 from cube.postgres.adapters.primary import PsqlPrimary
+from cube.postgres.adapters.probe import ShellProbe
 from cube.postgres.adapters.replica import ShellReplica
 from cube.postgres.adapters.task_shell import TaskShell
 from cube.postgres.adapters.wal import wal_position
@@ -30,6 +32,7 @@ from cube.postgres.core import archive, scripts
 from cube.postgres.core.archive import Position
 from cube.postgres.core.commits import standby_name
 from cube.postgres.core.servers import backup_refusal, path_in_volume
+from cube.postgres.health_loop import HealthLoop
 from cube.postgres.home_loop import Hold, HomeLoop
 from cube.postgres.target_loop import TargetLoop
 from cube.trust.stored_values import StoredValues
@@ -62,6 +65,7 @@ class NodeDatabases:
     driver: Driver
     propose: Propose
     hold: Hold
+    supervisor: LoopSupervisor
     new_id: Callable[[], str]
     toolbox: Callable[[], Toolbox]
     disk: Callable[[], VolumeDisk]
@@ -69,6 +73,14 @@ class NodeDatabases:
     pull_image: Callable[[ClusterState, Task], Awaitable[str]]
 
     def __post_init__(self) -> None:
+        self.health = HealthLoop(
+            node_id=self.node_id,
+            states=self.states,
+            clock=self.clock,
+            propose=self.propose,
+            probe=lambda task: ShellProbe(self._shell(task)),
+            supervisor=self.supervisor,
+        )
         self.home = HomeLoop(
             node_id=self.node_id,
             states=self.states,
@@ -77,6 +89,8 @@ class NodeDatabases:
             hold=self.hold,
             primary=self._primary,
             password=self._password,
+            health=self.health,
+            supervisor=self.supervisor,
         )
         self.target = TargetLoop(
             node_id=self.node_id,
@@ -89,6 +103,7 @@ class NodeDatabases:
             create=self._create,
             detach=self.detach,
             pull_image=self.pull_image,
+            supervisor=self.supervisor,
         )
 
     def _shell(self, task: Task) -> TaskShell:

@@ -9,12 +9,14 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
+from cube.asyncutil.loop_supervisor import LoopSupervisor
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States
 from cube.model.cluster import ClusterState
 from cube.model.errors import VolumeFailed
+from cube.model.failovers import is_gone
 from cube.model.ids import NodeId
 from cube.model.standby_tasks import asks_for_stream, database_task, mount_point, standby_task
 from cube.model.storage.operations import FailureCode, VolumeFailure
@@ -31,6 +33,7 @@ from cube.ports.clock import Clock
 from cube.postgres.core.commits import PREFIX, Gate, Replication, Step, standby_name
 from cube.postgres.core.interface import Primary
 from cube.postgres.core.servers import refusal
+from cube.postgres.health_loop import HealthLoop
 from cube.postgres.workers import Workers, is_accepted
 
 POLL_S = 0.4
@@ -62,9 +65,13 @@ class HomeLoop:
     hold: Hold
     primary: Callable[[Task, str], Primary]
     password: Callable[[str], str]
+    health: HealthLoop
+    supervisor: LoopSupervisor = field(default_factory=LoopSupervisor)
 
     async def run(self) -> None:
-        await Workers(self.states, self._wanted, self._keep_watching).run()
+        await Workers(self.states, self._wanted, self._keep_watching).run(
+            self.supervisor, "database"
+        )
 
     def _wanted(self, state: ClusterState) -> dict[str, object]:
         """Return the volumes to watch. An open connection would keep a server from stopping."""
@@ -91,6 +98,10 @@ class HomeLoop:
                         FailureCode.NOT_POSTGRES, "the server is not listening on TCP"
                     )
             except VolumeFailed as error:
+                if await watch.needs_standby():
+                    failures = 0
+                    await asyncio.sleep(RETRY_S)
+                    continue
                 if watch.is_inspected:  # a login alone does not show that its answers are usable
                     failures = 0
                     is_released = False
@@ -144,6 +155,16 @@ class _Watch:
     def standby_in_sync(self) -> bool:
         return self._standby is not None and self._standby.in_sync
 
+    async def needs_standby(self) -> bool:
+        """Return True if the server itself is at fault, so that its standby must stay in sync.
+
+        A release would not bring the commits back, and would rule out a failover.
+        """
+        standby = self._standby
+        if standby is None or is_gone(self._loop.states.state, standby.target):
+            return False
+        return standby.in_sync and await self._loop.health.has_fault(self._task)
+
     async def run(self) -> None:
         now_ms = self._loop.clock.monotonic_ms
         inspect_at_ms = 0
@@ -160,6 +181,7 @@ class _Watch:
                 if was_streaming and not seen.is_streaming:
                     inspect_at_ms = 0  # a quick repair may let it return before it is given up
                 was_streaming = seen.is_streaming
+                self._loop.health.on_answer(self._standby_id, seen.position)
                 step = self._gate.next_step(
                     seen, self._standby, now_ms(), may_join=self._may_join()
                 )
@@ -202,8 +224,13 @@ class _Watch:
             await self.primary.wait_for("")
         elif step is Step.PROPOSE_IN_SYNC:
             await self._record(StreamStep.IN_SYNC, number=self._gate.round)
-        elif await self._release(has_waited=seen.waits_for == name and not self._is_unsafe):
-            self._gate.on_released()
+        else:
+            has_waited = seen.waits_for == name and not self._is_unsafe
+            if has_waited and await self.needs_standby():
+                self._gate = Gate()  # or it would conclude that the node is cut off
+                await asyncio.sleep(RETRY_S)
+            elif await self._release(has_waited=has_waited):
+                self._gate.on_released()
 
     async def _inspect(self) -> None:
         """Check the server's settings, and prepare it for the standby if they are safe."""
@@ -266,7 +293,8 @@ class _Watch:
             await self.primary.restore_slot(name)
         elif (standby := self._standby) and standby.in_sync and standby.stream and seen.flushed:
             lag_bytes = max(0, seen.flushed - seen.replayed) // LAG_STEP_BYTES * LAG_STEP_BYTES
-            if lag_bytes != standby.stream.lag_bytes or standby.failed_failovers:
+            has_recovered = standby.failed_failovers and not standby.fault
+            if lag_bytes != standby.stream.lag_bytes or has_recovered:
                 await self._record(StreamStep.LAGGING, number=lag_bytes)
 
     async def _finish(self) -> None:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
+from cube.asyncutil.loop_supervisor import LoopSupervisor
 from cube.asyncutil.timeouts import within
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States, until
@@ -35,6 +37,7 @@ FAILURES_MAX = 3  # in a row, before the first is recorded; the primary may just
 IN_SYNC_FAILURES_MAX = 5  # these outlast the repair of its role, as after a restored dump
 STUCK_MS = 300_000  # a copy that cannot follow a reachable primary for this long is seeded again
 START_TIMEOUT_S = 120.0
+SETTINGS_TIMEOUT_S = 20.0
 PERCENT_STEP = 5
 
 _log = logging.getLogger(__name__)
@@ -60,13 +63,14 @@ class TargetLoop:
     create: Callable[[str, str, str], Awaitable[None]]
     detach: Callable[[str], Awaitable[None]]
     pull_image: Callable[[ClusterState, Task], Awaitable[object]]
+    supervisor: LoopSupervisor = field(default_factory=LoopSupervisor)
     _workers: Workers = field(init=False)
 
     def __post_init__(self) -> None:
         self._workers = Workers(self.states, self._wanted, self._keep_following)
 
     async def run(self) -> None:
-        await self._workers.run()
+        await self._workers.run(self.supervisor, "standby")
 
     def _wanted(self, state: ClusterState) -> dict[str, object]:
         return {
@@ -114,7 +118,7 @@ class TargetLoop:
         state = self.states.state
         if is_gone(state, standby.source) or standby.stream is None or standby.stream.refusal:
             return None
-        return database_task(state, standby.source, standby.names[0])
+        return None if standby.fault else database_task(state, standby.source, standby.names[0])
 
     async def _follow(self, standby: Standby, *, is_stuck: bool) -> bool:
         """Take the standby's next step. Return False if its copy does not follow, but should."""
@@ -239,10 +243,15 @@ class TargetLoop:
         await is_accepted(self.propose, self.node_id, body)
 
     async def prepare_swap(self, standby: Standby) -> None:
-        await (await self._started(standby)).follow(asks_primary=True)
+        replica = await self._started(standby)
+        if self._primary_task(standby) is not None:
+            # The primary may have just failed. Its settings were copied a few seconds ago.
+            with contextlib.suppress(VolumeFailed):
+                await within(SETTINGS_TIMEOUT_S, replica.follow(asks_primary=True))
 
     async def would_lose_tables(self, standby: Standby) -> bool:
-        return await (await self._started(standby)).has_unlogged_tables()
+        # A server with a fault cannot stop cleanly, which empties them anyway.
+        return not standby.fault and await (await self._started(standby)).has_unlogged_tables()
 
     async def promote(self, standby: Standby) -> None:
         await self._workers.wait_until_ended(standby.id)

@@ -81,6 +81,7 @@ class NodeArchives:
             states=self.databases.states,
             clock=self.databases.clock,
             propose=self.databases.propose,
+            supervisor=self.databases.supervisor,
             store=self._store,
             start_backup=self._start_backup,
         )

@@ -40,7 +40,8 @@ class Workers:
         self._work = work
         self._running: dict[str, tuple[Hashable, asyncio.Task[None]]] = {}
 
-    async def run(self) -> None:
+    async def run(self, supervisor: LoopSupervisor, kind: str) -> None:
+        """Run the tasks. The supervisor reports one that keeps crashing by its `kind` and key."""
         async with asyncio.TaskGroup() as group:
             while True:
                 state = self._states.state
@@ -49,10 +50,11 @@ class Workers:
                 for key, (value, task) in list(self._running.items()):
                     if task.done():
                         del self._running[key]
+                        supervisor.forget(f"{kind} {key}")
                     elif task.cancelling() or key not in wanted or wanted[key] != value:
                         is_stopping = bool(task.cancelling()) or task.cancel()
                 for key in wanted.keys() - self._running.keys():
-                    work = LoopSupervisor().keep_running(key, partial(self._work, key))
+                    work = supervisor.keep_running(f"{kind} {key}", partial(self._work, key))
                     self._running[key] = wanted[key], group.create_task(work)
                 if is_stopping:
                     await within(STOPPING_POLL_S, self._states.changed(state.index))

@@ -6,12 +6,14 @@ The leader acts on these decisions, and `cube why` and `cube status` report them
 from __future__ import annotations
 
 import enum
+import itertools
 from collections.abc import Iterator, Mapping
 
 import msgspec
 
 from cube.model.backoff import doubling_ms
 from cube.model.cluster import ClusterState
+from cube.model.diagnostics.volume_standbys import failovers_of
 from cube.model.failovers import (
     given_up_at_ms,
     is_gone,
@@ -21,14 +23,15 @@ from cube.model.failovers import (
     usable_copy,
 )
 from cube.model.ids import NodeId
-from cube.model.lifecycle import GIVE_UP_MS
+from cube.model.lifecycle import GIVE_UP_MS, NodeStatus
 from cube.model.storage.operations import (
     OperationKind,
     OperationStep,
     StartVolumeOperation,
     id_from_seed,
 )
-from cube.model.storage.standbys import FAILOVER_ATTEMPTS_MAX, FenceFailover
+from cube.model.storage.standbys import FAILOVER_ATTEMPTS_MAX, FenceFailover, Standby
+from cube.model.storage.streams import ServerFault
 from cube.model.volume_options import options_of_set
 from cube.model.volume_sets import VolumeSet, set_of, sets_on, tasks_of_set
 from cube.scheduler.liveness import NODE_GRACE_MS
@@ -38,6 +41,10 @@ from cube.statemachine.handlers.volume_operations import refusal
 # Delay before a failed automatic failover is tried again. It doubles with each failure.
 RETRY_MS = 5_000
 RETRY_MAX_MS = 60_000
+FAULT_WAIT_MS = 60_000  # how long a database's server may have a fault before it fails over
+# A fault that appears this soon after a failover for another may have come along with the data.
+RECURRENCE_MS = 3_600_000
+FAULT_FAILOVERS_MAX = 2  # in a row
 
 
 class Blocker(enum.StrEnum):
@@ -60,6 +67,8 @@ class Blocker(enum.StrEnum):
     TARGET_UNFIT = "target_unfit"  # why the copy's node cannot run the tasks
     IMAGE_DIFFERS = "image_differs"  # the name of an image that is another on the copy's node
     NODE_UP = "node_up"  # nothing else is in the way, but the set's node is not down
+    RECOVERING = "recovering"  # the database's server is replaying its WAL
+    RECURRING = "recurring"  # a failover has not cured the server's fault
     REFUSED = "refused"  # the state machine's reason, such as a restore in progress
 
 
@@ -123,10 +132,29 @@ def failover_outlook(
     if standby.image_differs and standby.target == copy.node_id:
         return Outlook(Blocker.IMAGE_DIFFERS, standby.missing_image)
     if not is_down:
-        return Outlook(Blocker.NODE_UP)
+        if not (standby.stream and standby.fault and node.status is NodeStatus.READY):
+            return Outlook(Blocker.NODE_UP)
+        if standby.fault is ServerFault.RECOVERING:
+            return Outlook(Blocker.RECOVERING)
+        if _is_recurring(state, standby, standby.stream.fault_since_ms):
+            return Outlook(Blocker.RECURRING)
+        if standby.fault is ServerFault.PAUSED:  # Cube itself may have frozen it, for an export
+            wait_ms += options.pause_max_ms
+        due_ms = standby.stream.fault_since_ms + max(wait_ms, FAULT_WAIT_MS)
     if rejection := refusal(state, _request(volume_set, copy.node_id, seed="")):
         return Outlook(Blocker.REFUSED, rejection.message)
     return Outlook(at_ms=max(due_ms, _retry_at_ms(state, volume_set, standby.failed_failovers)))
+
+
+def _is_recurring(state: ClusterState, standby: Standby, since_ms: int) -> bool:
+    """Return True if a failover would go back to a node with a fault, or be one of too many."""
+    recent = list(
+        itertools.takewhile(
+            lambda one: one.fault and one.is_automatic and since_ms - one.at_ms < RECURRENCE_MS,
+            reversed(failovers_of(state, standby.source, standby.names[0])),
+        )
+    )
+    return len(recent) >= FAULT_FAILOVERS_MAX or any(one.source == standby.target for one in recent)
 
 
 def next_step(
@@ -138,16 +166,19 @@ def next_step(
     """
     if fence := next(_fences(state, term, silent_ms), None):
         return fence
+    faulty = {one.source for one in state.storage.standbys if one.fault}
     for node_id in sorted({one.source for one in state.storage.standbys}):
         node = state.nodes.get(node_id)
         node_silent_ms = silent_ms.get(node_id)
-        if node is None or (node_silent_ms is None and not node.engine_down_at_ms):
+        if node is None or (
+            node_silent_ms is None and not node.engine_down_at_ms and node_id not in faulty
+        ):
             continue
         for volume_set in sets_on(state, node_id):
             if (copy := usable_copy(state, volume_set)) is None:
                 continue
             is_early = (node_silent_ms or 0) < options_of_set(state, volume_set).failover_after_ms
-            if is_early and given_up_at_ms(state, volume_set) is None:
+            if is_early and node_id not in faulty and given_up_at_ms(state, volume_set) is None:
                 continue  # much cheaper than the outlook, and this runs many times a second
             outlook = failover_outlook(state, volume_set, now_ms, node_silent_ms)
             if outlook.blocker is None and outlook.at_ms <= now_ms:

@@ -198,7 +198,7 @@ def awaiting_address(past: SlotHistory, nodes: Mapping[NodeId, Node], now_ms: in
     task is waited for even without an address, because it may still be writing to the data.
     """
     last = past.last
-    if past.verdict is not Next.PLACE or last is None or last.released:
+    if past.verdict is not Next.PLACE or last is None or last.released or last.is_abandoned:
         return past
     if not last.number and last.state is not TaskState.LOST:
         return past

@@ -73,6 +73,8 @@ def leased_slots(
             continue
         if task.is_fenced and (task.ending or _is_replaced_by(job, group, slots, task)):
             continue
+        if task.is_abandoned and not group.at_most_one:
+            continue
         wait = _held_by(state, job, task, now_ms, silent_ms)
         if wait is None:
             continue
@@ -134,7 +136,7 @@ def may_run(
     task has no lease, the scheduler does not wait for it.
     """
     node = state.nodes.get(task.node_id)
-    if task.is_fenced:
+    if task.is_fenced or task.is_abandoned:
         return False
     if node is None or node.status not in _DEAD_STATUSES:
         return True

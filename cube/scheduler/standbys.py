@@ -115,7 +115,14 @@ def standby_target(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> N
         if node is present or node.id in worse or node.facts.advertise == source.facts.advertise
     }
     state = with_siblings(state, volume_set, is_kept=False)
-    return best_target(state, volume_set, now_ms, excluded=excluded) or present
+    # The disk that a database has just had to leave may still be broken.
+    left = [
+        copy.node_id
+        for copy in state.storage.set_aside
+        if copy.name in volume_set.names and not copy.is_reusable
+    ]
+    avoid = left[-1:] if options_of_set(state, volume_set).is_postgres else []
+    return best_target(state, volume_set, now_ms, avoid, excluded) or present
 
 
 def _rewindable(

@@ -9,7 +9,7 @@ from cube.model.failovers import usable_copy
 from cube.model.storage.operations import FailureCode, engine_name
 from cube.ports.standbys import Promoter
 from cube.ports.volumes import VolumeDisk
-from cube.volumes.moves import PullImage, check_target, find_set, pull_images
+from cube.volumes.moves import PullImage, check_target, find_set, let_server_stop, pull_images
 from cube.volumes.operation_loop import RunningOperation
 
 
@@ -35,6 +35,7 @@ class FailoverRunner:
         volume_set = find_set(operation.state, operation.request)
         await pull_images(self._pull_image, operation.state, volume_set)
         await operation.wait_until_fenced()
+        await let_server_stop(operation, grace_s=0)
         await self._check(operation)  # the wait may have taken minutes
         request = operation.request
         standby = operation.state.storage.standby_of(request.source, request.names[0])

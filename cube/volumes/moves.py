@@ -11,7 +11,7 @@ from cube.asyncutil.timeouts import within
 from cube.cluster.state_feed import States
 from cube.model.cluster import ClusterState
 from cube.model.errors import DriverFailed, VolumeFailed
-from cube.model.failovers import usable_copy
+from cube.model.failovers import is_out_of_reach, usable_copy
 from cube.model.ids import NodeId
 from cube.model.lifecycle import TaskState
 from cube.model.standby_tasks import database_task
@@ -25,7 +25,7 @@ from cube.model.storage.operations import (
 )
 from cube.model.storage.standbys import Standby, StandbyCopy
 from cube.model.task import Task
-from cube.model.volume_sets import VolumeSet, set_of, tasks_of_set
+from cube.model.volume_sets import VolumeSet, have_stopped, set_of, tasks_of_set
 from cube.ports.clock import Clock
 from cube.ports.standbys import Promoter
 from cube.ports.volumes import VolumeDisk, VolumeTransfer
@@ -36,6 +36,7 @@ from cube.volumes.operation_loop import RunningOperation, StepProposer
 
 PULL_TIMEOUT_S = 1_800.0  # for the images of all tasks together
 HOLD_CHECK_INTERVAL_S = 1.0
+STOP_MARGIN_S = 10.0
 JOIN_TIMEOUT_S = 120.0  # how long a move waits for a streaming standby on its target
 
 # A function that makes a task's image available on this node, and may return its digest. It
@@ -117,10 +118,7 @@ class MoveRunner:
             await asyncio.sleep(HOLD_CHECK_INTERVAL_S)
         await promoter().prepare_swap(here(operation.state) or standby)
         await operation.hold(is_swap=True)
-        # A server that stops cleanly sends the standby even the commits that did not wait for it.
-        await operation.wait_until(
-            lambda state: moves.have_stopped(state, find_set(state, request))
-        )
+        await let_server_stop(operation, moves.stop_max_ms(operation.state, request) / 1000)
         await promoter().promote(here(operation.state) or standby)
         if await promoter().would_lose_tables(standby):
             raise VolumeFailed(FailureCode.JOB_CHANGED)  # the next attempt copies the volume
@@ -132,6 +130,20 @@ class MoveRunner:
         request = operation.request
         turn = awaited_turn(state, find_set(state, request), self._clock.now_ms())
         return request.for_drain and turn is not None
+
+
+async def let_server_stop(operation: RunningOperation, grace_s: float) -> None:
+    """Wait for a database's tasks to stop, unless they are out of reach or take too long.
+
+    A server that stops cleanly sends the standby even the commits that did not wait for it.
+    """
+    request = operation.request
+
+    def is_over(state: ClusterState) -> bool:
+        has_stopped = have_stopped(state, find_set(state, request))
+        return has_stopped or is_out_of_reach(state, request.source, request.names)
+
+    await within(grace_s + STOP_MARGIN_S, operation.wait_until(is_over))
 
 
 async def pull_images(pull_image: PullImage, state: ClusterState, volume_set: VolumeSet) -> None:

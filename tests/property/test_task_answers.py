@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from cube.api.logs.lines import Lines
+from cube.asyncutil.loop_supervisor import LoopSupervisor
 from cube.drivers.docker.storage.files import owner_of
 from cube.drivers.docker.storage.scratch import read_entry
 from cube.model import commands as c
@@ -47,7 +48,7 @@ from cube.worker.adapters.prober import SocketProber
 from cube.worker.checks import run_check
 from cube.worker.hooks import run_post_start
 from tests.fakes.cluster import FakeCluster
-from tests.support.postgres import server
+from tests.support.postgres import health, server
 from tests.support.virtual_time import VirtualClock, run_virtual
 from tests.unit.postgres.test_streams import Streaming
 from tests.unit.worker import test_prober
@@ -196,6 +197,7 @@ async def watch_home(odd: dict[str, bytes]) -> Streaming:
         hold=lambda _: contextlib.nullcontext(),
         primary=lambda _, mounted_at: PsqlPrimary(shell_of(answers), mounted_at),
         password=str,
+        health=health(),
     )
     with patch("cube.postgres.adapters.primary.SCRAM_ITERATIONS", 1):
         await survive(loop.run(), access.proposed)
@@ -304,8 +306,10 @@ def test_worker_that_crashes_starts_over_without_disturbing_the_others() -> None
         raise ValueError(key)
 
     workers = Workers(Streaming(), lambda _: {"odd": 0, "sound": 0}, work)
+    supervisor = LoopSupervisor()
     with pytest.raises(TimeoutError):
-        run_virtual(asyncio.wait_for(workers.run(), RUN_S))
+        run_virtual(asyncio.wait_for(workers.run(supervisor, "database"), RUN_S))
+    assert supervisor.failing == "database odd loop: odd"
     assert started.count("odd") > started.count("sound") == 1
 
 

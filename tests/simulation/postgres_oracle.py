@@ -18,17 +18,18 @@ from cube.model.ids import TaskId, TaskIds
 from cube.model.launch import Launch
 from cube.model.storage.operations import engine_name
 from cube.model.storage.standbys import Standby
-from cube.model.storage.streams import RUN_DIRECTORY, Database
+from cube.model.storage.streams import RUN_DIRECTORY, Database, ServerFault
 from cube.model.task import Task
 from cube.ports.standbys import Promoter
 from cube.postgres.core.commits import standby_name
+from cube.postgres.health_loop import HealthLoop
 from cube.postgres.home_loop import HomeLoop
 from cube.postgres.target_loop import TargetLoop
 from cube.volumes.moves import PullImage
 from tests.simulation.agent import Agent
 from tests.simulation.cluster import Cluster
 from tests.simulation.host import Host
-from tests.simulation.postgres_servers import FakePrimary, FakeReplica, Process
+from tests.simulation.postgres_servers import FakePrimary, FakeProbe, FakeReplica, Process
 from tests.simulation.volumes import Data, DataDirectory, Disk, Volumes, mounted
 
 TICK_S = 0.25  # each primary commits once in this time
@@ -52,6 +53,7 @@ class Databases(Volumes):
         self.on_checkpoint: Callable[[Process], None] = lambda _: None
         self.on_step: Callable[[str, str], None] = lambda _step, _volume: None
         self.processes: list[Process] = []
+        self.faults: dict[tuple[str, str], ServerFault] = {}  # of primaries, by host and volume
         self.new_record = itertools.count().__next__
         cluster.watch.on_storage = self._on_storage
         cluster.main.call_soon(self._tick)
@@ -76,6 +78,13 @@ class Databases(Volumes):
             if (data := self.on(host)[name]).database:
                 data.database = dataclasses.replace(data.database, is_standby=False, waits_for="")
 
+        health = HealthLoop(
+            node_id=node.id,
+            states=outside.feed,
+            clock=outside.time,
+            propose=node.proposer.propose,
+            probe=lambda task: FakeProbe(self, host, task),
+        )
         home = HomeLoop(
             node_id=node.id,
             states=outside.feed,
@@ -84,6 +93,7 @@ class Databases(Volumes):
             hold=node.hold,
             primary=lambda task, _: FakePrimary(self, host, task),
             password=password,
+            health=health,
         )
         target = TargetLoop(
             node_id=node.id,
@@ -98,13 +108,24 @@ class Databases(Volumes):
             pull_image=pull_image,
         )
 
-        async def when_caught_up(loop: HomeLoop | TargetLoop) -> None:
+        async def when_caught_up(loop: HealthLoop | HomeLoop | TargetLoop) -> None:
             await outside.feed.caught_up.wait()
             await loop.run()
 
-        return target, {"homes": when_caught_up(home), "targets": when_caught_up(target)}
+        return target, {
+            "health": when_caught_up(health),
+            "homes": when_caught_up(home),
+            "targets": when_caught_up(target),
+        }
 
     # Servers
+
+    def fault_of(self, primary: Process) -> ServerFault | None:
+        return self.faults.get((primary.host.name, primary.volume))
+
+    def _works(self, primary: Process) -> bool:
+        """Return True if the server commits. If its postmaster is paused, its sessions go on."""
+        return self.fault_of(primary) in (None, ServerFault.PAUSED)
 
     def data_in(self, host: Host, launch: Launch) -> Data:
         (name,) = mounted(launch).values()
@@ -118,7 +139,7 @@ class Databases(Volumes):
         for one in reversed(self.processes):
             links = {(host.name, one.host.name), (one.host.name, host.name)}
             if one.login is None and one.volume in mounted(launch) and one.is_alive:
-                is_reachable = links.isdisjoint(self.cluster.network.cut)
+                is_reachable = links.isdisjoint(self.cluster.network.cut) and self._works(one)
                 if is_reachable and password in ("", one.files.password):
                     return one
         return None
@@ -197,7 +218,7 @@ class Databases(Volumes):
     def _commit(self, primary: Process) -> None:
         if self.now_s >= primary.reads_at_s:
             primary.is_waiting = bool(primary.files.waits_for)
-        if primary.host.disk.is_broken:
+        if primary.host.disk.is_broken or not self._works(primary):
             return
         primary.change(wal=(*primary.files.wal, self.new_record()))
         wal, lineage = primary.files.wal, primary.data.lineage

@@ -28,6 +28,7 @@ from cube.model.job import (
     VolumeOptions,
 )
 from cube.model.storage.operations import OperationKind, OperationStep, StartVolumeOperation
+from cube.model.storage.streams import ServerFault
 from cube.postgres.core.commits import STALL_MS
 from tests.simulation.cluster import Cluster
 from tests.simulation.failover_faults import SILENCES, STEP_WAIT_S, HostFaults
@@ -43,6 +44,8 @@ DATABASES = 3
 # How long commits may wait after the loss of one host. Both allow for an election.
 HOME_LOST_S, STANDBY_LOST_S = 15.0, 12.0
 AGENT_LOST_S = 85.0  # the same, if only the agent is gone for good
+SERVER_LOST_S = 80.0  # the same, if only the server has a fault
+SERVER_FAULTS = (ServerFault.DOWN, ServerFault.HUNG, ServerFault.PAUSED)
 # The longest faults that must change nothing.
 HICCUPS_S = {
     HostFaults.host_paused: 8.0,
@@ -130,10 +133,28 @@ class DatabaseFaults(HostFaults):
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(super().run(pause_s))
             tasks.create_task(self._aim_at_steps(tasks))
+            tasks.create_task(self._break_servers())
             while True:
                 primary = await joining.get()
                 if self.rng.random() < TRAP_CHANCE:
                     tasks.create_task(self._trap(primary))
+
+    @contextlib.contextmanager
+    def broken_server(self, volume: str, fault: ServerFault) -> Iterator[None]:
+        key = self._world.homes[volume], volume
+        self.cluster.counts[f"fault: server {fault}"] += 1
+        self._world.faults[key] = fault
+        try:
+            yield
+        finally:
+            del self._world.faults[key]
+
+    async def _break_servers(self) -> None:
+        while True:
+            volume = self.rng.choice(sorted(self._world.homes))
+            with self.broken_server(volume, self.rng.choice(SERVER_FAULTS)):
+                await asyncio.sleep(self.rng.uniform(1, SERVER_LOST_S))
+            await asyncio.sleep(self.rng.uniform(0, SERVER_LOST_S))
 
     def _joining(self) -> asyncio.Queue[Process]:
         """Return a queue that receives each primary that is about to claim that it is in sync."""
@@ -244,6 +265,8 @@ async def run_postgres_scenario(
     owner, operator = DatabaseOwner(cluster, world), Drainer(cluster, "operator")
     faults = DatabaseFaults(cluster, world)
     await owner.deploy()
+    await _settle(cluster, world, owner)
+    await _server_drill(cluster, world, faults, rng)
     for _ in range(rounds):
         await owner.turn_option_on()
         await _settle(cluster, world, owner)
@@ -305,6 +328,23 @@ async def _drill(
         limit_s = AGENT_LOST_S if fault in HICCUPS_S else HOME_LOST_S
         await wait_for(cluster, functools.partial(waiting, moving), began_s + limit_s)
         cluster.counts[f"drill: commits resumed in {int(world.now_s - began_s):02} s"] += 1
+
+
+async def _server_drill(
+    cluster: Cluster, world: Databases, faults: DatabaseFaults, rng: random.Random
+) -> None:
+    """Require that a broken server is replaced in time, and that one that is recovering is not."""
+    broken, recovering = rng.sample(sorted(world.homes), 2)
+    before = dict(world.homes)
+    with (
+        faults.broken_server(broken, rng.choice(SERVER_FAULTS)),
+        faults.broken_server(recovering, ServerFault.RECOVERING),
+    ):
+        await asyncio.sleep(SERVER_LOST_S)
+    moved = [volume for volume, home in world.homes.items() if home != before[volume]]
+    if moved != [broken]:
+        cluster.fail(f"the server of {broken} was broken, but {moved} failed over")
+    cluster.counts["drill: broken server replaced"] += 1
 
 
 async def _settle(cluster: Cluster, world: Databases, owner: DatabaseOwner) -> None:

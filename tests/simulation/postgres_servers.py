@@ -14,8 +14,10 @@ from typing import TYPE_CHECKING, Any
 from cube.model.errors import VolumeFailed
 from cube.model.launch import Launch
 from cube.model.storage.operations import FailureCode
+from cube.model.storage.streams import ServerFault
 from cube.model.task import Task
 from cube.postgres.core.commits import Replication
+from cube.postgres.core.health import Reading
 from cube.postgres.core.interface import Following
 from cube.postgres.core.reuse import OldCopy, Source
 from cube.postgres.core.servers import Server
@@ -100,6 +102,11 @@ class FakePrimary(_Exec):
         await (self._write() if writes else self._run())
         if self._process is None or not self._process.is_alive:
             raise VolumeFailed(FailureCode.REPLICATION, "the server has closed the connection")
+        fault = self._world.fault_of(self._process)
+        if fault in (ServerFault.DOWN, ServerFault.RECOVERING):
+            raise VolumeFailed(FailureCode.NOT_POSTGRES, "the database system is in recovery mode")
+        if fault is ServerFault.HUNG and writes:
+            raise VolumeFailed(FailureCode.REPLICATION, "a command timed out")
         return self._process
 
     async def inspect(self) -> Server:
@@ -155,6 +162,21 @@ class FakePrimary(_Exec):
 
     async def close(self) -> None:
         self._process = None
+
+
+class FakeProbe(_Exec):
+    """A simulated implementation of cube.postgres.core.interface.Probe."""
+
+    async def examine(self, *, pings: bool, timeout_s: float | None = None) -> Reading | None:
+        try:
+            process = self._world.process_in(await self._run())
+        except VolumeFailed:
+            return None
+        if self._host.disk.is_broken:
+            return Reading(ServerFault.NO_SPACE)
+        return Reading(self._world.fault_of(process) if process else ServerFault.DOWN)
+
+    async def aclose(self) -> None: ...
 
 
 class FakeReplica(_Exec):

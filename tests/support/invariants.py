@@ -423,6 +423,9 @@ def _standbys(state: ClusterState) -> list[str]:
     for operation in storage.active():
         source = state.nodes.get(operation.request.source)
         is_back = source and source.status == "ready" and not source.engine_down_at_ms
+        found = storage.standby_of(operation.request.source, operation.request.names[0])
+        if found and (found.fault or (found.in_sync and not operation.request.is_automatic)):
+            continue  # a database may leave a node that is up
         if operation.request.kind == "failover" and is_back:
             problems.append(f"failover {operation.id} continues although its node is back")
     return problems

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import AsyncMock, Mock
+
 from cube.model.job import VolumeOptions
 from cube.postgres.core.servers import Server
 
@@ -23,3 +25,8 @@ _SETTINGS = {
 
 def server(**settings: str) -> Server:
     return Server(system_id="1", settings=_SETTINGS | settings, owner="999:999")
+
+
+def health(*, has_fault: bool = False) -> Mock:
+    """Return a stand-in for the HealthLoop."""
+    return Mock(has_fault=AsyncMock(return_value=has_fault))

@@ -20,7 +20,7 @@ from cube.model.reasons import NodeReason
 from cube.model.standby_tasks import database_task
 from cube.model.storage.operations import FailureCode, SetAsideCopy, VolumeFailure, engine_name
 from cube.model.storage.standbys import MISSED_ROUNDS_MAX, Failover, Standby, StandbyCopy
-from cube.model.storage.streams import STREAM_REPLACE_AFTER_MS, Stream
+from cube.model.storage.streams import STREAM_REPLACE_AFTER_MS, ServerFault, Stream
 from cube.model.units import format_duration, format_time, listed
 from cube.model.volume_claims import NAMES_SHOWN_MAX, node_name, records_named, volume_reference
 from cube.model.volume_options import options_of_set
@@ -28,6 +28,15 @@ from cube.model.volume_sets import VolumeSet, jobs_of_set, set_of, sets_on, stan
 
 SEED_GRACE_MS = 600_000  # a database whose new standby is not in sync by then has a problem
 _POSTGRES_IMAGE = re.compile(r"(^|/)(postgres(ql)?|postgis|pgvector|timescaledb(-ha)?)([:@]|$)")
+_FAULTS = {
+    ServerFault.DOWN: "has stopped or cannot start",
+    ServerFault.RECOVERING: "is recovering from a crash",
+    ServerFault.PAUSED: "is paused",
+    ServerFault.HUNG: "cannot commit, because its disk does not respond",
+    ServerFault.NO_SPACE: "cannot write, because its disk is full",
+    ServerFault.UNWRITABLE: "cannot commit, because its disk is read-only or failing",
+    ServerFault.DAMAGED: "has lost files from its data directory",
+}
 
 
 class StandbyStatus(enum.StrEnum):
@@ -139,7 +148,7 @@ def _status(
 def _stream_status(
     state: ClusterState, standby: Standby, stream: Stream, now_ms: int
 ) -> StandbyStatus:
-    if stream.refusal is not None:
+    if stream.refusal is not None or (stream.fault and not standby.in_sync):
         return StandbyStatus.FAILING
     if standby.in_sync:
         return StandbyStatus.OK
@@ -159,12 +168,21 @@ def _target_trouble(state: ClusterState, standby: Standby) -> str:
     return "" if state.nodes[standby.target].drain_deadline_ms is None else f"{name} is drained"
 
 
+def describe_fault(state: ClusterState, standby: Standby | None) -> str:
+    """Say what is wrong with the server that the standby follows, or return ""."""
+    if standby is None or standby.fault is None or is_gone(state, standby.source):
+        return ""
+    return f"PostgreSQL on {state.name_of_node(standby.source)} {_FAULTS[standby.fault]}"
+
+
 def stream_cause(state: ClusterState, standby: Standby) -> tuple[str, str]:
     """Return why a streaming standby is not in sync, and what to do about it, if anything."""
     stream = standby.stream
     name = standby.names[0]
     target = state.name_of_node(standby.target)
     assert stream is not None
+    if fault := describe_fault(state, standby):
+        return fault, ""
     if stream.refusal is not None:
         return describe_round_failure(stream.refusal, name, target)
     if trouble := _target_trouble(state, standby):

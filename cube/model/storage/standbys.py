@@ -14,7 +14,7 @@ import msgspec
 
 from cube.model.ids import NodeId
 from cube.model.storage.operations import FailureCode, VolumeFailure, engine_name
-from cube.model.storage.streams import Stream
+from cube.model.storage.streams import ServerFault, Stream
 
 STANDBYS_MAX = 1_000
 OWNER_STANDBYS_MAX = 200  # of one application, or of a job without one
@@ -95,6 +95,11 @@ class Standby(msgspec.Struct, frozen=True, kw_only=True):
         return self.copy is not None and self.copy.in_sync
 
     @property
+    def fault(self) -> ServerFault | None:
+        """Return what is wrong with the server that a streaming standby follows."""
+        return self.stream.fault if self.stream else None
+
+    @property
     def does_not_start(self) -> bool:
         """Return True if a streaming standby's server keeps failing on its copy."""
         is_failing = self.failure is not None and self.failure.code is FailureCode.NOT_STARTING
@@ -139,6 +144,7 @@ class Failover(msgspec.Struct, frozen=True, kw_only=True):
     `stopped_by_ms` is when its tasks had certainly stopped, or 0 if one of them had no lease
     or the node had been removed. `series` has the VolumeData.series of each volume, or "" once
     that volume has been deleted. `is_lossless` means that the copy had every acknowledged commit.
+    `fault` is what was wrong with the database's server.
     """
 
     id: str
@@ -155,6 +161,7 @@ class Failover(msgspec.Struct, frozen=True, kw_only=True):
     is_acknowledged: bool = False
     series: tuple[str, ...] = ()
     is_lossless: bool = False
+    fault: ServerFault | None = None
 
 
 class AssignStandby(msgspec.Struct, frozen=True, kw_only=True, tag="standby_assign"):

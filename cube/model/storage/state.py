@@ -21,6 +21,7 @@ from cube.model.storage.operations import (
     data_key,
 )
 from cube.model.storage.standbys import DiscardedCopy, Failover, Standby
+from cube.model.storage.streams import ServerFault
 
 
 class Storage(msgspec.Struct, frozen=True, kw_only=True):
@@ -74,6 +75,11 @@ class Storage(msgspec.Struct, frozen=True, kw_only=True):
     def standby_of(self, node_id: NodeId, name: str) -> Standby | None:
         """Return the standby of the named volume on this node, if it has one."""
         return _standbys_by_volume(self.standbys).get((node_id, name))
+
+    def fault_of(self, node_id: NodeId, name: str) -> ServerFault | None:
+        """Return what is wrong with the server of the database in the named volume."""
+        standby = self.standby_of(node_id, name)
+        return standby.fault if standby else None
 
     def failover_of(self, standby: Standby) -> VolumeOperation | None:
         """Return the active failover of one of the standby's volumes, if there is one."""

@@ -14,6 +14,7 @@ from cube.model.ids import NodeId, TaskId
 from cube.model.storage.operations import VolumeFailure
 
 STREAM_REPLACE_AFTER_MS = 180_000  # how long its node may be away or failing; enough for a reboot
+FAULTS_LEVEL = 6  # from this feature level on, a database can fail over while its node is up
 RUN_DIRECTORY = "/run/cube-standby"  # a tmpfs in the standby's task
 LOG_PIPE = f"{RUN_DIRECTORY}/log"  # the task prints whatever is written to this
 LAST_ERROR = f"{RUN_DIRECTORY}/error"  # the last line of that log that may explain a crash
@@ -33,6 +34,18 @@ class Database(msgspec.Struct, frozen=True, kw_only=True):
     version: int
 
 
+class ServerFault(enum.StrEnum):
+    """Why a database cannot serve its clients although its node is up."""
+
+    DOWN = "down"
+    RECOVERING = "recovering"  # it is making progress, so no automatic failover follows
+    PAUSED = "paused"
+    HUNG = "hung"
+    NO_SPACE = "no_space"
+    UNWRITABLE = "unwritable"
+    DAMAGED = "damaged"
+
+
 class Stream(msgspec.Struct, frozen=True, kw_only=True):
     """The part of a Standby that only a streaming one has.
 
@@ -44,6 +57,7 @@ class Stream(msgspec.Struct, frozen=True, kw_only=True):
     - `fills`: how often the target has begun to rewind or seed its copy.
     - `percent`: the progress of the seeding.
     - `lag_bytes`: the WAL that the standby has yet to replay, which delays a failover.
+    - `fault`: what has been wrong with the home's server since `fault_since_ms`.
     """
 
     copy_id: str
@@ -55,6 +69,8 @@ class Stream(msgspec.Struct, frozen=True, kw_only=True):
     percent: int = 0
     lag_bytes: int = 0
     checked_version: int = 0
+    fault: ServerFault | None = None
+    fault_since_ms: int = 0
 
 
 class StreamStep(enum.StrEnum):
@@ -65,6 +81,7 @@ class StreamStep(enum.StrEnum):
     REFUSED = "refused"  # `failure`, and `number` is Stream.checked_version
     IN_SYNC = "in_sync"  # `number` is Standby.round + 1, as read before the home began to join
     LAGGING = "lagging"  # `number` is Stream.lag_bytes
+    PROBED = "probed"  # `fault`, or None if it is over; `number` is its age in milliseconds
     # From the target
     REFILLING = "refilling"  # `number` is Stream.fills + 1; this gives up the copy
     SEEDING = "seeding"  # `number` is Stream.percent
@@ -81,6 +98,7 @@ class RecordStream(msgspec.Struct, frozen=True, kw_only=True, tag="stream_record
     size_bytes: int = 0
     database: Database | None = None
     failure: VolumeFailure | None = None
+    fault: ServerFault | None = None
 
 
 class ReleaseCommits(msgspec.Struct, frozen=True, kw_only=True, tag="stream_release"):

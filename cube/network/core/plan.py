@@ -19,7 +19,7 @@ from cube.model.entry_nodes import proxy_addresses
 from cube.model.ids import JobId, NodeId
 from cube.model.job import Protocol
 from cube.model.lifecycle import NodeStatus
-from cube.model.network.addressing import KeptAddress, gateway
+from cube.model.network.addressing import KeptAddress, gateway, task_address
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.parsing.addresses import is_loopback, split_address
 from cube.network.core.job_plan import JobPart, MeshNode, ingress_network, part_of, replaced_version
@@ -158,6 +158,7 @@ class Planner:
             agent_ports=self._agent_ports[1],
             dashboard_proxies=_dashboard_proxies(state, me),
             down_hosts=_down_hosts(state, me),
+            abandoned=_abandoned(state, places),
             services=tuple([service for part in parts for service in part.services]),
             published=published,
             published_at_loopback=tuple(self._published_at_loopback(state, me)),
@@ -325,6 +326,15 @@ def _down_hosts(state: ClusterState, me: Node) -> tuple[DownHost, ...]:
         )
         for node in sorted(down, key=lambda node: node.id)
         if node.facts.advertise != me.facts.advertise
+    )
+
+
+def _abandoned(state: ClusterState, places: Mapping[NodeId, MeshNode]) -> frozenset[str]:
+    tasks = (state.tasks[id_] for ids in state.ending.values() for id_ in ids)
+    return frozenset(
+        task_address(state.settings.network.range, places[task.node_id].number, task.number)
+        for task in tasks
+        if task.is_abandoned and task.number and task.node_id in places
     )
 
 

@@ -208,6 +208,7 @@ class NodeNetwork(msgspec.Struct, frozen=True, kw_only=True):
     ready_since_ms: int = 0  # 0 while this node is not ready
     peers: tuple[Peer, ...] = ()
     down_hosts: tuple[DownHost, ...] = ()
+    abandoned: frozenset[str] = frozenset()  # the addresses of such tasks; see Task.is_abandoned
     agent_ports: tuple[AgentPort, ...] = ()
     # The proxies that serve the dashboard, each with the port of this node's API. The host's
     # firewall may open that port only to other hosts.

@@ -8,6 +8,7 @@ import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 from cube.model.errors import DriverFailed, VolumeFailed
+from cube.model.launch import Observation
 from cube.model.sessions import ExecOrder, one_line
 from cube.model.storage.operations import DETAIL_CHARS_MAX, FailureCode
 from cube.model.task import Task
@@ -79,6 +80,10 @@ class TaskShell:
     def cause(self, output: str) -> str:
         """Return the line of a program's output that explains its failure, without any secrets."""
         return _cause(output, self._hide)
+
+    async def inspect(self) -> Observation:
+        async with limited(TIMEOUT_S):
+            return await self._driver.inspect(self._task.id, self._task.attempt)
 
     async def start(self, text: str, *arguments: str) -> Script:
         """Start a script, whose session the caller must close."""

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import Protocol
 
 from cube.postgres.core.commits import Replication
+from cube.postgres.core.health import Reading
 from cube.postgres.core.reuse import OldCopy, Source
 from cube.postgres.core.servers import Server
 
@@ -54,6 +55,19 @@ class Primary(Protocol):
     async def undo_preparation(self) -> None: ...
 
     async def close(self) -> None: ...
+
+
+class Probe(Protocol):
+    """A way to examine the server in a database's task without a login. It raises nothing."""
+
+    async def examine(self, *, pings: bool, timeout_s: float | None = None) -> Reading | None:
+        """Check the disk, and with `pings` also that the server has started.
+
+        After the timeout, the server counts as HUNG, and the next call waits for the same check.
+        """
+        ...
+
+    async def aclose(self) -> None: ...
 
 
 class Following(enum.StrEnum):

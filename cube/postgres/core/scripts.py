@@ -15,6 +15,7 @@ UNLOGGED = "unlogged"
 FILES_MAX = 200
 FILE_BYTES_MAX = 1 << 20
 DEPTH_MAX = 4
+FREE_BYTES_MIN = 64 << 10  # some file systems refuse writes before they report no room at all
 
 # Options of a connection override ALTER DATABASE and ALTER ROLE, and apply before its first
 # statement. With this search path, no name resolves to a user's function, operator, type or table.
@@ -130,6 +131,39 @@ if ! rewrite "$hba" 'host * {ROLE} all scram-sha-256' "$2" 2>/dev/null; then
     printf '\\n%s' "$2" >>"$hba" || exit
 fi
 echo changed
+"""
+
+# For each line of the input, print "working", "unknown", or a ServerFault and a recovery's progress.
+# A flushed timestamp reaches the disk as a commit does, but needs no login, no WAL and no file.
+PROBE = f"""
+export LC_ALL=C
+examine() {{
+    command -v pg_isready >/dev/null && [ -n "$PGDATA" ] || {{ echo unknown; return; }}
+    case $({{ touch -c "$PGDATA/pg_wal" && sync "$PGDATA/pg_wal"; }} 2>&1) in
+        *Read-only* | *"Input/output error"* | *"I/O error"*) echo unwritable; return ;;
+    esac
+    cd "$PGDATA" || {{ echo unknown; return; }}
+    set -- $(stat -f -c '%b %a %S %c %d' .) 0 0 0 0 0
+    [ $(($1 && $2 * $3 < {FREE_BYTES_MIN} || $4 && !$5)) = 0 ] || {{ echo no_space; return; }}
+    [ -s global/pg_control ] && [ -s global/pg_filenode.map ] && [ -d base ] && [ -d pg_wal ] ||
+        {{ echo damaged; return; }}
+    {{ read -r pid; read -r _; read -r _; read -r port; read -r host; read -r _; read -r _
+       read -r status; }} <postmaster.pid
+    read -r _ program state _ <"/proc/${{pid:-0}}/stat"
+    [ "$state" != T ] || {{ echo paused; return; }}
+    [ -n "$pings" ] || {{ echo working; return; }}
+    pg_isready -q -t 2 -h "${{host:-localhost}}" -p "$port" -U {ROLE} -d postgres
+    code=$?
+    [ $code != 0 ] || {{ echo working; return; }}
+    case $program$state in "(postgres)"[!Z] | "(postmaster)"[!Z]) ;; *) echo down; return ;; esac
+    [ "$status" != stopping ] || {{ echo unknown; return; }}
+    # After a backend's crash, the file still says "ready", but the code is 1. A timeout gives 2.
+    [ "$status" != ready ] || [ $code = 1 ] || {{ echo working; return; }}
+    title=$(grep -lE '^postgres: (.*: )?startup' /proc/[0-9]*/cmdline | head -n 1)
+    echo recovering "$(cut -d ' ' -f 10-15 "${{title%/*}}/stat")"  # its page faults and CPU time
+}}
+printf ' '
+while read -r pings; do (examine) </dev/null 2>/dev/null; done
 """
 
 # In the standby's container. The arguments are the data directory, the primary's host and port, and

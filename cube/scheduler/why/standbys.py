@@ -8,6 +8,7 @@ from cube.model.diagnostics.volume_standbys import (
     WatchedSet,
     describe_copy,
     describe_failover,
+    describe_fault,
     describe_problem,
     describe_return,
     present_home,
@@ -38,6 +39,8 @@ _BLOCKERS = {
     Blocker.TARGET_UNFIT: "the standby's node cannot run the tasks: {detail}",
     Blocker.IMAGE_DIFFERS: "the standby's node would run a different image named {detail}",
     Blocker.NODE_UP: "the node is not down",
+    Blocker.RECOVERING: "the recovery is making progress",
+    Blocker.RECURRING: "a recent failover did not help, so every copy may have the same fault",
     Blocker.REFUSED: "{detail}",
 }
 
@@ -47,17 +50,20 @@ def describe_outlook(
 ) -> str:
     """Say how good the copy is, and whether Cube will fail over automatically.
 
-    Return "" unless the set's node is gone and there is a copy.
+    Return "" unless there is a copy, and the set's node is gone or its server has a fault.
     """
     copy = watched.copy
     home = watched.home
-    if copy is None or not watched.is_home_gone:
+    fault = describe_fault(state, watched.standby)
+    if copy is None or not (watched.is_home_gone or fault):
         return ""
     holder = state.name_of_node(copy.node_id)
     parts = [f"{holder} has a copy that is {describe_copy(copy)}"]
     if is_gone(state, copy.node_id):
         parts[0] += f", but {holder} is down too"
-    if not copy.in_sync:
+    if fault:
+        parts.insert(0, fault)
+    elif not copy.in_sync:
         parts.append(describe_return(state, watched.volume_set.node_id, home))
     if failure := _last_failure(state, watched):
         parts.append(f"the last failover failed, because {failure}")
@@ -173,6 +179,8 @@ def _home_status(state: ClusterState, watched: WatchedSet) -> str:
     node_id = watched.volume_set.node_id
     if node_id not in state.nodes:
         return "has been removed"
+    if not watched.is_home_gone:
+        return "is up"
     return "is down" if is_gone(state, node_id) else "cannot reach Docker Engine"
 
 

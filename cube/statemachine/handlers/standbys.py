@@ -186,7 +186,8 @@ def _end(draft: Draft, standby: Standby) -> Outcome:
         return rejection
     if standby.stream and draft.storage.promotion_of(standby.source, standby.names[0]):
         return Rejected(RejectReason.REFUSED, "the standby is being promoted")
-    _remove(draft, standby, keeps_copy=bool(draft.storage.missing(standby.source, standby.names)))
+    is_missing = draft.storage.missing(standby.source, standby.names)
+    _remove(draft, standby, keeps_copy=bool(is_missing or standby.fault))
     return Done()
 
 
@@ -335,7 +336,8 @@ def prune(draft: Draft, recorded: Collection[tuple[NodeId, str]]) -> None:
     """Remove from the standbys the volumes that were replaced or removed, and the removed nodes.
 
     `recorded` holds the node and name of every Volume record. If a volume is replaced while its
-    node is not ready or lacks the data, the last good copy may be its newest, so it is set aside.
+    node is not ready, lacks the data or cannot run its server, the last good copy may be its best,
+    so it is set aside.
     """
     storage = draft.storage
     standbys = []
@@ -347,7 +349,7 @@ def prune(draft: Draft, recorded: Collection[tuple[NodeId, str]]) -> None:
             and storage.data_of(standby.source, name).copy_id == copy_id
         }
         was_missing = draft.base.storage.missing(standby.source, standby.names)
-        if was_missing or not _is_ready(draft, standby.source):
+        if was_missing or standby.fault or not _is_ready(draft, standby.source):
             copies = standby.copy, _salvage(draft, standby), _untouched(draft, standby)
             for copy in filter(None, copies):
                 _set_aside(draft, copy, unchanged)

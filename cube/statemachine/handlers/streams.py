@@ -20,6 +20,7 @@ from cube.model.storage.streams import (
     RecordArchive,
     RecordStream,
     ReleaseCommits,
+    ServerFault,
     StartStandbyTask,
     Stream,
     StreamCommand,
@@ -110,6 +111,12 @@ def _after(draft: Draft, standby: Standby, stream: Stream, body: RecordStream) -
             # The home is at work again, so its next outage gets new attempts to fail over.
             stream = replace(stream, lag_bytes=body.number)
             return replace(standby, stream=stream, failed_failovers=0)
+        case StreamStep.PROBED:
+            since_ms = stream.fault_since_ms
+            if stream.fault in (None, ServerFault.RECOVERING):
+                since_ms = max(0, draft.now_ms - max(0, body.number))
+            stream = replace(stream, fault=body.fault, fault_since_ms=since_ms if body.fault else 0)
+            return replace(standby, stream=stream)
         case StreamStep.REFILLING if body.number == stream.fills + 1:
             since_ms = draft.now_ms if standby.in_sync else stream.since_ms
             return replace(

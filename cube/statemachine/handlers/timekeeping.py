@@ -94,7 +94,7 @@ UPPER_BOUNDS: dict[type, tuple[str, ...]] = {
 LOWER_BOUNDS: dict[type, tuple[str, ...]] = {
     Failover: ("good_until_ms",),
     StandbyCopy: ("at_ms",),
-    Stream: ("since_ms",),
+    Stream: ("since_ms", "fault_since_ms"),
 }
 # Fields whose nested values contain timestamps or deadlines.
 PARTS: dict[type, tuple[str, ...]] = {

@@ -10,7 +10,7 @@ from cube.model.cluster import ClusterState, Node
 from cube.model.diagnostics.explain import Obstacle
 from cube.model.diagnostics.volume_backups import READ_ONLY
 from cube.model.diagnostics.volume_standbys import describe_loss
-from cube.model.failovers import failover_obstacle, is_out_of_reach, usable_copy
+from cube.model.failovers import failover_obstacle, is_out_of_reach, may_fail_over, usable_copy
 from cube.model.ids import NodeId
 from cube.model.job import JobType
 from cube.model.lifecycle import Desired, NodeStatus, TaskState
@@ -44,11 +44,13 @@ from cube.model.storage.operations import (
     written_names,
 )
 from cube.model.storage.standbys import Failover
+from cube.model.storage.streams import FAULTS_LEVEL
 from cube.model.storage.volumes import volumes_of
 from cube.model.volume_claims import node_name, records_named, unassigned_copies
 from cube.model.volume_sets import (
     VolumeSet,
     active_backups,
+    have_stopped,
     is_tied_to_node,
     jobs_of_set,
     owners_of_set,
@@ -60,7 +62,7 @@ from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers.failover_records import acknowledge
 from cube.statemachine.handlers.standbys import count_failed_failover, swap_roles
-from cube.statemachine.handlers.tasks import set_desired
+from cube.statemachine.handlers.tasks import enter, set_desired
 from cube.statemachine.handlers.volume_copies import (
     drop_backups,
     end_reuse,
@@ -190,11 +192,12 @@ def _backup_limit(state: ClusterState, volume_set: VolumeSet) -> str:
 
 
 def displaced_backups(state: ClusterState, request: StartVolumeOperation) -> list[VolumeOperation]:
-    """Return the backups that this operation would cancel. Only moves for a drain do so."""
+    """Return the backups that this operation would cancel, as a drain's move or a failover does."""
+    is_failover = request.kind is OperationKind.FAILOVER and state.level >= FAULTS_LEVEL
     return [
         other
         for other in state.storage.active()
-        if request.for_drain
+        if (request.for_drain or is_failover)
         and other.request.kind is OperationKind.BACKUP
         and any(other.uses(request.source, name) for name in request.names)
     ]
@@ -273,7 +276,8 @@ def _obstacle(state: ClusterState, request: StartVolumeOperation, volume_set: Vo
     if _relocates(request) and is_tied_to_node(state, volume_set):
         return f"volume {request.names[0]} is mounted by a group that runs on every node"
     # A drain waits for one-offs by itself, and would take a refusal as final.
-    for task in () if request.as_name or request.for_drain else tasks_of_set(state, volume_set):
+    ignores_one_offs = request.as_name or request.for_drain or _leaves_fault(state, request)
+    for task in () if ignores_one_offs else tasks_of_set(state, volume_set):
         if task.one_off and not task.ended:
             return f"the one-off command {task.name} is using the volume; wait for it, or stop it"
     target = state.nodes[request.target]
@@ -284,6 +288,15 @@ def _obstacle(state: ClusterState, request: StartVolumeOperation, volume_set: Vo
     if name := _mounted_everywhere(state, written_names(request)):
         return f"volume {name} is mounted by a group that runs on every node"
     return ""
+
+
+def _leaves_fault(state: ClusterState, request: StartVolumeOperation) -> bool:
+    """Return True if the operation takes a database away from a server that seems to be broken."""
+    if state.storage.fault_of(request.source, request.names[0]):
+        return request.kind in (OperationKind.FAILOVER, OperationKind.MOVE)
+    # A user who asks for this may know more than Cube does.
+    is_failover = request.kind is OperationKind.FAILOVER
+    return is_failover and not is_out_of_reach(state, request.source, request.names)
 
 
 def _needed_nodes(request: StartVolumeOperation) -> tuple[NodeId, ...]:
@@ -412,7 +425,9 @@ def _may_follow(operation: VolumeOperation, body: AdvanceVolumeOperation) -> boo
 def late_failure(state: ClusterState, request: StartVolumeOperation) -> VolumeFailure | None:
     """Return a failure if the cluster has changed so that the operation cannot finish."""
     is_failover = request.kind is OperationKind.FAILOVER
-    if is_failover and not is_out_of_reach(state, request.source, request.names):
+    if is_failover and not may_fail_over(
+        state, request.source, request.names, is_automatic=request.is_automatic
+    ):
         return VolumeFailure(FailureCode.NODE_RETURNED, state.name_of_node(request.source))
     written = written_names(request)
     if name := _taken_name(state, request) or _mounted_everywhere(state, written):
@@ -475,8 +490,25 @@ def _switch(draft: Draft, operation: VolumeOperation) -> None:
     for record in volume_set.records:
         draft.put_volume(msgspec.structs.replace(record, node_id=request.target, lost_with=""))
     replace_tasks(draft, volume_set, _STOP_REASONS[request.kind])
-    if operation.is_lossless and request.kind is OperationKind.MOVE:
+    is_stuck = request.kind is OperationKind.MOVE and not have_stopped(draft.base, volume_set)
+    if _leaves_fault(draft.base, request) or (
+        operation.is_lossless and is_stuck and draft.level >= FAULTS_LEVEL
+    ):
+        end_reuse(draft, request.names[0])  # a rewind would keep any damage
+        if operation.is_lossless:
+            _abandon_tasks(draft, volume_set)
+    elif operation.is_lossless and request.kind is OperationKind.MOVE:
         swap_roles(draft, request)
+
+
+def _abandon_tasks(draft: Draft, volume_set: VolumeSet) -> None:
+    """Let the replacements of a database's tasks start at once. See Task.is_abandoned."""
+    reason = StopReason.VOLUME_FAILED_OVER.value
+    for old in tasks_of_set(draft.base, volume_set):
+        if (task := draft.task(old.id)) is not None and not task.ended:
+            message = "its standby has taken over"
+            lost = enter(draft, task, TaskState.LOST, reason=reason, message=message)
+            draft.put_task(lost, "state")
 
 
 def replace_tasks(draft: Draft, volume_set: VolumeSet, reason: StopReason) -> None:
@@ -509,6 +541,7 @@ def _record_failover(draft: Draft, operation: VolumeOperation, good_until_ms: in
         stopped_by_ms=operation.stopped_by_ms,
         is_automatic=request.is_automatic,
         is_lossless=operation.is_lossless,
+        fault=draft.storage.fault_of(request.source, request.names[0]),
     )
     failovers = (*draft.storage.failovers, failover)
     draft.storage = msgspec.structs.replace(draft.storage, failovers=failovers)
@@ -604,6 +637,8 @@ def fail_operations_of(draft: Draft, node: Node) -> None:
 
 def fail_failovers_from(draft: Draft, node: Node) -> None:
     """Abandon the failovers away from a node that has returned, so that no writes are lost."""
+    if node.status is NodeStatus.READY and draft.level >= FAULTS_LEVEL:
+        return  # it was not away, and is only now falling silent
     for operation in draft.storage.active():
         if (operation.request.kind, operation.request.source) == (OperationKind.FAILOVER, node.id):
             fail(draft, operation, VolumeFailure(FailureCode.NODE_RETURNED, node.name))

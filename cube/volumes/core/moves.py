@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from cube.model.cluster import ClusterState
-from cube.model.lifecycle import TaskState
 from cube.model.security.apps import NameKind, owner_of
 from cube.model.storage.operations import StartVolumeOperation
-from cube.model.volume_sets import VolumeSet, set_of, tasks_of_set
+from cube.model.volume_sets import set_of, tasks_of_set
 
 # The target must have this much space to spare, because volumes grow during a move.
 SPARE_PERCENT = 10
@@ -48,19 +47,17 @@ def needs_another_pass(changed_bytes: Sequence[int]) -> bool:
 
 def hold_idle_max_ms(state: ClusterState, request: StartVolumeOperation) -> int:
     """Return how long a move may stay idle in the HOLDING step, allowing for tasks to stop."""
+    return HOLD_IDLE_MS + stop_max_ms(state, request)
+
+
+def stop_max_ms(state: ClusterState, request: StartVolumeOperation) -> int:
+    """Return how long the operation's tasks may take to stop before they are killed."""
     volume_set = set_of(state, request.source, request.names[0])
     tasks = [] if volume_set is None else tasks_of_set(state, volume_set)
     groups = filter(None, map(state.group_of, tasks))
-    stop_ms = max((group.shutdown_delay_ms + group.stop_timeout_ms for group in groups), default=0)
-    return HOLD_IDLE_MS + stop_ms
+    return max((group.shutdown_delay_ms + group.stop_timeout_ms for group in groups), default=0)
 
 
 def app_of_volume(state: ClusterState, name: str) -> str:
     """Return the application that owns the volume, for its Docker label, or "" if none does."""
     return owner_of(state.apps, NameKind.VOLUME.of(name))
-
-
-def have_stopped(state: ClusterState, volume_set: VolumeSet) -> bool:
-    """Return True if the set's node has reported that none of its tasks is running."""
-    running = (TaskState.STARTING, TaskState.RUNNING, TaskState.STOPPING)
-    return not any(task.state in running for task in tasks_of_set(state, volume_set))

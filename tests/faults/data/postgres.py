@@ -86,6 +86,17 @@ class Bank:
                 bufsize=0,
             )
 
+    @contextlib.contextmanager
+    def session(self, statements: str = "") -> Iterator[subprocess.Popen[bytes]]:
+        """Yield a psql that has run the statements and waits for more, or has been turned away."""
+        with self._psql(f"--command={statements} select 1", "--file=-") as psql:
+            try:
+                assert psql.stdout is not None
+                psql.stdout.readline()
+                yield psql
+            finally:
+                psql.kill()
+
     def try_sql(self, *statements: str) -> list[str]:
         """Run statements as a client outside the cluster. Return their output, or [] on failure."""
         with self._psql(*(f"--command={one}" for one in statements)) as psql:

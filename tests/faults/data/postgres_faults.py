@@ -8,6 +8,7 @@ import os
 import random
 import re
 import signal
+import subprocess
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -18,11 +19,18 @@ import docker
 from tests.faults.cluster import Agent
 from tests.faults.data.databases import connect
 from tests.faults.data.postgres import VOLUME, Bank
+from tests.faults.networked import TASK_LABEL
 
 DISK_MB = 4096  # of each host; the files behind these disks are sparse
 # Writes that need more room, for a table and for WAL.
 _GROW_TABLE = "insert into ballast select generate_series(1, 50000)"
 _GROW_WAL = "select txid_current(), pg_switch_wal()"
+_RESTORE_DUMP = """set -e
+export PGUSER=bank
+psql postgres -c 'drop table if exists dumped' -c 'create table dumped as select 1'
+pg_dumpall --clean --exclude-database=bank >/tmp/dump
+sed "/^ALTER ROLE cube_standby /s/PASSWORD '.*'/PASSWORD 'older'/" /tmp/dump | psql -q bank
+[ "$(psql -At postgres -c 'select count(*) from dumped')" = 1 ]"""
 _OUT_OF_SPACE = re.compile(rb"(PANIC|FATAL): .*No space left on device")
 
 
@@ -61,12 +69,22 @@ class Strike:
         yield
         agent.signal(signal.SIGCONT)
 
+    def _disk(self, agent: Agent) -> Path:
+        disk = self.bank.team.cluster.network.engine_data(agent.number) / "volumes"
+        assert disk.is_mount(), "this would break the machine's own disk"
+        return disk
+
+    @contextlib.contextmanager
+    def filled(self, agent: Agent) -> Iterator[None]:
+        _take_free_space(self._disk(agent) / "filler")
+        yield
+        (self._disk(agent) / "filler").unlink()
+
     @contextlib.contextmanager
     def full(self, agent: Agent) -> Iterator[None]:
         """Fill the disk of a host's volumes, and write until its server has failed for lack of room."""
         network, since = self.bank.team.cluster.network, time.time()
-        disk = network.engine_data(agent.number) / "volumes"
-        assert disk.is_mount(), "this would fill the machine's own disk"
+        disk = self._disk(agent)
         writes = self.rng.choice([[_GROW_WAL], [_GROW_TABLE, _GROW_WAL]])
 
         def has_failed() -> bool:
@@ -84,6 +102,30 @@ class Strike:
         self.bank.wait("the server runs out of space", has_failed)
         yield
         (disk / "filler").unlink()
+
+    @contextlib.contextmanager
+    def hung(self, agent: Agent) -> Iterator[None]:
+        """Make every write to a host's volumes wait. Not even SIGKILL ends a process that does."""
+        disk = self._disk(agent)
+        subprocess.run(["fsfreeze", "--freeze", disk], check=True)
+        try:
+            yield
+        finally:
+            subprocess.run(["fsfreeze", "--unfreeze", disk], check=True)
+
+    def signal_server(self, name: str) -> None:
+        with connect(self.bank.team.cluster.network.engine(self.home.number)) as engine:
+            [container] = engine.containers(filters={"label": f"{TASK_LABEL}=bank.db.0"})
+            engine.kill(container["Id"], name)
+
+    def damage(self) -> None:
+        """Kill the server, and keep it from starting again."""
+        # A checkpoint just before the kill would repair the control file alone.
+        self.in_container('cd "$PGDATA" && echo damaged | tee global/pg_control PG_VERSION')
+        self.signal_server("SIGKILL")
+
+    def in_container(self, script: str) -> str:
+        return self.bank.team.cube("exec", "bank.db.0", "--", "sh", "-c", script)
 
     def crash_agent(self, agent: Agent) -> None:
         agent.kill()
@@ -176,16 +218,50 @@ def home_disk_fills(strike: Strike) -> None:
         strike.pause(0, 20)
 
 
+def data_is_damaged(strike: Strike) -> None:
+    strike.damage()
+    strike.bank.wait_for_commit()
+
+
+def disk_hangs(strike: Strike) -> None:
+    with strike.hung(strike.home):
+        strike.bank.wait_for_commit()
+
+
+def server_is_killed(strike: Strike) -> None:
+    strike.signal_server("SIGKILL")
+    strike.bank.wait_for_commit()
+
+
+def dump_is_restored(strike: Strike) -> None:
+    """Restore a dump in which the standby's role has another password, as in an older one.
+
+    The dump leaves out the ledger, whose later commits it would rightly undo.
+    """
+    bank = strike.bank
+    strike.in_container(_RESTORE_DUMP)
+    # Only a new connection shows whether the standby can still log in.
+    now = bank.sql("select now()")
+    bank.sql("select pg_terminate_backend(pid) from pg_stat_replication")
+    query = f"select sync_state from pg_stat_replication where backend_start > '{now}'"
+    bank.wait("the standby has logged in again", lambda: bank.sql(query) == "sync")
+
+
+# Cube rightly stops failing over if a server's faults follow each other, so others lie between them.
 KINDS: dict[str, Callable[[Strike], None]] = {
     fault.__name__.replace("_", "-"): fault
     for fault in (
         home_dies,
         standby_dies,
+        data_is_damaged,
         home_is_cut_off,
+        dump_is_restored,
         link_breaks,
         agent_freezes,
         agent_crashes_in_failover,
+        disk_hangs,
         both_die,
+        server_is_killed,
         swap_is_interrupted,
         standby_disk_fills,
         home_disk_fills,

@@ -22,13 +22,15 @@ from cube.postgres.core.commits import Replication, standby_name
 from cube.postgres.home_loop import HomeLoop
 from cube.scheduler.failovers import failover_outlook
 from tests.fakes.cluster import FakeCluster
-from tests.support.postgres import server
+from tests.support.postgres import health, server
 from tests.support.virtual_time import VirtualClock
 from tests.unit.postgres.test_streams import Streaming
 from tests.unit.volumes.test_move_loops import virtual
 
 
-async def watch_for_a_while(cluster: Streaming, primary: AsyncMock) -> None:
+async def watch_for_a_while(
+    cluster: Streaming, primary: AsyncMock, *, has_fault: bool = False
+) -> None:
     primary.inspect.return_value = server(data_directory="/data")
     loop = HomeLoop(
         node_id=cluster.node("a"),
@@ -38,6 +40,7 @@ async def watch_for_a_while(cluster: Streaming, primary: AsyncMock) -> None:
         hold=lambda _: contextlib.nullcontext(),
         primary=lambda *_: primary,
         password=str,
+        health=health(has_fault=has_fault),
     )
     running = asyncio.create_task(loop.run())
     await asyncio.sleep(5)
@@ -126,6 +129,7 @@ async def test_database_without_a_leader_is_stopped_only_if_it_has_lost_its_stan
         hold=hold,
         primary=lambda *_: primary,
         password=str,
+        health=health(),
     )
     running = asyncio.create_task(loop.run())
     await asyncio.sleep(30)
@@ -137,3 +141,17 @@ async def test_database_without_a_leader_is_stopped_only_if_it_has_lost_its_stan
     await asyncio.sleep(2)
     assert held == []
     running.cancel()
+
+
+@pytest.mark.parametrize("login_error", [None, VolumeFailed(FailureCode.NOT_POSTGRES)])
+@virtual
+async def test_standby_stays_in_sync_if_the_server_is_at_fault(
+    login_error: VolumeFailed | None,
+) -> None:
+    cluster = Streaming()
+    primary = AsyncMock()
+    primary.open.side_effect = login_error
+    primary.replication.return_value = Replication(standby_name(cluster.standby.id), position=1)
+    await watch_for_a_while(cluster, primary, has_fault=True)
+    assert cluster.standby.in_sync
+    assert cluster.stream.refusal is None

@@ -103,6 +103,7 @@ class Streaming(StandbyCluster):
 
     def swap(self) -> None:
         self.hold_swap()
+        self.report(self.live("db")[0], "pending", attempt=2)
         advance(self, "done")
         assert self.result == "done"
         self.roll()

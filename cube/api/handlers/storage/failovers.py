@@ -17,7 +17,14 @@ from cube.model.diagnostics.volume_standbys import (
     describe_salvage,
     present_home,
 )
-from cube.model.failovers import is_gone, is_last_copy, is_out_of_reach, leases_of_set, usable_copy
+from cube.model.failovers import (
+    is_gone,
+    is_last_copy,
+    is_out_of_reach,
+    leases_of_set,
+    may_fail_over,
+    usable_copy,
+)
 from cube.model.lifecycle import GIVE_UP_MS
 from cube.model.storage.operations import OperationKind, StartVolumeOperation, VolumeData
 from cube.model.storage.standbys import AcknowledgeFailover, Failover, StandbyCopy
@@ -37,7 +44,8 @@ async def plan_failover(call: Call) -> Reply[FailoverPlan]:
 async def fail_over_volume(call: Call) -> Reply[OperationView]:
     """Start a failover to a volume's standby, which loses the writes made after its last copy.
 
-    The volume's node must be down or removed, or have lost the data. Its data is set aside, not deleted.
+    Unless the standby is in sync, the volume's node must be down or removed, or be unable to use the
+    data. Its data is set aside, not deleted.
     """
     data = await read_empty_body(call)
     _check_quorum(call)
@@ -98,7 +106,7 @@ def _copy_to_use(
     """Return the copy to fail over to. Raise Problem if there is none, or no need for it."""
     home = node_name(state, data.node_id, data.name)
     standby = state.storage.standby_of(data.node_id, data.name)
-    if not is_out_of_reach(state, data.node_id, volume_set.names):
+    if not may_fail_over(state, data.node_id, volume_set.names, is_automatic=False):
         node = state.nodes[data.node_id]
         target = "NODE" if standby is None else state.name_of_node(standby.target)
         hint = f"cube volume move {reference} {target}    (loses nothing)"
@@ -119,7 +127,9 @@ def _copy_to_use(
         raise Problem("refused", detail, hint=hint)
     absent = absent_part(state, data.node_id, home)
     other = f"bring {absent} back    (loses nothing)"
-    if not absent:
+    if not absent and not state.storage.missing(data.node_id, volume_set.names):
+        other = f"cube volume history {reference}    (lists its backups)"
+    elif not absent:
         other = "\n".join(remedies(state, data))
     elif state.settings.volumes.repository:
         other += f"\ncube volume restore {reference}    (uses a backup)"
@@ -149,10 +159,15 @@ def _consequences(state: ClusterState, volume_set: VolumeSet, copy: StandbyCopy)
         kept = f"nothing is lost, because {home} sent a last copy when it shut down"
         if copy.in_sync:
             kept = "no acknowledged commit is lost, because the standby is in sync"
+        if not is_out_of_reach(state, volume_set.node_id, volume_set.names):
+            warnings += (
+                f"Cube has found no fault on {home}, and a failover empties unlogged tables; "
+                f"for a planned change, use cube volume move {name}",
+            )
         return (kept, moved, *(f"warning: {one}" for one in warnings))
     if volume_set.node_id in state.nodes:
         if not state.storage.missing(volume_set.node_id, volume_set.names):
-            absent = absent_part(state, volume_set.node_id, home)
+            absent = absent_part(state, volume_set.node_id, home) or "the server"
             lines.append(f"if you wait and {absent} comes back, nothing is lost")
         lines.append(f"the data on {home} is set aside, not deleted")
     data = state.storage.data_of(volume_set.node_id, name)

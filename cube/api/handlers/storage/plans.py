@@ -25,7 +25,7 @@ from cube.api.slots import SlotState, state_of_slot
 from cube.model.cluster import TIME_OFF_MS, ClusterState, Node
 from cube.model.diagnostics.dry_run import JobEffect
 from cube.model.diagnostics.volume_failures import describe_failure
-from cube.model.diagnostics.volume_standbys import describe_copy, describe_rescue
+from cube.model.diagnostics.volume_standbys import describe_copy, describe_fault, describe_rescue
 from cube.model.errors import VolumeFailed
 from cube.model.failovers import is_gone, is_stranded, usable_copy
 from cube.model.job import DriverName, JobType, MountType
@@ -109,13 +109,17 @@ async def plan_move(
     )
     check_start(state, request)
     _check_fit(state, volume_set, target, f"cube volume move {reference}")
+    copy = usable_copy(state, volume_set)
+    is_swap = copy is not None and copy.in_sync and copy.node_id == target.id
+    fault = describe_fault(state, state.storage.standby_of(source.id, data.name))
+    if fault and copy is not None and copy.in_sync and not is_swap:
+        hint = f"cube volume failover {reference}    (uses its standby; then move it)"
+        raise Problem("refused", fault, hint=hint)
     copies = {state.storage.data_of(source.id, name).engine_name: name for name in names}
     used, space = await asyncio.gather(
         space_of(call, source, list(copies)), space_of(call, target, [])
     )
     size_bytes = sum(used.sizes.values())
-    copy = usable_copy(state, volume_set)
-    is_swap = copy is not None and copy.in_sync and copy.node_id == target.id
     if not is_swap:
         check_free_space(space, size_bytes)
     last_pass_s = (

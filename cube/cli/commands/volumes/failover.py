@@ -18,10 +18,10 @@ from cube.model.diagnostics.volume_failures import volumes_named
 @click.option("--dry-run", is_flag=True, help="Show what would be lost, and change nothing.")
 @yes_option
 def volume_failover(settings: Settings, name: str, dry_run: bool, yes: bool) -> None:
-    """Restart a volume's tasks on its standby when its node is down.
+    """Restart a volume's tasks on its standby when its node or database is down.
 
     The writes made after the standby's last copy are abandoned, unless it is a PostgreSQL standby
-    that is in sync. The data on the old node is set aside, not deleted. If the node is up, use
+    that is in sync. The data on the old node is set aside, not deleted. For a planned change, use
     `cube volume move`, which loses nothing.
     """
     client = settings.client

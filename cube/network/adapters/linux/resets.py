@@ -1,4 +1,4 @@
-"""Reset the TCP connections whose other end was on a node that is down.
+"""Reset the TCP connections whose other end was on a node that is down, or has been abandoned.
 
 A reset needs the right sequence number, which only the two ends know, and an end that is waiting
 sends nothing that could be answered. But TCP answers a stray SYN with an acknowledgement that
@@ -94,9 +94,8 @@ def strays(
         client_node = node_number_of(network.range, client)
         server_node = node_number_of(network.range, server)
         is_ours = client_node == network.number or port in published
-        if (server_node and server_node not in alive) or (
-            server in ports and (is_ours or port in ports[server])
-        ):
+        is_dead = server in network.abandoned or (server_node and server_node not in alive)
+        if is_dead or (server in ports and (is_ours or port in ports[server])):
             yield Stray(one.server, one.seen_client, SYN_ACK, client)
         elif server_node in (0, network.number):
             # An external client is lost with the node through which it came in.
@@ -128,7 +127,7 @@ class Resets:
     def follow(self, network: NodeNetwork, names: Names) -> None:
         """Start over if a node has come or gone, so that one that is back is left alone."""
         up = {peer.number for peer in network.peers if peer.is_up}
-        liveness = (up, {one.address for one in network.down_hosts})
+        liveness = (up, {one.address for one in network.down_hosts} | network.abandoned)
         if liveness != self._liveness:
             self._liveness = liveness
             _cancel(self._resetting)
