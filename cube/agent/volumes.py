@@ -306,7 +306,13 @@ class NodeVolumes:
                 return await self.archives.restore(operation)
             return await backups[OperationKind.RESTORE](operation)
 
+        async def check(operation: RunningOperation) -> None:
+            from cube.postgres.upgrades import Upgrade
+
+            await Upgrade(self.databases, operation, node.wait_until_held).run()
+
         return {
+            OperationKind.CHECK: check,
             OperationKind.MOVE: move,
             OperationKind.FAILOVER: failover,
             OperationKind.IMPORT: self._imports,

@@ -153,8 +153,9 @@ def _by_name(state: ClusterState, reference: str) -> tuple[list[Task], Job | Non
     group, _, slot_text = rest.rpartition(".")
     slot = whole_number(slot_text, 9)
     job = state.job_named(job_name)
-    if job is not None and slot_text.startswith(("run", "standby")):
-        number = whole_number(slot_text.removeprefix("run").removeprefix("standby"), 18)
+    if job is not None and slot_text.startswith(("run", "standby", "upgrade")):
+        digits = slot_text.removeprefix("run").removeprefix("standby").removeprefix("upgrade")
+        number = whole_number(digits, 18)
         found = state.tasks_of_job(one_off_id(job.id, number or 0))
         return [task for task in found if task.name == reference], None
     if slot is None or job is None:

@@ -87,7 +87,7 @@ def task_view(
         finished_at=rfc3339(task.finished_at_ms),
         history=tuple(_history(entry) for entry in _by_time(task)),
         one_off=bool(task.one_off),
-        standby=task.is_standby,
+        standby=task.is_standby and not task.is_upgrade,
     )
 
 

@@ -135,8 +135,8 @@ _JOBS = (
     _route("GET", "/v1/jobs", _VIEWER, _PAGE, jobs.list_jobs, "type", "status", "prefix"),
     _route(
         "POST", "/v1/jobs", _DEPLOYER, _WRITE, jobs.submit_job, "format", "origin", "edit",
-        "image", "project", "adopt", "accept_defaults", versioned=True, body=jobs.BODY,
-        statuses=(201, 200),
+        "image", "project", "adopt", "accept_defaults", "upgrade", versioned=True,
+        body=jobs.BODY, statuses=(201, 200),
     ),
     _route("POST", "/v1/jobs/validate", _VIEWER, _WRITE, jobs.validate_job, body=jobs.BODY),
     _route(

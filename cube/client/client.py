@@ -270,16 +270,18 @@ class Client(DnsClient, NotificationClient, VolumeClient):
         *,
         project: str = "",
         adopt: Sequence[str] = (),
+        upgrade: bool = False,
     ) -> JobChanged:
         """Create or update a job.
 
         If `expected_version` is given, raise ApiProblem 412 unless the job is at that version; 0
         means that the job must not exist. `format_` is "compose" if `data` was converted from a
         compose file. `origin` is described in cube.model.origin. `adopt` names the volumes of the
-        Compose `project` to take over.
+        Compose `project` to take over. `upgrade` allows a major upgrade of PostgreSQL.
         """
         headers = {"Content-Type": content_type, **_precondition(expected_version)}
         query = given(format=format_, origin=origin, project=project, adopt=",".join(adopt))
+        query |= given(upgrade="1" if upgrade else "")
         return self._write("POST", "/v1/jobs", JobChanged, data, headers, query)
 
     def update(

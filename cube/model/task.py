@@ -143,9 +143,12 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     closed_port: ClosedPort | None = None  # set while the proxy cannot connect to the attempt
     # Why the last attempt ended, if `message` also says what follows, such as a restart.
     cause: Prose = ""
+    is_upgrade: bool = False  # set with `is_standby` for the tasks of cube.model.major_upgrades
 
     @property
     def name(self) -> str:
+        if self.is_upgrade:
+            return f"{self.job}.{self.group}.upgrade{self.one_off}"
         if self.one_off:
             return (
                 f"{self.job}.{self.group}.{'standby' if self.is_standby else 'run'}{self.one_off}"

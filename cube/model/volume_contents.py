@@ -326,6 +326,9 @@ def launch_copies(state: ClusterState, task: Task) -> dict[str, LaunchCopy]:
     """Return the Docker volumes to mount, except for those that the engine may simply create."""
     job = state.jobs.get(task.job_id)
     group = state.group_of(task)
+    if group and task.is_upgrade:
+        current = (state.storage.data_of(task.node_id, name) for name in volumes_of(group))
+        return {data.name: LaunchCopy(data.engine_name) for data in current if data.copy_id}
     if job and group and job.one_off and job.one_off.standby_volume:
         copy = LaunchCopy(job.one_off.standby_volume, must_exist=True, expected=Contents.EMPTY)
         return dict.fromkeys(volumes_of(group), copy)

@@ -106,18 +106,18 @@ class NodeDatabases:
             supervisor=self.supervisor,
         )
 
-    def _shell(self, task: Task) -> TaskShell:
+    def shell(self, task: Task) -> TaskShell:
         def hide(text: str) -> str:
             return self.values.hide(task.id, text, self.clock.monotonic_ms())
 
         return TaskShell(self.driver, task, hide)
 
     def _primary(self, task: Task, mounted_at: str) -> PsqlPrimary:
-        return PsqlPrimary(self._shell(task), mounted_at)
+        return PsqlPrimary(self.shell(task), mounted_at)
 
     def _replica(self, standby: Standby, database: Database, task: Task) -> ShellReplica:
         return ShellReplica(
-            self._shell(task),
+            self.shell(task),
             database,
             name=standby_name(standby.id),
             # The final dot rules out search domains, in which another job could have this name.

@@ -59,6 +59,7 @@ from cube.statemachine.handlers import (
     jobs,
     join_tokens,
     levels,
+    major_upgrades,
     network,
     nodes,
     notifications,
@@ -226,7 +227,9 @@ def _dispatch(draft: Draft, body: c.Body) -> Outcome:
             return nodes.remove(draft, body)
         case RelocateVolume() | ReportVolumes() | AdoptVolume():
             return volume_contents.change(draft, body)
-        case StartVolumeOperation() | AdvanceVolumeOperation() | ForgetVolumeCopy():
+        case AdvanceVolumeOperation():
+            return major_upgrades.advance(draft, body)
+        case StartVolumeOperation() | ForgetVolumeCopy():
             return volume_operations.change(draft, body)
         case ClaimRepository() | RecordNewRepository() | RecordRepositoryCheck():
             return backup_repository.change(draft, body)

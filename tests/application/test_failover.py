@@ -14,7 +14,8 @@ from typing import Any
 
 import pytest
 
-from tests.application.base_images import POSTGRES
+from tests.application.base_images import POSTGRES, import_image
+from tests.application.newest_postgres import IMAGES, NEWEST, VOLUME_PATH
 from tests.application.team import COMMAND_TIMEOUT_S, PRODUCTION_PORT, Team, new_team
 from tests.e2e.harness import wait_for
 from tests.faults.cluster import Agent
@@ -85,7 +86,7 @@ def test_site_accepts_writes_again_by_itself_after_the_databases_host_dies(team:
     team.cluster.check_logs()
 
 
-def test_streaming_standby_keeps_every_note_through_a_lost_host_and_a_dropped_table(
+def test_streaming_standby_keeps_every_note_through_an_upgrade_a_lost_host_and_a_dropped_table(
     team: Team,
 ) -> None:
     def sql(statement: str) -> str:
@@ -99,6 +100,8 @@ def test_streaming_standby_keeps_every_note_through_a_lost_host_and_a_dropped_ta
     streaming = failover.replace("pgdata: *failover", "pgdata: {x-cube: {standby: postgres}}")
     (team.checkout / "compose.failover.yaml").write_text(streaming)
     team.cube("run", "--build", "-f", "compose.yaml", "-f", "compose.failover.yaml")
+    upgraded = upgrade_under_load(team)
+    assert sql("show server_version").startswith("18.")
     wait_for(
         "every volume can fail over",
         lambda: all(one["standby"]["automatic"] for one in volumes(team) if one["standby"]),
@@ -114,7 +117,7 @@ def test_streaming_standby_keeps_every_note_through_a_lost_host_and_a_dropped_ta
     with team.load():
         wait_for("there are notes", lambda: len(team.acknowledged()) >= 10, COMMAND_TIMEOUT_S)
         kill_and_wait_for_writes(team, home)
-    assert team.acknowledged().keys() <= set(team.get_json(PRODUCTION_PORT, "/notes"))
+    assert upgraded | team.acknowledged().keys() <= set(team.get_json(PRODUCTION_PORT, "/notes"))
     check = ("pg_amcheck", "-U", "notes", "--install-missing", "--heapallindexed", "notes")
     team.cube("exec", "notes.db.0", "--", *check)
 
@@ -127,6 +130,19 @@ def test_streaming_standby_keeps_every_note_through_a_lost_host_and_a_dropped_ta
     assert set(team.get_json(PRODUCTION_PORT, "/notes")) == notes
     assert team.request(PRODUCTION_PORT, "POST", "/notes/afterwards")[0] == 200
     team.cluster.check_logs()
+
+
+def upgrade_under_load(team: Team) -> set[str]:
+    """Change the compose file to the newest PostgreSQL, deploy it, and return the notes written."""
+    for agent in team.cluster.agents:
+        import_image(team.cluster.network.engine(agent.number), NEWEST, IMAGES)
+    file = team.checkout / "compose.yaml"
+    text = file.read_text().replace(POSTGRES, NEWEST)
+    file.write_text(text.replace(f"{VOLUME_PATH}/data", VOLUME_PATH))
+    with team.load():
+        wait_for("there are notes", lambda: len(team.acknowledged()) >= 10, COMMAND_TIMEOUT_S)
+        team.cube("run", "--yes", "-f", "compose.yaml", "-f", "compose.failover.yaml")
+    return set(team.acknowledged())
 
 
 def volumes(team: Team) -> list[dict[str, Any]]:

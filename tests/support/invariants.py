@@ -347,7 +347,8 @@ def _runs(state: ClusterState) -> list[str]:
             problems.append(f"one-off {job.id} does not have exactly one task")
         if job.parent and not job.one_off and not job.deleted and job.id not in claimed:
             problems.append(f"job {job.id} is a run that no job knows")
-        if job.parent and (len(job.versions) != 1 or job.spec.type is not JobType.BATCH):
+        own = [entry for entry in job.versions if entry.version]  # version 0 waits for an upgrade
+        if job.parent and (len(own) != 1 or job.spec.type is not JobType.BATCH):
             problems.append(f"run {job.id} is no batch job of one version")
     return problems
 

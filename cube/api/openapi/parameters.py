@@ -108,6 +108,7 @@ QUERIES: Mapping[str, tuple[str, Schema]] = {
         "Submit a compose file even if some of its variables have no value.",
         _FLAG,
     ),
+    "upgrade": ("Upgrade a PostgreSQL database if its image has a newer major version.", _FLAG),
     "adopt": ("Take over these volumes from Docker Compose: `NAME,NAME`.", _TEXT),
     "jobs.format": (
         "`compose`: the job was written as a compose file.",

@@ -18,7 +18,7 @@ from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId, TaskId
 from cube.model.network.ingress import site_name, sites_of
 from cube.model.security.apps import App, NameKind, split_name
-from cube.model.storage.operations import OperationKind, data_key
+from cube.model.storage.operations import UPGRADE_KINDS, OperationKind, data_key
 from cube.model.storage.state import Storage
 from cube.model.storage.stored_values import CERT
 from cube.model.task_ids import TaskIdSet
@@ -158,7 +158,7 @@ def _storage_of(storage: Storage, keys: set[str]) -> Storage:
             one
             for one in storage.operations
             if (
-                one.request.kind is OperationKind.BACKUP
+                one.request.kind in (OperationKind.BACKUP, *UPGRADE_KINDS)
                 or (one.request.kind is OperationKind.FAILOVER and one.is_active)
             )
             and are_own(one.request.source, one.request.names)

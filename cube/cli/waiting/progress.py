@@ -229,6 +229,8 @@ def _row(task: TaskView, behind: Container[str]) -> _Row:
 
 
 _OPERATION_STEPS = {
+    ("check", "copying"): "comparing the database with its new image",
+    ("upgrade", "holding"): "stopped; copying the database into the new version",
     ("move", "holding"): "copying the last changes",
     ("failover", "copying"): "checking the copy, and waiting for the old tasks' leases to expire",
     ("failover", "holding"): "switching to the copy",
@@ -236,9 +238,9 @@ _OPERATION_STEPS = {
 
 
 def state_of(operation: OperationView) -> str:
-    """Return the step of a move, backup or restore, or "cancelled" if that is why it failed."""
-    is_cancelled = operation.failure is not None and operation.failure.code == "cancelled"
-    return "cancelled" if is_cancelled else operation.step
+    """Return the step of a move, backup or restore, or why it ended if nothing went wrong."""
+    code = "" if operation.failure is None else operation.failure.code
+    return {"cancelled": "cancelled", "needs_upgrade": "needs an upgrade"}.get(code, operation.step)
 
 
 def _operation_row(operation: OperationView) -> _Row:

@@ -23,6 +23,7 @@ from cube.model.commands.cluster import (
 )
 from cube.model.commands.jobs import (
     DeleteJob,
+    NewMajor,
     NoteExec,
     PurgeJob,
     RestartJob,
@@ -138,6 +139,7 @@ __all__ = [
     "InstallGossipKey",
     "KeepTokenKey",
     "LockOut",
+    "NewMajor",
     "Noop",
     "NoteExec",
     "NoteTokenUse",

@@ -2,12 +2,22 @@
 
 from __future__ import annotations
 
+import enum
+
 import msgspec
 
 from cube.model.checkouts import Checkout
 from cube.model.deployment import DeploymentAction
 from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.job import JobSpec
+
+
+class NewMajor(enum.StrEnum):
+    """The ways to treat an image that has another major version of PostgreSQL than its data."""
+
+    IGNORE = "ignore"  # for dry runs and older releases
+    REFUSE = "refuse"
+    UPGRADE = "upgrade"
 
 
 class SubmitJob(msgspec.Struct, frozen=True, tag="submit"):
@@ -37,6 +47,7 @@ class SubmitJob(msgspec.Struct, frozen=True, tag="submit"):
     tags: dict[str, str] = {}
     platforms: dict[str, tuple[str, ...]] = {}
     checkout: Checkout | None = None
+    new_major: NewMajor = NewMajor.IGNORE
 
 
 class ScaleJob(msgspec.Struct, frozen=True, tag="scale"):

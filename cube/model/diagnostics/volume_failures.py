@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cube.model.diagnostics.explain import Obstacle
-from cube.model.storage.operations import FailureCode, OperationKind, VolumeFailure
+from cube.model.storage.operations import UPGRADE_KINDS, FailureCode, OperationKind, VolumeFailure
 from cube.model.units import format_duration, format_size, format_time, whole_number
 from cube.model.views.volumes import FailureView, SetAsideView
 
@@ -14,6 +14,8 @@ _VERBS = {
     OperationKind.FAILOVER: "fail over",
     OperationKind.IMPORT: "import",
     OperationKind.UNDO: "restore the previous data of",
+    OperationKind.CHECK: "use the new image with",
+    OperationKind.UPGRADE: "upgrade the database in",
 }
 _UNFIT = {
     Obstacle.NOT_READY.value: "is not accepting new tasks",
@@ -107,6 +109,32 @@ _TEXTS = {
         "the repository failed: {detail}",
         "check volume_repository in cube cluster settings, and the secret backup/credentials",
     ),
+    FailureCode.NEEDS_UPGRADE: (
+        "{detail}\n"
+        "an upgrade stops the database while it is dumped into a new copy and its rows are counted\n"
+        "the old copy is set aside; to go back afterwards, run cube volume undo {name}",
+        "set the image in the job's file, and deploy it with cube run, which offers the upgrade",
+    ),
+    FailureCode.OLDER_IMAGE: (
+        "{detail}, which cannot read it",
+        "keep the current image\n"
+        "cube volume undo {name}    (after an upgrade; goes back to the data from before it)",
+    ),
+    FailureCode.MOUNT_POINT: (
+        "this version of PostgreSQL would keep its data outside the volume",
+        "change the volume's mount point to {detail}, and deploy again",
+    ),
+    FailureCode.TASK_FAILED: ("the image did not start on {node}: {detail}", "{again}"),
+    FailureCode.DUMP: (
+        "the data could not be moved to the new version: {detail}",
+        "use an image that has the database's extensions and locales, or remove what the new "
+        "version rejects, and deploy again",
+    ),
+    FailureCode.ROWS_DIFFER: (
+        "the two copies have different numbers of rows: {detail}",
+        "check that table with pg_dump, and deploy again",
+    ),
+    FailureCode.REFUSED: ("{detail}", "{again}"),
     FailureCode.NOT_POSTGRES: (
         "Cube cannot use PostgreSQL in the volume's container: {detail}",
         "use an image like the official one, with a superuser's current login in POSTGRES_USER and "
@@ -190,6 +218,8 @@ def describe_failure(
     """
     last = {OperationKind.MOVE: f" {node}", OperationKind.IMPORT: " PATH"}.get(kind, "")
     again = f"cube volume {kind.value} {name}{last}"
+    if kind in UPGRADE_KINDS:
+        again = "deploy again"
     values = {"name": name, "node": node, "again": again + options, "detail": _detail(failure)}
     why, hint = _TEXTS[failure.code]
     return FailureView(
@@ -267,6 +297,12 @@ def _detail(failure: VolumeFailure) -> str:
             return "has been replaced by another one" if detail else "is no longer at its address"
         case FailureCode.NOT_ARCHIVED | FailureCode.NOT_UPLOADED, [int(at_ms)]:
             return f"; the nearest earlier one is {format_time(at_ms)}"
+        case FailureCode.NEEDS_UPGRADE, [int(old), int(new), int(size)]:
+            return (
+                f"the data ({format_size(size)}) is from PostgreSQL {old}, and the image has {new}"
+            )
+        case FailureCode.OLDER_IMAGE, [int(old), int(new)]:
+            return f"the data is from PostgreSQL {old}, and the image has {new}"
         case FailureCode.BAD_ARCHIVE, []:
             return "it is truncated"
         case FailureCode.TARGET_UNFIT, _:

@@ -13,7 +13,7 @@ import re
 
 import msgspec
 
-from cube.model.ids import NodeId
+from cube.model.ids import JobId, NodeId
 from cube.model.prose import Prose
 
 COPY_SEPARATOR = ".cube-"  # a move or restore creates a Docker volume named NAME.cube-ID
@@ -57,6 +57,11 @@ class OperationKind(enum.StrEnum):
     FAILOVER = "failover"  # make the standby's last good copy current (see standbys.py)
     IMPORT = "import"  # fill a new copy from an archive that a client uploads
     UNDO = "undo"  # make data that was set aside current again
+    CHECK = "check"  # compare a database with its job's next image (see model.major_upgrades)
+    UPGRADE = "upgrade"  # dump a database into a new copy with that image
+
+
+UPGRADE_KINDS = (OperationKind.CHECK, OperationKind.UPGRADE)
 
 
 class Contents(enum.IntEnum):
@@ -69,7 +74,7 @@ class Contents(enum.IntEnum):
 
 
 class OperationStep(enum.StrEnum):
-    """The progress of an operation. Only moves and failovers have the HOLDING step."""
+    """The progress of an operation. Only moves, failovers and upgrades have the HOLDING step."""
 
     COPYING = "copying"  # the data is being copied while the volumes' tasks keep running
     HOLDING = "holding"  # the source node keeps the tasks stopped while the last changes are copied
@@ -117,6 +122,14 @@ class FailureCode(enum.StrEnum):
     REPOSITORY = "repository"  # the output of restic
     BAD_ARCHIVE = "bad_archive"  # the output of tar, or nothing if the archive is truncated
     UPLOAD_BROKEN = "upload_broken"
+    # These are for major upgrades.
+    NEEDS_UPGRADE = "needs_upgrade"  # "DATA_MAJOR IMAGE_MAJOR BYTES"; the user has not agreed yet
+    OLDER_IMAGE = "older_image"  # "DATA_MAJOR IMAGE_MAJOR"
+    MOUNT_POINT = "mount_point"  # the path at which the new image needs the volume
+    TASK_FAILED = "task_failed"  # the message of the one-off that did not start
+    DUMP = "dump"  # the output of one of PostgreSQL's programs
+    ROWS_DIFFER = "rows_differ"  # a table, with its two numbers of rows
+    REFUSED = "refused"  # why the state machine did not accept a step
     # The rest are for `standby = "postgres"`.
     NOT_POSTGRES = "not_postgres"  # the output of the shell or of psql
     POSTGRES_TOO_OLD = "postgres_too_old"  # the major version
@@ -241,6 +254,8 @@ class SetAsideCopy(msgspec.Struct, frozen=True, kw_only=True):
 
     `is_reusable` means that a streaming standby may overwrite the copy, because the current copy
     took over from it without a loss, and has not been replaced or found missing since.
+
+    `job_id` and `job_version` are set if the copy needs that version, because of a major upgrade.
     """
 
     node_id: NodeId
@@ -253,6 +268,8 @@ class SetAsideCopy(msgspec.Struct, frozen=True, kw_only=True):
     lost: Contents = Contents.ABSENT  # what it should have held, if its data was missing
     is_unexamined: bool = False  # see cube.model.unchanged_files
     is_reusable: bool = False
+    job_id: JobId = JobId("")
+    job_version: int = 0
 
     @property
     def expires(self) -> bool:
@@ -314,6 +331,7 @@ class StartVolumeOperation(msgspec.Struct, frozen=True, kw_only=True, tag="volum
     is_automatic: bool = False
     set_aside: str = ""
     until_ms: int = 0
+    may_upgrade: bool = False  # the user has agreed that a check may become an upgrade
 
     @property
     def reads_only_set_aside(self) -> bool:
@@ -356,6 +374,8 @@ class VolumeOperation(msgspec.Struct, frozen=True, kw_only=True):
     def uses(self, node_id: NodeId, name: str) -> bool:
         """Return True if the operation reads or replaces the named volume on this node."""
         request = self.request
+        if request.kind is OperationKind.CHECK:
+            return False  # it must not delay a failover or a backup
         if node_id == request.source and name in request.names and not request.reads_only_set_aside:
             return True
         return node_id == request.target and name in written_names(request)

@@ -87,12 +87,14 @@ class JobChanged(msgspec.Struct, frozen=True, kw_only=True):
     """The response to any request that modifies a job.
 
     `warnings` lists what the change makes public, and then the settings that were accepted but are
-    not yet honoured.
+    not yet honoured. If `operation_id` is set, a database's image may have another major version,
+    and the job changes only when that volume operation is done.
     """
 
     name: str
     version: int
     changed: bool
+    operation_id: str | None = None
     deployment_id: str | None = None
     index: int
     warnings: tuple[str, ...] = ()

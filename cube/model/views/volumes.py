@@ -196,10 +196,10 @@ class VolumeSpace(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class OperationView(msgspec.Struct, frozen=True, kw_only=True):
-    """A running or recently finished move, backup, restore, failover, import or undo.
+    """A running or recently finished move, backup, restore, failover, import, undo, check or upgrade.
 
-    `kind` is one of those six. `step` is copying, holding (the tasks are stopped for the last pass
-    of a move), done or failed. A failover stays at copying until the old tasks' leases have ended.
+    `kind` is one of those. `step` is copying, holding (the tasks are stopped for a move or an
+    upgrade), done or failed. A failover stays at copying until the old tasks' leases have ended.
     `done_bytes` and `total_bytes` describe the current pass.
     They are 0 if unknown, and are always 0 in list responses. `source_removed` is true if the
     source node has been removed, in which case its name may now belong to another node.

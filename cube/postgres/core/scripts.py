@@ -19,7 +19,7 @@ FREE_BYTES_MIN = 64 << 10  # some file systems refuse writes before they report 
 
 # Options of a connection override ALTER DATABASE and ALTER ROLE, and apply before its first
 # statement. With this search path, no name resolves to a user's function, operator, type or table.
-_SETTINGS = (
+SESSION_OPTIONS = (
     "-csearch_path=pg_catalog,pg_temp -crole=none -clocal_preload_libraries= -cjit=off "
     "-cstatement_timeout=0 -clock_timeout=0 -cclient_min_messages=error "
     "-cdefault_transaction_read_only=off -cdefault_transaction_deferrable=off "
@@ -72,7 +72,7 @@ command -v psql >/dev/null || {{ echo 'the image has no psql' >&2; exit 1; }}
 [ -z "$POSTGRES_USER_FILE" ] || POSTGRES_USER=$(cat "$POSTGRES_USER_FILE")
 [ -z "$POSTGRES_PASSWORD_FILE" ] || POSTGRES_PASSWORD=$(cat "$POSTGRES_PASSWORD_FILE")
 unset PGHOSTADDR PGSERVICE
-export PGOPTIONS='{_SETTINGS}'
+export PGOPTIONS='{SESSION_OPTIONS}'
 export PGPORT PGHOST PGUSER="${{POSTGRES_USER:-postgres}}" PGPASSWORD="$POSTGRES_PASSWORD"
 export PGCLIENTENCODING=UTF8 LC_ALL=C
 # Peer authentication admits only the server's own user.
@@ -214,7 +214,7 @@ run={RUN_DIRECTORY} name=$4 newline='
 unset PGPASSWORD PGHOSTADDR PGSERVICE PGAPPNAME
 # Without the timeout, a sender that writes to a dead host can block the primary's checkpoints.
 timeout=-ctcp_user_timeout=10000
-export PGDATA="$1" HOME=$run PGOPTIONS="{_SETTINGS} $timeout"
+export PGDATA="$1" HOME=$run PGOPTIONS="{SESSION_OPTIONS} $timeout"
 login="host=$2 port=$3 user={ROLE} passfile=$run/password connect_timeout=3"
 login="$login client_encoding=SQL_ASCII"  # no conversion
 read -r password
@@ -296,7 +296,7 @@ CONTROL_DATA = f"{_STANDBY}LC_ALL=C pg_controldata || true"
 REWIND = f"""{_STANDBY}
 rm -f "$PGDATA/postmaster.pid"
 log_in
-PGOPTIONS='{_SETTINGS}' pg_rewind -D "$PGDATA" --source-server "$login" >&2
+PGOPTIONS='{SESSION_OPTIONS}' pg_rewind -D "$PGDATA" --source-server "$login" >&2
 [ -e "$PGDATA/backup_label" ] || exit 0
 first=$(head -n 1 "$PGDATA/backup_label" | cut -d '(' -f 2 | cut -c 14-29 | tr -cd 0-9A-F)
 [ "$(ask "select ({_OLDEST_SEGMENT}) <= '$first'")" = t ] ||

@@ -113,10 +113,12 @@ def _restore_hint(view: GroupView, volume: Volume) -> str:
 
 
 def holding_move(view: GroupView, task: Task) -> VolumeOperation | None:
-    """Return the move that keeps the task stopped, if there is one."""
+    """Return the move or upgrade that keeps the task stopped, if there is one."""
     for operation in view.state.storage.operations:
         request = operation.request
-        is_held = request.kind is OperationKind.MOVE and operation.step is OperationStep.HOLDING
+        is_held = (
+            request.kind is not OperationKind.FAILOVER and operation.step is OperationStep.HOLDING
+        )
         if is_held and request.source == task.node_id:
             volume_set = set_of(view.state, request.source, request.names[0])
             if volume_set is not None and task in tasks_of_set(view.state, volume_set):
@@ -161,10 +163,14 @@ def held(view: GroupView) -> Iterator[Explanation]:
         name = operation.request.names[0]
         target = view.state.name_of_node(operation.request.target)
         detail = f"the last changes to volume {name} are being copied to {target}"
+        purpose = "a move"
+        if operation.request.kind is OperationKind.UPGRADE:
+            detail = f"volume {name} is being copied to a new version of PostgreSQL"
+            purpose = "an upgrade"
         yield view.make(
             sorted(slots),
             ExplanationKind.WAITING,
-            f"{task_count(slots)} stopped for a move: {detail}",
+            f"{task_count(slots)} stopped for {purpose}: {detail}",
             reasons=[Reason("volume_move", detail)],
             hints=[f"cube volume history {name}"],
             since_ms=operation.step_at_ms,

@@ -86,7 +86,7 @@ def admit(draft: Draft, body: c.Body) -> Rejected | None:
     if rejection is None and isinstance(body, c.SubmitJob):
         # Check permissions before the handler validates the spec. Otherwise, its error messages
         # could reveal which secrets and sites other applications have.
-        return _check_spec(draft, body.spec)
+        return check_spec(draft, body.spec)
     return rejection
 
 
@@ -200,10 +200,10 @@ def check_job(draft: Draft, body: c.Body) -> Rejected | None:
         base = job.deployment.from_version
         if why := revoked(draft, job.spec_of(base)):
             return _forbidden(f"the unfinished deployment still needs version {base}, and {why}")
-    return _check_spec(draft, job.spec)
+    return check_spec(draft, job.spec)
 
 
-def _check_spec(draft: Draft, job: JobSpec, *, is_assigned: bool = False) -> Rejected | None:
+def check_spec(draft: Draft, job: JobSpec, *, is_assigned: bool = False) -> Rejected | None:
     """Reject the spec if it contains names that the job is not allowed to use.
 
     `is_assigned` is True if the job and its volumes are being assigned to the application.
@@ -420,7 +420,7 @@ def change(draft: Draft, body: ChangeApp) -> Outcome:
         if body.action is AppAction.ASSIGN and kind is NameKind.JOB:
             job = draft.job_named(value)
             if rejection is None and job is not None:
-                rejection = _check_spec(draft, job.spec, is_assigned=True)
+                rejection = check_spec(draft, job.spec, is_assigned=True)
     announce(draft, "app", body.app)
     return rejection or Done()
 

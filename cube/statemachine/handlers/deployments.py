@@ -41,17 +41,23 @@ def add_version(
     rolls_back: int = 0,
     may_restore_groups: bool = False,
     is_rollback: bool = False,
+    may_go_back: bool = True,
 ) -> Job:
     """Return a copy of the job with `wanted` as its newest version. The copy is not stored yet.
 
     A stopped job is started again, and a deployment begins if the job's type supports deployments.
     In addition to the newest versions, the job keeps the rollback target and any version that a
-    task still uses. Only the pinned digests in `wanted` are carried over.
+    task still uses. Only the pinned digests in `wanted` are carried over. `may_go_back` is False if
+    the earlier versions cannot read the job's data any more.
     """
     job, wanted = _settle(draft, job), autoscaling.with_current_counts(job, wanted)
+    if not may_go_back:
+        unstable = (msgspec.structs.replace(item, stable=False) for item in job.versions)
+        job = msgspec.structs.replace(job, versions=tuple(unstable))
     from_version = last_stable(job)
     in_use = {task.version for task in draft.tasks_of_job(job.id) if not task.released}
     in_use.add(from_version)
+    in_use |= {copy.job_version for copy in draft.storage.set_aside if copy.job_id == job.id}
     if apps.revoked(draft, job.spec_of(from_version)):
         # no rollback target, because the stable version uses names that the application may no
         # longer use

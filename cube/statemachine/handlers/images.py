@@ -92,7 +92,7 @@ def looked_up(draft: Draft, pinned: Mapping[str, str]) -> tuple[str, ...]:
 def record(draft: Draft, task: Task) -> None:
     """Record the task's image digest in each compatible job version that does not have a digest yet."""
     job = draft.job(task.job_id)
-    if job is None or not is_digest(task.image_digest):
+    if job is None or task.is_upgrade or not is_digest(task.image_digest):
         return
     known = {
         entry.version: _with_digest(entry, task.group, task.image_digest)

@@ -15,18 +15,19 @@ from cube.statemachine.handlers import (
     cycles,
     deployments,
     images,
+    major_upgrades,
     network,
     one_offs,
     removals,
-    repositories,
     runs,
     sites,
     standby_options,
     stored,
+    versions,
 )
 from cube.statemachine.handlers.autoscaling import with_current_counts
 from cube.statemachine.handlers.tasks import set_desired
-from cube.statemachine.handlers.volumes import follow_spec, mark_external, moved_volumes, retire
+from cube.statemachine.handlers.volumes import follow_spec, mark_external, retire
 
 
 def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
@@ -87,38 +88,41 @@ def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
         group_restarts={name: restarts[name] for name in restarts if name in body.spec.groups},
         edits=body.edits,
     )
-    if _is_same(wanted, job.versions[-1]) and wanted.platforms != job.versions[-1].platforms:
+    if (
+        versions.is_same(wanted, job.versions[-1])
+        and wanted.platforms != job.versions[-1].platforms
+    ):
         learned = msgspec.structs.replace(job.versions[-1], platforms=wanted.platforms)
         job = msgspec.structs.replace(job, versions=(*job.versions[:-1], learned))
         draft.put_job(job, "platforms_found")  # the event wakes the scheduler
     job = _with_new_checkout(draft, job, wanted)
-    if _is_same(wanted, job.versions[-1]) and not job.stopped:
-        return JobAccepted(job.id, job.name, job.version, changed=False, created=False)
+    if versions.is_same(wanted, job.versions[-1]) and not job.stopped:
+        unchanged = JobAccepted(job.id, job.name, job.version, changed=False, created=False)
+        return major_upgrades.supersede(draft, job) or unchanged
     if job.spec.type is not body.spec.type:
         return Rejected(
             RejectReason.REFUSED,
             f"job {job.name} cannot change its type from {job.spec.type} to {body.spec.type}; "
             f"remove the job first: cube rm {job.name}",
         )
-    return _new_version(draft, job, wanted, "submitted", may_restore_groups=body.may_restore_groups)
+    return _new_version(
+        draft,
+        job,
+        wanted,
+        "submitted",
+        may_restore_groups=body.may_restore_groups,
+        new_major=body.new_major,
+    )
 
 
 def _with_new_checkout(draft: Draft, job: Job, wanted: JobVersion) -> Job:
     """Record the checkout in the newest version if nothing else has changed, and return the job."""
     newest = job.versions[-1]
-    if wanted.checkout not in (None, newest.checkout) and _is_same(wanted, newest):
+    if wanted.checkout not in (None, newest.checkout) and versions.is_same(wanted, newest):
         newest = msgspec.structs.replace(newest, checkout=wanted.checkout)
         job = msgspec.structs.replace(job, versions=(*job.versions[:-1], newest))
         draft.put_job(job, "")
     return job
-
-
-def _is_same(entry: JobVersion, other: JobVersion) -> bool:
-    """Return True if both job versions would run identical tasks."""
-    return images.pins_of(entry) == images.pins_of(other) and (
-        (entry.spec, entry.generation, entry.uses) == (other.spec, other.generation, other.uses)
-        and entry.group_restarts == other.group_restarts
-    )
 
 
 def _new_version(
@@ -129,30 +133,18 @@ def _new_version(
     *,
     may_restore_groups: bool = False,
     is_rollback: bool = False,
+    new_major: c.NewMajor = c.NewMajor.REFUSE,
 ) -> Outcome:
-    spec = wanted.spec
-    before = job
-    spelling = spec.spelling(wanted.format)
-    refusal = (
-        cycles.refusal(draft, spec)
-        or network.refusal(draft, spec, spelling)
-        or sites.refusal(draft, spec, spelling)
-        or standby_options.job_refusal(draft, job, spec, spelling)
-        or moved_volumes(draft, job, spec, deployments.last_stable(job))
-    )
-    if refusal is not None:
+    if refusal := versions.refusal(draft, job, wanted) or major_upgrades.supersede(draft, job):
         return refusal
-    if _is_same(wanted, job.versions[-1]):
-        job = deployments.reopen(draft, msgspec.structs.replace(job, stopped=False))
-    else:
-        wanted = msgspec.structs.replace(wanted, actor=draft.actor, reason="")
-        job = deployments.add_version(
-            draft, job, wanted, may_restore_groups=may_restore_groups, is_rollback=is_rollback
-        )
-    draft.put_job(runs.sync_schedule(draft, before, job), kind)
-    follow_spec(draft, job)
-    repositories.remove_old_bundles(draft, job.name)
-    return JobAccepted(job.id, job.name, job.version, changed=True, created=False)
+    wanted = msgspec.structs.replace(wanted, actor=draft.actor, is_rollback=is_rollback)
+    if new_major is not c.NewMajor.IGNORE:
+        may_upgrade = new_major is c.NewMajor.UPGRADE
+        if outcome := major_upgrades.begin(draft, job, wanted, may_upgrade=may_upgrade):
+            return outcome
+    return versions.commit(
+        draft, job, wanted, kind, may_restore_groups=may_restore_groups, is_rollback=is_rollback
+    )
 
 
 def _version_refusal(name: str, job: Job | None, expected: int | None) -> Rejected | None:

@@ -70,24 +70,36 @@ def start(draft: Draft, body: c.StartOneOff) -> Outcome:
         format=newest.format,
         checkout=newest.checkout,
     )
-    child = _add(draft, body, job, version, OneOff(body.is_attached))
+    child = _add(draft, body, job, (version,), OneOff(body.is_attached))
     return RunStarted(child.id, child.name, child.run)
 
 
 def start_standby(
-    draft: Draft, body: c.StartOneOff, job: Job, entry: JobVersion, spec: JobSpec, volume: str
+    draft: Draft,
+    body: c.StartOneOff,
+    job: Job,
+    entry: JobVersion,
+    spec: JobSpec,
+    volume: str,
+    waiting: JobVersion | None = None,
 ) -> None:
-    """Place the task of a streaming standby. It mounts the Docker volume `volume`."""
+    """Place the task of a streaming standby. It mounts the Docker volume `volume`.
+
+    The tasks of a major upgrade are placed in the same way, with the version that is `waiting`.
+    """
     uses = {key: entry.uses[key] for key in stored.uses_of(draft, spec) if key in entry.uses}
     version = msgspec.structs.replace(entry, spec=spec, actor=draft.actor, uses=uses)
-    _add(draft, body, job, version, OneOff(is_attached=False, standby_volume=volume))
+    versions = (version,) if waiting is None else (waiting, version)
+    _add(draft, body, job, versions, OneOff(is_attached=False, standby_volume=volume))
 
 
-def _add(draft: Draft, body: c.StartOneOff, job: Job, version: JobVersion, mark: OneOff) -> Job:
+def _add(
+    draft: Draft, body: c.StartOneOff, job: Job, versions: tuple[JobVersion, ...], mark: OneOff
+) -> Job:
     child = Job(
         id=one_off_id(job.id, draft.index),
         name=job.name,
-        versions=(version,),
+        versions=versions,
         created_at_ms=draft.now_ms,
         parent=job.id,
         run=draft.index,  # never reused, so a name cannot come to mean a later command
@@ -155,6 +167,7 @@ def _place(draft: Draft, child: Job, node: Node, body: c.StartOneOff) -> None:
         history=(HistoryEntry(TaskState.SCHEDULED, draft.now_ms, 1),),
         one_off=child.run,
         is_standby=bool(child.one_off and child.one_off.standby_volume),
+        is_upgrade=len(child.versions) > 1,
     )
     draft.hold(task, draft.reserved(node.id))
     draft.add_tasks(child.id, [task])

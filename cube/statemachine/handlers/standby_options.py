@@ -5,6 +5,7 @@ from __future__ import annotations
 from cube.model.cluster import ClusterState, Job
 from cube.model.job import JobSpec
 from cube.model.lifecycle import NodeStatus
+from cube.model.major_upgrades import UPGRADE_LEVEL
 from cube.model.outcome import Rejected, RejectReason
 from cube.model.spelling import Spelling
 from cube.model.standby_rules import (
@@ -61,7 +62,9 @@ def job_refusal(
         return Rejected(
             RejectReason.REFUSED, f"{spelling.volume(min(added), 'standby')}: {_ONE_HOST}"
         )
-    return None if job is None else _upgrade_refusal(draft, job, spec, spelling)
+    if job is None or draft.level >= UPGRADE_LEVEL:
+        return None
+    return _upgrade_refusal(draft, job, spec, spelling)
 
 
 def _upgrade_refusal(draft: Draft, job: Job, spec: JobSpec, spelling: Spelling) -> Rejected | None:
@@ -79,8 +82,8 @@ def _upgrade_refusal(draft: Draft, job: Job, spec: JobSpec, spelling: Spelling) 
             return Rejected(
                 RejectReason.REFUSED,
                 f"{spelling.volume(name, 'standby')}: the database was created by PostgreSQL {old}, and "
-                f"version {new} cannot read its files; keep the earlier image, or dump the "
-                "database and restore it into a new volume",
+                f"version {new} cannot read its files; Cube can upgrade the database once all "
+                "nodes run this release and new features are enabled",
             )
     return None
 

@@ -14,6 +14,7 @@ from cube.model.failovers import failover_obstacle, is_out_of_reach, may_fail_ov
 from cube.model.ids import NodeId
 from cube.model.job import JobType
 from cube.model.lifecycle import Desired, NodeStatus, TaskState
+from cube.model.major_upgrades import upgrade_tasks
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.reasons import StopReason
 from cube.model.resources import NOTHING
@@ -29,6 +30,7 @@ from cube.model.storage.operations import (
     OWNER_BACKUPS_MAX,
     STAGING_PREFIX,
     UNASSIGNED_MAX,
+    UPGRADE_KINDS,
     AdvanceVolumeOperation,
     BackupRecord,
     Contents,
@@ -61,6 +63,7 @@ from cube.model.volume_sets import (
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers.failover_records import acknowledge
+from cube.statemachine.handlers.removals import forget_run
 from cube.statemachine.handlers.standbys import count_failed_failover, swap_roles
 from cube.statemachine.handlers.tasks import enter, set_desired
 from cube.statemachine.handlers.volume_copies import (
@@ -80,6 +83,7 @@ _STOP_REASONS = {
     OperationKind.RESTORE: StopReason.VOLUME_RESTORED,
     OperationKind.FAILOVER: StopReason.VOLUME_FAILED_OVER,
     OperationKind.IMPORT: StopReason.VOLUME_RESTORED,
+    OperationKind.UPGRADE: StopReason.VOLUME_RESTORED,
     OperationKind.UNDO: StopReason.VOLUME_RESTORED,
 }
 
@@ -97,6 +101,8 @@ def change(
 
 
 def _start(draft: Draft, request: StartVolumeOperation) -> Outcome:
+    if request.kind in UPGRADE_KINDS:
+        return Rejected(RejectReason.INVALID, "only a new version of a job starts an upgrade")
     rejection = refusal(draft.base, request)
     if rejection is not None:
         return rejection
@@ -106,6 +112,12 @@ def _start(draft: Draft, request: StartVolumeOperation) -> Outcome:
     if request.kind is OperationKind.BACKUP and volume_set is not None:
         target = backup_node(draft.base, volume_set, draft.now_ms)
         request = msgspec.structs.replace(request, target=target)
+    add(draft, request)
+    return Done()
+
+
+def add(draft: Draft, request: StartVolumeOperation) -> None:
+    """Record the start of an operation that has been checked."""
     operation = VolumeOperation(
         request=request,
         started_at_ms=draft.now_ms,
@@ -114,7 +126,6 @@ def _start(draft: Draft, request: StartVolumeOperation) -> Outcome:
         target_name=draft.base.name_of_node(request.target),
     )
     _put(draft, operation)
-    return Done()
 
 
 def refusal(state: ClusterState, request: StartVolumeOperation) -> Rejected | None:
@@ -192,12 +203,12 @@ def _backup_limit(state: ClusterState, volume_set: VolumeSet) -> str:
 
 
 def displaced_backups(state: ClusterState, request: StartVolumeOperation) -> list[VolumeOperation]:
-    """Return the backups that this operation would cancel, as a drain's move or a failover does."""
+    """Return the backups to cancel if this is a move for a drain, a failover or an upgrade."""
     is_failover = request.kind is OperationKind.FAILOVER and state.level >= FAULTS_LEVEL
     return [
         other
         for other in state.storage.active()
-        if (request.for_drain or is_failover)
+        if (request.for_drain or is_failover or request.kind is OperationKind.UPGRADE)
         and other.request.kind is OperationKind.BACKUP
         and any(other.uses(request.source, name) for name in request.names)
     ]
@@ -239,7 +250,8 @@ def _conflict(state: ClusterState, request: StartVolumeOperation) -> str:
     """Describe the operation that has the same id or is using one of the volumes, if any."""
     copies = state.storage.copies()
     used = [*(one.copy_id for one in copies), *(one.id for one in state.storage.failovers)]
-    if state.storage.operation(request.id) or request.id in used:
+    is_new = request.kind is not OperationKind.UPGRADE  # an upgrade continues its check
+    if is_new and (state.storage.operation(request.id) or request.id in used):
         return f"operation {request.id} already exists"
     wanted = [(request.source, name) for name in request.names if not request.reads_only_set_aside]
     wanted += [(request.target, name) for name in written_names(request)]
@@ -592,7 +604,7 @@ def _replace_copy(
             may_be_empty=old.may_be_empty and request.kind is OperationKind.FAILOVER,
             emptied_at_ms=0,
         )
-    if request.kind in (OperationKind.IMPORT, OperationKind.UNDO):
+    if request.kind in (OperationKind.IMPORT, OperationKind.UNDO, OperationKind.UPGRADE):
         new = msgspec.structs.replace(new, backup=None)  # it is of other data, so a new one is due
     if not is_mounted and not old.must_exist:  # an import has created the volume
         put_data(draft, msgspec.structs.replace(new, series=f"{request.target}.{request.id}"))
@@ -716,6 +728,9 @@ def _forget(draft: Draft, body: ForgetVolumeCopy) -> Outcome:
 
 def set_step(draft: Draft, operation: VolumeOperation, step: OperationStep) -> None:
     _put(draft, msgspec.structs.replace(operation, step=step, step_at_ms=draft.now_ms))
+    if operation.request.kind in UPGRADE_KINDS and step is not OperationStep.HOLDING:
+        for task in filter(None, map(draft.task, upgrade_tasks(operation.id))):
+            forget_run(draft, task.job_id)
 
 
 def _put(draft: Draft, operation: VolumeOperation) -> None:

@@ -38,7 +38,8 @@ def leftovers(state: ClusterState, node_id: NodeId, now_ms: int) -> list[Leftove
     found = [
         Leftover(engine_name(name, operation.id), operation.id)
         for operation in state.storage.operations
-        if operation.step is OperationStep.FAILED and operation.request.target == node_id
+        if not operation.is_active and operation.request.target == node_id
+        if operation.step is OperationStep.FAILED or operation.request.kind is OperationKind.CHECK
         if operation.request.kind not in (OperationKind.FAILOVER, OperationKind.UNDO)
         for name in written_names(operation.request)
         if state.storage.data_of(node_id, name).copy_id != operation.id

@@ -46,10 +46,8 @@ _DEFAULTS = (
 
 OPTIONS = "-c max_connections=40"
 MINOR_UPDATE, NOT_POSTGRES = "base/postgres:15-update", "base/impostor:1"
-LATEST = "base/postgres:latest"
 DOCKERFILES = {
     MINOR_UPDATE: f"FROM {POSTGRES}\nENV PG_VERSION=update\n",
-    LATEST: f"FROM {NEWEST}\n",
     NOT_POSTGRES: 'FROM busybox\nSTOPSIGNAL SIGKILL\nENTRYPOINT ["sh", "-c", "exec sleep 9999"]\n',
 }
 
@@ -312,15 +310,12 @@ def test_standby_that_cannot_start_says_why(bank: Bank) -> None:
     bank.wait_until_in_sync()
 
 
-@pytest.mark.parametrize(
-    ("image", "reason"), [(LATEST, "a new major version"), (NOT_POSTGRES, "the image has no psql")]
-)
-def test_update_to_an_unsuitable_image_is_rolled_back(bank: Bank, image: str, reason: str) -> None:
-    add_image(bank, image)
+def test_update_to_an_unsuitable_image_is_rolled_back(bank: Bank) -> None:
+    image = add_image(bank, NOT_POSTGRES)
     home, target, _ = bank.wait_until_in_sync()
     filled = fills(target)
     with bank.writing():
-        assert reason in bank.deploy(options=OPTIONS, image=image, code=1)
+        assert "the image has no psql" in bank.deploy(options=OPTIONS, image=image, code=1)
         bank.wait_for_commit()
         assert wait_for_standby_with(bank, f"POSTGRES_PASSWORD={bank.password}")[:2] == (
             home,
@@ -328,13 +323,6 @@ def test_update_to_an_unsuitable_image_is_rolled_back(bank: Bank, image: str, re
         )
     assert fills(target) == filled
     bank.check_ledger()
-
-
-def test_tag_of_a_new_major_version_is_refused_and_changes_nothing(bank: Bank) -> None:
-    bank.wait_until_in_sync()
-    started_at = bank.sql("select pg_postmaster_start_time()")
-    assert "cannot read its files" in bank.deploy(options=OPTIONS, image=NEWEST, code=5)
-    assert bank.sql("select pg_postmaster_start_time()") == started_at
 
 
 def test_turning_the_option_off_leaves_a_plain_database(bank: Bank) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 
 from cube.jobfile.read import parse_toml, parse_tree
@@ -94,8 +95,11 @@ def test_job_with_the_option_can_be_updated_after_a_node_has_left() -> None:
         ("own/postgres:20260101", "own/postgres:21000101", False),
     ],
 )
-def test_tag_of_another_major_version_is_refused(old: str, new: str, is_refused: bool) -> None:
+def test_tag_of_another_major_version_is_refused_at_level_5(
+    old: str, new: str, is_refused: bool
+) -> None:
     cluster = Streaming(image=old)
+    cluster.state = msgspec.structs.replace(cluster.state, level=5)
     outcome = cluster.submit(database(options=POSTGRES, image=new))
     assert isinstance(outcome, Rejected) == is_refused
     assert not isinstance(cluster.submit(database(options=POSTGRES, image=old)), Rejected)

@@ -42,6 +42,7 @@ from cube.model.errors import BadConfig
 from cube.model.ids import JobId
 from cube.model.job import COUNT_MAX, NAME_CHARS_MAX, SPECS_BYTES_MAX, JobSpec, JobType
 from cube.model.levels import CHECKOUT_LEVEL
+from cube.model.major_upgrades import UPGRADE_LEVEL
 from cube.model.origin import API, is_origin
 from cube.model.outcome import Done, JobAccepted
 from cube.model.parsing.tree_text import JSON_BYTES_MAX, TEXT_BYTES_MAX, json_tree, toml_tree
@@ -185,11 +186,19 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
         tags=resolved.digests,
         platforms=offered,
         checkout=checkout if call.state.level >= CHECKOUT_LEVEL else None,
+        new_major=_new_major(call),
     )
     logins.check_job(call, spec, spelling)
     taken = await take_over(call, await find_compose_data(call, spec, project), body)
     proposed = await call.propose(body, data)
     return _changed(call, spec.name, proposed, (*notes, *resolved.notes, *taken))
+
+
+def _new_major(call: Call) -> commands.NewMajor:
+    if query.flag(call.query, "upgrade"):
+        return commands.NewMajor.UPGRADE
+    is_checked = call.state.level >= UPGRADE_LEVEL
+    return commands.NewMajor.REFUSE if is_checked else commands.NewMajor.IGNORE
 
 
 def origin_of(call: Call) -> str:
@@ -539,6 +548,7 @@ def _changed(
         deployment_id=_deployment_id(call, name, outcome.version),
         index=proposed.index,
         warnings=found_warnings,
+        operation_id=outcome.operation_id or None,
     )
     return call.json(view, status=201 if outcome.created else 200)
 

@@ -32,6 +32,7 @@ from cube.model.diagnostics.dry_run import DryRun, GroupEffect, JobEffect, Move
 from cube.model.ids import JobId
 from cube.model.images.references import digest_in, pinned
 from cube.model.job import GROUPS_MAX, MOUNTS_MAX, SPECS_BYTES_MAX, JobSpec
+from cube.model.major_upgrades import image_changes
 from cube.model.outcome import JobAccepted, Rejected
 from cube.model.security.apps import App, NameKind
 from cube.model.spelling import Spelling
@@ -210,6 +211,12 @@ def _job_plan(
     assert found.submitted is not None
     old = state.job_named(spec.name)
     own = next((effect for effect in found.jobs if effect.job == spec.name), _NO_EFFECT)
+    notes += tuple(
+        f"volume {change.volume.name} would go from PostgreSQL {change.old_major} to "
+        f"{change.new_major}; `cube run` checks its data first, and asks before it upgrades it"
+        for change in (image_changes(state, old, found.submitted) if old else ())
+        if change.is_certain
+    )
     fields = spec_changes(None if old is None else old.spec, spec)
     changes = (
         *(ChangeView(change.path, change.old, change.new) for change in fields),

@@ -10,6 +10,7 @@ from cube.api.handlers.storage.operations import new_operation_id, start_operati
 from cube.api.handlers.storage.plans import replace_plan, status_of
 from cube.model.cluster import ClusterState
 from cube.model.lifecycle import NodeStatus
+from cube.model.major_upgrades import version_for
 from cube.model.storage.operations import (
     OperationKind,
     SetAsideCopy,
@@ -68,6 +69,13 @@ def _plan(
         )
         raise Problem("refused", detail, hint=f"bring {node} back, and then try again")
     lines = [f"the tasks will use the data set aside on {node} at {since}, without later writes"]
+    if found := version_for(state, copy):
+        job, entry = found
+        lines.append(
+            f"{job.name} will return to v{entry.version}, whose PostgreSQL reads that data"
+        )
+    elif copy.job_id:
+        lines.append("warning: that data needs another major version of PostgreSQL")
     if copy.reason is SetAsideReason.STANDBY:
         lines.append("warning: this was a standby's copy, which may be old or half-written")
     return request, replace_plan(state, request, f"{copy.reference}@{copy.node_id}", lines)

@@ -50,6 +50,8 @@ const VOLUME = {
   volume_failover_copying: "is failing over", volume_failover_holding: "is switching to its standby", volume_failover_done: "failed over", volume_failover_failed: "did not fail over",
   volume_failover_acknowledged: "had its failover acknowledged",
   volume_import_copying: "is being imported", volume_import_done: "was imported", volume_import_failed: "could not be imported",
+  volume_check_copying: "is being compared with a new image", volume_check_done: "can be read by its new image", volume_check_failed: "did not get its new image",
+  volume_upgrade_holding: "is being upgraded to a new version of PostgreSQL", volume_upgrade_done: "was upgraded", volume_upgrade_failed: "could not be upgraded",
   volume_undo_copying: "is being reverted to its earlier data", volume_undo_done: "was reverted to its earlier data", volume_undo_failed: "could not be reverted to its earlier data",
   volume_missing: "has lost its data", volume_found: "is usable again", volume_left_empty: "was emptied", volume_dropped: "is no longer mounted", volume_set_aside: "was set aside", volume_adopted: "was taken over",
   volume_standby_assigned: "is getting a standby", volume_standby_ready: "has an up-to-date standby", volume_standby_failed: "could not be copied to its standby", volume_standby_ended: "no longer has a standby",

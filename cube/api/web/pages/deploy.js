@@ -86,7 +86,8 @@ export function Deploy() {
   }
   const deploy = (acceptsDefaults) => attempt(async () => {
     const done = await send("/v1/jobs", file, answer.names, acceptsDefaults ? { accept_defaults: true } : {}, plan.version ? { "If-Match": `"${plan.version}"` } : { "If-None-Match": "*" });
-    act(`${done.name} v${done.version} was submitted.`, () => go(`jobs/${done.name}`));
+    const waits = `${done.name} will be deployed if its new image can read the database. A major upgrade needs cube run.`;
+    act(done.operation_id ? waits : `${done.name} v${done.version} was submitted.`, () => go(`jobs/${done.name}`));
   });
   const upload = ({ target }) => attempt(async () => {
     const [chosen] = target.files;

@@ -1,19 +1,54 @@
-"""Tell the user of `cube run` whether the job's PostgreSQL standbys are in sync."""
+"""Follow a job's PostgreSQL databases through a deploy: their upgrades and their standbys."""
 
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 
+import msgspec
+
+from cube.cli.context import Settings
 from cube.cli.exits import FAILED, CommandError, clean
+from cube.cli.output import note
 from cube.client.client import Client
 from cube.client.errors import ClientError
 from cube.jobfile.volumes import POSTGRES
-from cube.model.views.jobs import JobView
+from cube.model.deployment import deployment_id
+from cube.model.views.jobs import JobChanged, JobView
 from cube.model.views.volumes import StandbyView
 
 NODE_WAIT_S = 10.0  # how long to wait until each standby has a node
 CHECK_WAIT_S = 120.0  # and until the homes have accepted or refused the servers
 POLL_S = 0.5
+
+
+def wait_for_upgrade(
+    settings: Settings,
+    changed: JobChanged,
+    offer: Callable[[str, list[str]], JobChanged] | None = None,
+) -> JobChanged:
+    """Wait for the check or upgrade that a change depends on, if any, and return its result.
+
+    `offer` takes a question and its explanation, and submits the job again if the user agrees.
+    """
+    if changed.operation_id is None:
+        return changed
+    from cube.cli.commands.volumes.progress import wait_for
+
+    operation = settings.client.volume_operation(changed.operation_id)
+    operation = wait_for(settings, operation, expected="needs_upgrade" if offer else "")
+    name = operation.volumes[0]
+    if offer and operation.failure:
+        action = f"upgrade the database in volume {name}{settings.at_cluster}"
+        return wait_for_upgrade(settings, offer(action, operation.failure.why.splitlines()))
+    if operation.kind == "upgrade":
+        note(f"upgraded volume {name}, and every table has all its rows")
+        note(f"to go back: cube volume undo {name}   to list the old copies: cube volume ls")
+    version = settings.client.job(changed.name).version
+    deployment = deployment_id(changed.name, version)
+    return msgspec.structs.replace(
+        changed, version=version, changed=True, deployment_id=deployment, operation_id=None
+    )
 
 
 def check_databases(client: Client, job: JobView) -> list[str]:

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 import click
 
 from cube.cli.app_addresses import print_answers
-from cube.cli.commands.jobs.databases import check_databases
+from cube.cli.commands.jobs.databases import check_databases, wait_for_upgrade
 from cube.cli.commands.jobs.job_runs import next_run
 from cube.cli.commands.jobs.plan_lose import note_risks
 from cube.cli.commands.jobs.run_directory import run_here
@@ -21,6 +21,7 @@ from cube.cli.commands.jobs.run_submission import (
     ask,
     ask_about_mistyped,
     ask_for_compose_data,
+    offer_upgrade,
     submission_of,
     submit,
 )
@@ -127,6 +128,8 @@ def run_command(
         prepare = functools.partial(_prepare, settings, files, read, new, again, yes=yes)
     consent = None if yes else functools.partial(ask, again=again)
     changed = submit(client, new, check_version, consent, prepare)
+    offer = functools.partial(offer_upgrade, client, new, changed.version, again, yes=yes)
+    changed = wait_for_upgrade(settings, changed, offer)
     if directory:
         note(directory)
     if detach:
@@ -282,6 +285,7 @@ def follow(
     `is_new` is False if the version existed before. Raise CommandError if the deployment or job
     fails.
     """
+    changed = wait_for_upgrade(settings, changed)
     settings.report.change(changed)
     view = client.job(changed.name)
     for warning in changed.warnings:

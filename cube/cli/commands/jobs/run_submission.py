@@ -288,6 +288,31 @@ def submit(
     return retry_on_conflict(read_and_write, expected)
 
 
+def offer_upgrade(
+    client: Client,
+    new: Submission,
+    version: int,
+    again: str,
+    action: str,
+    consequences: Sequence[str],
+    *,
+    yes: bool,
+) -> JobChanged:
+    """Ask whether to upgrade the job's database, and submit the job again with that consent."""
+    confirm(action, consequences, yes=yes, hint=again)
+    for line in consequences if yes else ():
+        note(clean(line))
+    return client.submit(
+        new.data,
+        new.content_type,
+        version,
+        new.format_,
+        new.origin,
+        project=new.project,
+        upgrade=True,
+    )
+
+
 def _check_version(client: Client, new: Submission, expected: int) -> None:
     """Raise CommandError unless the job is at the expected version.
 

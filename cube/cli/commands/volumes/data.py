@@ -235,7 +235,7 @@ def restore_consequences(plan: RestorePlan) -> list[str]:
 @volume_argument
 @yes_option
 def volume_undo(settings: Settings, name: str, yes: bool) -> None:
-    """Revert to the data that a volume had before its last restore, import or failover.
+    """Revert to the data that a volume had before its last restore, import, failover or upgrade.
 
     The tasks restart on the node that has that data. The current data is set aside in turn, so a
     second undo brings it back. VOLUME may also name any data that was set aside.

@@ -46,11 +46,13 @@ def starting(kind: str, name: str) -> Iterator[None]:
         raise
 
 
-def wait_for(settings: Settings, operation: OperationView, tasks: Sequence[str] = ()) -> None:
+def wait_for(
+    settings: Settings, operation: OperationView, tasks: Sequence[str] = (), *, expected: str = ""
+) -> OperationView:
     """Show progress until the operation is done and the named tasks run on the target node.
 
     There is no default timeout for the operation, because the cluster aborts operations that stall.
-    Raise CommandError if the operation fails or the wait times out.
+    Raise CommandError if the wait times out, or if the operation fails with any code but `expected`.
     """
     _ = settings.report  # start the JSON report's timer
     shown = display(settings)
@@ -58,7 +60,7 @@ def wait_for(settings: Settings, operation: OperationView, tasks: Sequence[str] 
     deadline = None if settings.timeout_s is None else time.monotonic() + settings.timeout_s
     name = operation.volumes[0]
     try:
-        operation = _until_done(settings, shown, operation, deadline)
+        operation = _until_done(settings, shown, operation, deadline, expected)
         _until_running(settings, shown, operation, tasks, deadline)
     except KeyboardInterrupt:
         shown.interrupted()
@@ -81,10 +83,15 @@ def wait_for(settings: Settings, operation: OperationView, tasks: Sequence[str] 
         ) from None
     finally:
         shown.pause()
+    return operation
 
 
 def _until_done(
-    settings: Settings, shown: Display, operation: OperationView, deadline: float | None
+    settings: Settings,
+    shown: Display,
+    operation: OperationView,
+    deadline: float | None,
+    expected: str,
 ) -> OperationView:
     name = operation.volumes[0]
     is_lock_shown = False
@@ -95,7 +102,7 @@ def _until_done(
             note(LOCKED)
         shown.set_operations([operation])
         shown.update(())
-        if (failure := operation.failure) is not None:
+        if (failure := operation.failure) is not None and failure.code != expected:
             shown.pause()
             if operation.kind == "import":  # the volume may not exist
                 note("nothing was changed")

@@ -1,0 +1,232 @@
+"""The decisions and the shell scripts of a major upgrade. See cube.model.major_upgrades.
+
+The old server never runs on the volume itself, so the database can restart there at any moment. It
+gets a duplicate in the directory WORK of the new copy, where the new image's pg_dumpall reaches it
+through a socket.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+import shlex
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from cube.model.job import GroupSpec
+from cube.model.major_upgrades import HOME
+from cube.model.storage.anonymous import is_within
+from cube.model.storage.copies import MANIFEST
+from cube.postgres.core.scripts import SESSION_OPTIONS
+from cube.postgres.core.servers import path_in_volume
+
+WORK = ".cube-upgrade"
+WAL_BYTES = 256 << 20  # max_wal_size while the data is loaded
+DIRECTORIES_MAX = 20
+_PATH = r"[^\x00-\x1f]{0,1024}"
+_IMAGE = re.compile(
+    rf"postgres \(PostgreSQL\) (\d{{1,3}}).*\n(\d{{1,10}}:\d{{1,10}})\n(/{_PATH})\n"
+)
+_DIRECTORY = re.compile(rf"^(\d{{1,3}})\S* (\d{{1,15}}) \./?({_PATH})$", re.MULTILINE)
+
+
+class Image(NamedTuple):
+    """The server in a task. `owner` is the `UID:GID` that runs it, and `directory` is its PGDATA.
+
+    `path` is that directory's path in the database's volume, or None if it is elsewhere.
+    """
+
+    major: int
+    owner: str
+    directory: str
+    path: str | None
+
+    @property
+    def mount_point(self) -> str:
+        """Return where the volume should be mounted, as the official image's documentation says."""
+        return HOME if self.directory == f"{HOME}/{self.major}/docker" else self.directory
+
+
+class DataDirectory(NamedTuple):
+    major: int
+    tables_bytes: int
+    path: str  # in the volume
+
+
+def image_of(output: str, mounted_at: str) -> Image | None:
+    """Parse the output of DESCRIBE. Return None if the image is not like the official one."""
+    if (found := _IMAGE.match(output)) is None:
+        return None
+    directory = posixpath.normpath(found[3])
+    # The image may declare a VOLUME that hides a part of the database's volume.
+    mounts = output[found.end() :].split()
+    is_hidden = any(is_within(directory, [one]) for one in mounts if len(one) > len(mounted_at))
+    path = None if is_hidden else path_in_volume(directory, mounted_at)
+    return Image(int(found[1]), found[2], directory, path)
+
+
+def data_for(image: Image, output: str) -> DataDirectory | None:
+    """Parse the output of LOCATE. Return the directory that the image would use, or the newest."""
+    found = [
+        DataDirectory(int(major), int(size_kib) << 10, path)
+        for major, size_kib, path in _DIRECTORY.findall(output)
+    ]
+    return max(found, key=lambda one: (one.path == image.path, one.major), default=None)
+
+
+def changed_options(old: GroupSpec, new: GroupSpec) -> Sequence[str]:
+    """Return the new server's options as one argument, or nothing if it keeps the old server's."""
+    words = new.command
+    if words and posixpath.basename(words[0]) == "postgres":
+        words = words[1:]
+    is_plain = not words or words[0].startswith("-")
+    return [shlex.join(words)] if is_plain and new.command != old.command else []
+
+
+# In a helper container, with the current copy at $0/old and the new one at $0/new
+
+LOCATE = f"""
+cd "$0/old" || exit
+find . -maxdepth 5 -path '*/global/pg_control' | head -n {DIRECTORIES_MAX} | while read -r file; do
+    data=${{file%/global/*}}
+    [ ! -f "$data/PG_VERSION" ] ||
+        echo "$(head -c 4 "$data/PG_VERSION") $(du -sk "$data/base" | cut -f 1) $data"
+done
+"""
+# Duplicate the data directory $1, and give the user's own files to the new one, $2, whose owner is $3.
+DUPLICATE = f"""
+set -e
+for link in "$0/old/$1/pg_wal" "$0/old/$1"/pg_tblspc/*; do
+    [ ! -L "$link" ] || {{ echo 'its WAL or a tablespace is outside the data directory' >&2; exit 1; }}
+done
+cd "$0/new"
+mkdir {WORK}
+cp -a --reflink=auto "$0/old" {WORK}/volume
+mv "{WORK}/volume/$1" {WORK}/old
+if [ -n "$1" ]; then
+    cp -alf {WORK}/volume/. .
+    [ "${{1%/*}}" = "$1" ] || find "./${{1%/*}}" -maxdepth 0 -empty -delete
+fi
+mkdir -p "./$2"
+for path in {WORK}/old/* {WORK}/old/.[!.]*; do
+    case ${{path##*/}} in
+    *.conf) ;;
+    {MANIFEST}) cp -a "$path" .; continue ;;
+    base | global | pg_* | PG_VERSION | postmaster.* | backup_label* | tablespace_map*) continue ;;
+    current_logfiles | standby.opts | *.signal) continue ;;
+    esac
+    [ ! -e "$path" ] || cp -a "$path" "./$2"
+done
+rm -rf {WORK}/old/postmaster.pid {WORK}/volume
+echo 'local all all trust' >{WORK}/hba.conf
+chown -hR "$3" .
+chmod 700 {WORK} {WORK}/old "./$2"
+"""
+FINISH = f'rm -rf "$0/new/{WORK}" && sync -f "$0/new"'
+
+# In the two tasks
+
+DESCRIBE = """
+postgres --version 2>/dev/null || exit 0
+[ "$(id -u)" != 0 ] || user=postgres
+echo "$(id -u $user):$(id -g $user)"
+echo "$PGDATA"
+cut -d ' ' -f 2 /proc/mounts
+"""
+MEASURE = 'du -sk "$PGDATA/base" 2>/dev/null | cut -f 1'
+# Run the script $2 as the user $1, as the official image's entrypoint would.
+AS_OWNER = """
+owner=$1 script=$2
+shift 2
+[ -z "$POSTGRES_USER_FILE" ] || export POSTGRES_USER="$(cat "$POSTGRES_USER_FILE")"
+[ "$(id -u)" = 0 ] || exec sh -c "$script" sh "$@"
+exec "$(command -v su-exec || echo gosu)" "$owner" sh -c "$script" sh "$@"
+"""
+# No client reaches these servers, and they start no work of their own. FINISH flushes the copy.
+_OPTIONS = (
+    "-c listen_addresses= -c unix_socket_directories=$work -c hba_file=$work/hba.conf",
+    "-c logging_collector=off -c log_destination=stderr -c log_statement=none -c lc_messages=C",
+    "-c external_pid_file=/dev/null -c archive_mode=off -c synchronous_standby_names=",
+    "-c max_worker_processes=0 -c autovacuum=off -c huge_pages=off -c shared_buffers=128MB",
+    f"-c fsync=off -c full_page_writes=off -c max_wal_size={WAL_BYTES >> 20}MB",
+)
+_COUNTS = r"""
+select format('select %L || count(*) from only %s',
+    format('%s in database %I: ', oid::regclass, current_database()), oid::regclass)
+from pg_class
+where relkind = 'r' and relpersistence <> 't'
+    and (relnamespace::regnamespace::text not in ('pg_catalog', 'information_schema')
+        or relname = 'pg_largeobject_metadata')
+    and oid not in (select objid from pg_depend where classid = pg_class.tableoid and deptype = 'e')
+\gexec
+"""
+# Release 15.20 gives each column this option, which its own pg_dump omits. That of 18.6 would keep it,
+# and the server would then reject the dump.
+_HIDE_INTERNAL_OPTIONS = """
+update pg_attribute
+set attoptions = (select array_agg(o) from unnest(attoptions) o where o not like 'pg_attver=%')
+where attrelid >= 16384 and attoptions::text like '%pg_attver=%';
+"""
+# $1 is the directory WORK. The old server has port 1, and the new one port 2.
+_COMMON = f"""
+set -e
+work=$1
+unset PGHOSTADDR PGSERVICE
+export PGHOST="$work" PGUSER="${{POSTGRES_USER:-postgres}}" PGDATABASE=template1 LC_MESSAGES=C
+export PGOPTIONS='{SESSION_OPTIONS}'
+options=$(cut -s -d ' ' -f 2- "$work/old/postmaster.opts" 2>/dev/null) || true
+sql() {{ psql -XqAtw -v ON_ERROR_STOP=1 "$@"; }}
+# Start a server with port $1 in the directory $2. Only the first of its complaints names a bad setting.
+start() {{
+    pg_ctl start -s -w -t 86400 -D "$2" -l "$work/log$1" </dev/null >/dev/null 2>&1 \\
+        -o "$options -p $1 -D '$2' -c 'data_directory=$2' {" ".join(_OPTIONS)}" && return
+    while read -r line; do
+        case $line in *parameter* | *FATAL:* | *PANIC:*) echo "${{line#*:  }}" >&2; exit 1 ;; esac
+    done <"$work/log$1"
+    tail -n 1 "$work/log$1" >&2
+    exit 1
+}}
+"""
+START_OLD = f"""{_COMMON}
+printf %s "$options" >"$work/options"
+options="$options -c ssl=off"
+start 1 "$work/old"
+"""
+# $2, if given, replaces the old server's options. Print the tables whose numbers of rows differ.
+TRANSFER = f"""{_COMMON}
+options=${{2-$(cat "$work/options")}}
+template() {{ sql -p 1 -c "select $1 from pg_database where datname = 'template0'"; }}
+# Run the standard input in each database of the server with port $1.
+everywhere() {{
+    cat >"$work/query"
+    while IFS= read -r name; do PGDATABASE=$name sql -p "$1" <"$work/query"; done <"$work/databases"
+}}
+if ! id -un >/dev/null 2>&1; then  # initdb needs a name for the user
+    echo "postgres:x:$(id -u):$(id -g)::/:/bin/false" >"$work/passwd"
+    export NSS_WRAPPER_PASSWD="$work/passwd" NSS_WRAPPER_GROUP=/etc/group LD_PRELOAD=libnss_wrapper.so
+fi
+sql -p 1 -c "select datname from pg_database where datname <> 'template0'" >"$work/databases"
+everywhere 1 >"$work/rows1" <<'END'{_COUNTS}{_HIDE_INTERNAL_OPTIONS}END
+PGUSER=$(sql -p 1 -c 'select rolname from pg_roles where oid = 10')
+role=$(sql -p 1 -c 'select quote_ident(current_user)')
+eval "set -- $POSTGRES_INITDB_ARGS"
+initdb --data-checksums "$@" -N -A trust -D "$work/new" -U "$PGUSER" >/dev/null \\
+    -E "$(template 'pg_encoding_to_char(encoding)')" \\
+    --lc-collate "$(template datcollate)" --lc-ctype "$(template datctype)"
+for path in "$work"/new/*; do [ -e "$PGDATA/${{path##*/}}" ] || mv "$path" "$PGDATA"; done
+start 2 "$PGDATA"
+# Without --clean, the databases postgres and template1 would lose their settings and privileges.
+{{ pg_dumpall -w -p 1 --clean --if-exists --no-sync && : >"$work/dumped"; }} | {{
+    while IFS= read -r line && [ "$line" != "CREATE ROLE $role;" ]; do
+        [ "$line" = "DROP ROLE IF EXISTS $role;" ] || printf '%s\\n' "$line"
+    done
+    cat
+}} | sql -p 2 -d postgres -v VERBOSITY=terse >/dev/null
+[ -e "$work/dumped" ]
+everywhere 2 >"$work/rows2" <<'END'{_COUNTS}END
+vacuumdb -q -w -p 2 --all --analyze-only
+pg_ctl stop -s -w -t 86400 -m fast
+rm -f "$PGDATA/postmaster.opts"
+LC_ALL=C sort "$work/rows1" "$work/rows2" | uniq -u | head -n 2
+"""
+STOP_OLD = 'pg_ctl stop -s -w -m immediate -D "$1/old"'

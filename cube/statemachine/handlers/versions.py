@@ -1,0 +1,70 @@
+"""Check and store a new version of an existing job."""
+
+from __future__ import annotations
+
+import msgspec
+
+from cube.model.cluster import Job, JobVersion
+from cube.model.outcome import JobAccepted, Rejected
+from cube.statemachine.draft import Draft
+from cube.statemachine.handlers import (
+    cycles,
+    deployments,
+    images,
+    network,
+    repositories,
+    runs,
+    sites,
+    standby_options,
+)
+from cube.statemachine.handlers.volumes import follow_spec, moved_volumes
+
+
+def is_same(entry: JobVersion, other: JobVersion) -> bool:
+    """Return True if both job versions would run identical tasks."""
+    return images.pins_of(entry) == images.pins_of(other) and (
+        (entry.spec, entry.generation, entry.uses) == (other.spec, other.generation, other.uses)
+        and entry.group_restarts == other.group_restarts
+    )
+
+
+def refusal(draft: Draft, job: Job, wanted: JobVersion) -> Rejected | None:
+    """Return why `wanted` cannot become the job's newest version, or None if it can."""
+    spec = wanted.spec
+    spelling = spec.spelling(wanted.format)
+    return (
+        cycles.refusal(draft, spec)
+        or network.refusal(draft, spec, spelling)
+        or sites.refusal(draft, spec, spelling)
+        or standby_options.job_refusal(draft, job, spec, spelling)
+        or moved_volumes(draft, job, spec, deployments.last_stable(job))
+    )
+
+
+def commit(
+    draft: Draft,
+    job: Job,
+    wanted: JobVersion,
+    kind: str,
+    *,
+    may_restore_groups: bool = False,
+    is_rollback: bool = False,
+    may_go_back: bool = True,
+) -> JobAccepted:
+    """Make `wanted` the job's newest version, start the job, and emit an event of this kind."""
+    before = job
+    if is_same(wanted, job.versions[-1]):
+        job = deployments.reopen(draft, msgspec.structs.replace(job, stopped=False))
+    else:
+        job = deployments.add_version(
+            draft,
+            job,
+            msgspec.structs.replace(wanted, reason=""),
+            may_restore_groups=may_restore_groups,
+            is_rollback=is_rollback,
+            may_go_back=may_go_back,
+        )
+    draft.put_job(runs.sync_schedule(draft, before, job), kind)
+    follow_spec(draft, job)
+    repositories.remove_old_bundles(draft, job.name)
+    return JobAccepted(job.id, job.name, job.version, changed=True, created=False)

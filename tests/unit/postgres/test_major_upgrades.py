@@ -1,0 +1,224 @@
+"""Tests for the state machine's part in major upgrades, and for reading what containers print."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from cube.model import commands as c
+from cube.model.cluster import Job
+from cube.model.deployment import DeploymentAction
+from cube.model.ids import JobId
+from cube.model.job import VERSIONS_MAX, JobSpec, MountSpec, MountType, VolumeOptions
+from cube.model.outcome import JobAccepted, Outcome, Rejected
+from cube.model.storage.operations import OperationKind, StartVolumeOperation
+from cube.model.storage.volumes import written_by
+from cube.postgres.core.upgrades import changed_options, data_for, image_of
+from cube.volumes.core.leftovers import leftovers
+from tests.support.builders import group
+from tests.support.failovers import StandbyCluster, database
+from tests.support.volume_operations import advance, data_on, start
+
+HOME = "/var/lib/postgresql"
+
+
+def server(image: str, target: str = f"{HOME}/data", name: str = "data", **more: Any) -> JobSpec:
+    mounts = MountSpec(MountType.VOLUME, target, name), MountSpec(MountType.VOLUME, "/logs", "logs")
+    return database(name, options=VolumeOptions(), image=image, mounts=mounts, **more)
+
+
+class Upgrading(StandbyCluster):
+    def __init__(self, spec: JobSpec | None = None) -> None:
+        super().__init__(spec or server("postgres:15"), target="")
+
+    @property
+    def db(self) -> Job:
+        return self.state.jobs[self.state.job_names["db"]]
+
+    @property
+    def image(self) -> str:
+        return self.db.spec.groups["g"].image
+
+    def deploy(self, spec: JobSpec, new_major: c.NewMajor = c.NewMajor.UPGRADE) -> Outcome:
+        return self.do(c.SubmitJob(spec, JobId("unused"), new_major=new_major))
+
+    def upgrade(self, *steps: str, new_major: c.NewMajor = c.NewMajor.UPGRADE) -> str:
+        accepted = self.deploy(server("postgres:18", HOME), new_major)
+        assert isinstance(accepted, JobAccepted)
+        for step in steps:
+            advance(self, step, accepted.operation_id)
+        return accepted.operation_id
+
+    def undo(self, id_: str) -> None:
+        request = StartVolumeOperation(
+            id=id_,
+            kind=OperationKind.UNDO,
+            names=("data",),
+            source=self.node("a"),
+            target=self.node("a"),
+            set_aside=self.state.storage.set_aside[-1].engine_name,
+        )
+        self.do(request)
+        advance(self, "done", id_)
+        self.roll()
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_checked"),
+    [
+        (server("postgres:15"), server("postgres:17"), True),
+        (server("postgres:17"), server("postgres:15"), True),
+        (server("postgres:15"), server("postgres:latest"), True),
+        (server("own:1", "/d", env={"PGDATA": "/d/pg"}), server("own:2", "/d"), True),
+        (server("postgres:15.4"), server("postgres:15.10-alpine"), False),
+        (server("own:1"), server("own:1", env={"A": "b"}), False),
+        (server("postgres:15"), server("postgres:18", HOME, "other"), False),
+        (server("postgres:15", "/dumps"), server("postgres:18", "/dumps"), False),
+        (server("postgres:15"), server("pgautoupgrade/pgautoupgrade:18-alpine"), False),
+    ],
+)
+def test_version_waits_only_if_its_database_may_get_another_major(
+    old: JobSpec, new: JobSpec, is_checked: bool
+) -> None:
+    cluster = Upgrading(old)
+    cluster.deploy(new)
+    assert cluster.db.spec == (old if is_checked else new)
+    assert bool(cluster.state.storage.active()) == is_checked
+
+
+def test_check_that_needs_no_upgrade_deploys_as_usual_and_leaves_nothing_behind() -> None:
+    cluster = Upgrading()
+    id_ = cluster.upgrade("done")
+    assert (cluster.image, data_on(cluster, "a").copy_id) == ("postgres:18", "")
+    assert cluster.db.deployments[-1].may_go_back
+    assert not any(task.live and task.is_upgrade for task in cluster.state.tasks.values())
+    assert [one.operation_id for one in leftovers(cluster.state, cluster.node("a"), 0)] == [id_]
+
+
+def test_database_is_not_stopped_without_consent() -> None:
+    cluster = Upgrading()
+    cluster.upgrade("holding", new_major=c.NewMajor.REFUSE)
+    assert not cluster.state.storage.active()
+
+
+def test_tasks_of_an_upgrade_can_write_only_to_the_new_copy() -> None:
+    cluster = Upgrading()
+    id_ = cluster.upgrade("holding")
+    groups = [cluster.state.group_of(one) for one in cluster.state.tasks.values() if one.is_upgrade]
+    assert {one.image: written_by(one) for one in groups if one} == {
+        "postgres:15": (f"data.cube-{id_}",),
+        "postgres:18": (f"data.cube-{id_}",),
+    }
+
+
+def test_failed_deployment_is_not_rolled_back_onto_upgraded_data() -> None:
+    cluster = Upgrading()
+    id_ = cluster.upgrade("holding", "done")
+    cluster.do(c.SteerDeployment("db", cluster.db.version, DeploymentAction.FAIL))
+    assert (cluster.image, data_on(cluster, "a").copy_id) == ("postgres:18", id_)
+
+
+def test_undo_switches_the_image_both_ways_even_after_many_deploys() -> None:
+    cluster = Upgrading()
+    id_ = cluster.upgrade("holding", "done")
+    for number in range(VERSIONS_MAX + 1):
+        cluster.deploy(server(f"postgres:18.{number}", HOME))
+        cluster.roll()
+    cluster.undo("undone")
+    assert (cluster.image, data_on(cluster, "a").copy_id) == ("postgres:15", "")
+    cluster.undo("redone")
+    assert (cluster.image, data_on(cluster, "a").copy_id) == (f"postgres:18.{VERSIONS_MAX}", id_)
+
+
+@pytest.mark.parametrize("command", [c.StopJob("db"), c.DeleteJob("db")])
+def test_upgrade_does_not_revive_its_job(command: c.Body) -> None:
+    cluster = Upgrading()
+    id_ = cluster.upgrade("holding")
+    cluster.do(command)
+    advance(cluster, "done", id_)
+    assert (cluster.result, data_on(cluster, "a").copy_id) == ("cancelled", "")
+
+
+@pytest.mark.parametrize("image", ["postgres:15", "postgres:15.9"])
+def test_later_deploy_cancels_a_check_but_not_an_upgrade(image: str) -> None:
+    cluster = Upgrading()
+    cluster.upgrade()
+    cluster.deploy(server(image))
+    assert (cluster.result, cluster.image) == ("cancelled", image)
+    cluster.upgrade("holding")
+    assert isinstance(cluster.deploy(server(image)), Rejected)
+
+
+def test_move_may_start_during_a_check_and_then_rules_out_the_upgrade() -> None:
+    cluster = Upgrading()
+    id_ = cluster.upgrade()
+    assert not isinstance(start(cluster, "move", "a", "b", ("data", "logs")), Rejected)
+    advance(cluster, "holding", id_)
+    assert cluster.result == "refused"
+
+
+def test_dead_node_blocks_only_a_deploy_whose_tag_names_another_major() -> None:
+    cluster = Upgrading()
+    cluster.down("a")
+    assert isinstance(cluster.deploy(server("postgres:18")), Rejected)
+    cluster.deploy(server("own:2"))
+    assert cluster.image == "own:2"
+
+
+@pytest.mark.parametrize(
+    ("directory", "mounts", "path", "advised"),
+    [
+        (f"{HOME}/18/docker", [HOME], "18/docker", HOME),
+        (f"{HOME}/18/docker", [f"{HOME}/data", HOME], None, HOME),
+        (f"{HOME}/data/", [f"{HOME}/data"], "", f"{HOME}/data"),
+        (f"{HOME}/data", [HOME, f"{HOME}/data"], None, f"{HOME}/data"),
+        ("/data/../etc", ["/data"], None, "/etc"),
+    ],
+)
+def test_data_directory_must_be_in_the_first_mount(
+    directory: str, mounts: list[str], path: str | None, advised: str
+) -> None:
+    lines = (
+        "postgres (PostgreSQL) 18.1 (Debian 18.1-1.pgdg13+2)",
+        "999:999",
+        directory,
+        "/",
+        *mounts,
+    )
+    image = image_of("\n".join(lines), mounts[0])
+    assert image is not None
+    assert (image.major, image.path, image.mount_point) == (18, path, advised)
+
+
+@pytest.mark.parametrize(
+    ("listing", "major"),
+    [
+        ("", None),
+        ("9.6 100 .", 9),
+        ("17 100 ./17/docker\n16 100 ./16/docker", 17),
+        ("19 100 ./trial\n18 100 ./18/docker", 18),
+    ],
+)
+def test_image_is_compared_with_its_own_directory_or_the_newest(
+    listing: str, major: int | None
+) -> None:
+    image = image_of(f"postgres (PostgreSQL) 18beta1\n70:70\n{HOME}/18/docker\n/", HOME)
+    assert image is not None
+    data = data_for(image, listing)
+    assert (data and data.major) == major
+
+
+@pytest.mark.parametrize(
+    ("command", "options"),
+    [
+        (("-c", "old=1"), []),
+        ((), [""]),
+        (("postgres", "-c", "a=b c"), ["-c 'a=b c'"]),
+        (("sh", "-c", "exec postgres"), []),
+    ],
+)
+def test_new_server_gets_the_options_of_a_changed_command(
+    command: tuple[str, ...], options: list[str]
+) -> None:
+    assert changed_options(group(command=("-c", "old=1")), group(command=command)) == options
