@@ -78,7 +78,7 @@ class NodeDatabases:
             states=self.states,
             clock=self.clock,
             propose=self.propose,
-            probe=lambda task: ShellProbe(self._shell(task)),
+            probe=lambda task: ShellProbe(self.shell(task)),
             supervisor=self.supervisor,
         )
         self.home = HomeLoop(

@@ -145,8 +145,8 @@ class Upgrade:
         await run(old, upgrades.START_OLD)
         reporting = asyncio.create_task(self._report(new.shell, data.tables_bytes))
         try:
-            if differences := await run(new, upgrades.TRANSFER, *options):
-                raise VolumeFailed(FailureCode.ROWS_DIFFER, new.shell.cause(differences))
+            if table := await run(new, upgrades.TRANSFER, *options):
+                raise VolumeFailed(FailureCode.ROWS_DIFFER, new.shell.cause(table))
         finally:
             reporting.cancel()
         await run(old, upgrades.STOP_OLD)

@@ -131,7 +131,7 @@ _TEXTS = {
         "version rejects, and deploy again",
     ),
     FailureCode.ROWS_DIFFER: (
-        "the two copies have different numbers of rows: {detail}",
+        "table {detail} has a different number of rows in the new copy",
         "check that table with pg_dump, and deploy again",
     ),
     FailureCode.REFUSED: ("{detail}", "{again}"),

@@ -128,7 +128,7 @@ class FailureCode(enum.StrEnum):
     MOUNT_POINT = "mount_point"  # the path at which the new image needs the volume
     TASK_FAILED = "task_failed"  # the message of the one-off that did not start
     DUMP = "dump"  # the output of one of PostgreSQL's programs
-    ROWS_DIFFER = "rows_differ"  # a table, with its two numbers of rows
+    ROWS_DIFFER = "rows_differ"  # the table and its database
     REFUSED = "refused"  # why the state machine did not accept a step
     # The rest are for `standby = "postgres"`.
     NOT_POSTGRES = "not_postgres"  # the output of the shell or of psql

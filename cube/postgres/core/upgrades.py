@@ -151,8 +151,8 @@ _OPTIONS = (
     f"-c fsync=off -c full_page_writes=off -c max_wal_size={WAL_BYTES >> 20}MB",
 )
 _COUNTS = r"""
-select format('select %L || count(*) from only %s',
-    format('%s in database %I: ', oid::regclass, current_database()), oid::regclass)
+select format('select count(*), %L from only %s',
+    format('%s in database %I', oid::regclass, current_database()), oid::regclass)
 from pg_class
 where relkind = 'r' and relpersistence <> 't'
     and (relnamespace::regnamespace::text not in ('pg_catalog', 'information_schema')
@@ -160,12 +160,13 @@ where relkind = 'r' and relpersistence <> 't'
     and oid not in (select objid from pg_depend where classid = pg_class.tableoid and deptype = 'e')
 \gexec
 """
-# Release 15.20 gives each column this option, which its own pg_dump omits. That of 18.6 would keep it,
-# and the server would then reject the dump.
-_HIDE_INTERNAL_OPTIONS = """
-update pg_attribute
-set attoptions = (select array_agg(o) from unnest(attoptions) o where o not like 'pg_attver=%')
-where attrelid >= 16384 and attoptions::text like '%pg_attver=%';
+# Release 15.20 gives each column an option that its own pg_dump omits. That of 18.6 would keep it, and
+# its server would reject the dump. The old server needs the option, so only pg_dump's query is changed.
+_HIDE_INTERNAL_OPTIONS = r"""
+set session_replication_role = replica;
+select $$create function pg_catalog.array_to_string(text[], text) returns text strict language sql as
+    $f$select coalesce(string_agg(o, $2), '') from unnest($1) o where o !~ '^pg_attver='$f$ $$
+where exists (select from pg_attribute where attoptions::text like '%pg_attver=%') \gexec
 """
 # $1 is the directory WORK. The old server has port 1, and the new one port 2.
 _COMMON = f"""
@@ -192,7 +193,7 @@ printf %s "$options" >"$work/options"
 options="$options -c ssl=off"
 start 1 "$work/old"
 """
-# $2, if given, replaces the old server's options. Print the tables whose numbers of rows differ.
+# $2, if given, replaces the old server's options. Print a table whose number of rows differs, if any.
 TRANSFER = f"""{_COMMON}
 options=${{2-$(cat "$work/options")}}
 template() {{ sql -p 1 -c "select $1 from pg_database where datname = 'template0'"; }}
@@ -206,7 +207,7 @@ if ! id -un >/dev/null 2>&1; then  # initdb needs a name for the user
     export NSS_WRAPPER_PASSWD="$work/passwd" NSS_WRAPPER_GROUP=/etc/group LD_PRELOAD=libnss_wrapper.so
 fi
 sql -p 1 -c "select datname from pg_database where datname <> 'template0'" >"$work/databases"
-everywhere 1 >"$work/rows1" <<'END'{_COUNTS}{_HIDE_INTERNAL_OPTIONS}END
+everywhere 1 >"$work/rows1" <<'END'{_HIDE_INTERNAL_OPTIONS}{_COUNTS}END
 PGUSER=$(sql -p 1 -c 'select rolname from pg_roles where oid = 10')
 role=$(sql -p 1 -c 'select quote_ident(current_user)')
 eval "set -- $POSTGRES_INITDB_ARGS"
@@ -227,6 +228,6 @@ everywhere 2 >"$work/rows2" <<'END'{_COUNTS}END
 vacuumdb -q -w -p 2 --all --analyze-only
 pg_ctl stop -s -w -t 86400 -m fast
 rm -f "$PGDATA/postmaster.opts"
-LC_ALL=C sort "$work/rows1" "$work/rows2" | uniq -u | head -n 2
+LC_ALL=C sort "$work/rows1" "$work/rows2" | uniq -u | head -n 1 | cut -d '|' -f 2-
 """
 STOP_OLD = 'pg_ctl stop -s -w -m immediate -D "$1/old"'
