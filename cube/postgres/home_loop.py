@@ -18,6 +18,7 @@ from cube.model.cluster import ClusterState
 from cube.model.errors import VolumeFailed
 from cube.model.failovers import is_gone
 from cube.model.ids import NodeId
+from cube.model.lifecycle import NodeStatus
 from cube.model.standby_tasks import asks_for_stream, database_task, mount_point, standby_task
 from cube.model.storage.operations import FailureCode, VolumeFailure
 from cube.model.storage.standbys import Standby
@@ -183,7 +184,11 @@ class _Watch:
                 was_streaming = seen.is_streaming
                 self._loop.health.on_answer(self._standby_id, seen.position)
                 step = self._gate.next_step(
-                    seen, self._standby, now_ms(), may_join=self._may_join()
+                    seen,
+                    self._standby,
+                    now_ms(),
+                    may_join=self._may_join(),
+                    is_node_ready=self._is_target_ready(),
                 )
                 if step is Step.STOP:
                     await self._stay_stopped()
@@ -212,6 +217,10 @@ class _Watch:
             while not await self._release():  # noqa: ASYNC110
                 await asyncio.sleep(RETRY_S)
 
+    def _is_target_ready(self) -> bool:
+        node = self._standby and self._loop.states.state.nodes.get(self._standby.target)
+        return node is not None and node.status is NodeStatus.READY
+
     def _may_join(self) -> bool:
         standby = self._standby
         is_running = standby is not None and standby_task(self._loop.states.state, standby)
@@ -231,6 +240,18 @@ class _Watch:
                 await asyncio.sleep(RETRY_S)
             elif await self._release(has_waited=has_waited):
                 self._gate.on_released()
+                cause = self._cause(seen, name)
+                _log.warning("standby_released volume=%s cause=%r", self._name, cause)
+
+    def _cause(self, seen: Replication, name: str) -> str:
+        """Say why commits no longer wait for the standby."""
+        if seen.waits_for != name:
+            return "the standby or synchronous_standby_names has changed"
+        if self._refusal is not None:
+            return self._refusal.code.value
+        if seen.flushed is None or not self._may_join():
+            return "it is not connected"
+        return f"it is silent or too slow, and {seen.position - seen.flushed} bytes behind"
 
     async def _inspect(self) -> None:
         """Check the server's settings, and prepare it for the standby if they are safe."""
@@ -280,6 +301,7 @@ class _Watch:
         except VolumeFailed as error:
             _log.info("commits_not_released volume=%s cause=%r", self._name, str(error))
             return False
+        _log.warning("standby_released volume=%s cause=%r", self._name, "the agent cannot log in")
         return True
 
     async def _tidy(self, seen: Replication, name: str) -> None:

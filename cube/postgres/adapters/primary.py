@@ -169,9 +169,9 @@ class Psql:
                 output += chunk
         return output.removesuffix(_END)
 
-    async def fetch(self, sql: str, type_: type[T]) -> T:
+    async def fetch(self, sql: str, type_: type[T], timeout_s: float = QUERY_TIMEOUT_S) -> T:
         """Return the result of a query that yields one JSON value. The type must bound it."""
-        output = await self.run(sql)
+        output = await self.run(sql, timeout_s)
         try:
             return msgspec.json.decode(output, type=type_)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:

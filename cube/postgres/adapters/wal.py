@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from cube.postgres.adapters.primary import ARCHIVER, Psql
+from cube.postgres.adapters.primary import ARCHIVER, QUERY_TIMEOUT_S, Psql
 from cube.postgres.core.archive import Position, TimeMs
+from cube.postgres.core.commits import WAIT_MS_MAX
 
 _NOW_MS = "floor(extract(epoch from clock_timestamp()) * 1000)::bigint"
 _POSITION = f"""
@@ -34,5 +35,5 @@ async def wal_position(psql: Psql) -> Position:
 
 async def commit_marker(psql: Psql) -> Position:
     """Commit an empty transaction, and return a position after it with a time before it."""
-    at_ms = await psql.fetch(_COMMIT, TimeMs)
+    at_ms = await psql.fetch(_COMMIT, TimeMs, QUERY_TIMEOUT_S + WAIT_MS_MAX / 1000)
     return replace(await wal_position(psql), at_ms=at_ms)

@@ -31,6 +31,12 @@ from cube.model.storage.standbys import Standby
 
 PREFIX = "cube_standby_"  # of the names of Cube's standbys and of their replication slots
 STALL_MS = 3_000  # how long commits wait for a standby that does not answer
+# A standby says nothing while it flushes, which takes longer for a bulk of WAL.
+BULK_BYTES = 4 << 20
+BULK_STALL_MS = 10_000
+# Commits wait for a standby that is this fast, and on course to receive their WAL within this time.
+PACE_BYTES_PER_MS_MIN = 256
+WAIT_MS_MAX = 120_000
 CLOSE_MS = 1_000  # a standby may join once it is at most this far behind
 CUT_OFF_MS = 30_000  # how long a server runs with neither its standby nor an accepted release
 REJOIN_MS = 5_000  # keeps a slow standby from stalling commits all the time
@@ -75,6 +81,14 @@ class _Phase(enum.Enum):
     RELEASED = enum.auto()
 
 
+class _Mark(NamedTuple):
+    """A position that the standby has yet to confirm, and what it had confirmed at that time."""
+
+    position: int
+    flushed: int
+    at_ms: int
+
+
 class Gate:
     """The home's part in the rules, for one run of a server and one standby or none.
 
@@ -85,15 +99,26 @@ class Gate:
         self.round = 0  # the round of the current attempt to join
         self._phase = _Phase.IDLE
         self._goal = 0  # the position that a joining standby must reach
-        self._mark: tuple[int, int] | None = None  # a position that it has yet to confirm, and when
+        self._mark: _Mark | None = None
+        self._flushed = 0
+        self._advanced_ms = 0  # when the standby last confirmed more, or had confirmed the mark
         self._join_at_ms = 0
         self._releasing_ms: tuple[int, int] | None = None  # a stall's first and last proposals
 
     def next_step(
-        self, seen: Replication, standby: Standby | None, now_ms: int, *, may_join: bool
+        self,
+        seen: Replication,
+        standby: Standby | None,
+        now_ms: int,
+        *,
+        may_join: bool,
+        is_node_ready: bool = False,
     ) -> Step:
-        """Return what to do. `may_join` is False if the standby is known not to work."""
-        is_close, is_stalled = self._measure(seen, now_ms)
+        """Return what to do. `may_join` is False if the standby is known not to work.
+
+        `is_node_ready` is True while the leader hears from the standby's node.
+        """
+        is_close, is_stalled = self._measure(seen, now_ms, is_node_ready=is_node_ready)
         if not is_stalled or self._phase is _Phase.RELEASED:
             self._releasing_ms = None
         if self._phase is _Phase.RELEASED:
@@ -135,16 +160,23 @@ class Gate:
             return Step.PROPOSE_IN_SYNC
         return Step.WAIT
 
-    def _measure(self, seen: Replication, now_ms: int) -> tuple[bool, bool]:
-        """Return whether the standby is close behind, and whether it has stalled."""
-        if self._mark is None:
-            self._mark = seen.position, now_ms
-            return False, False
-        position, at_ms = self._mark
-        if seen.flushed is None or seen.flushed < position:
-            return False, now_ms - at_ms >= STALL_MS
-        self._mark = seen.position, now_ms
-        return seen.is_streaming and now_ms - at_ms <= CLOSE_MS, False
+    def _measure(self, seen: Replication, now_ms: int, *, is_node_ready: bool) -> tuple[bool, bool]:
+        """Return whether the standby is close behind, and whether it has stalled or trickles."""
+        mark = self._mark
+        if mark is None or (seen.flushed is not None and seen.flushed >= mark.position):
+            self._flushed = seen.position if seen.flushed is None else seen.flushed
+            self._advanced_ms = now_ms
+            self._mark = _Mark(seen.position, self._flushed, now_ms)
+            return mark is not None and seen.is_streaming and now_ms - mark.at_ms <= CLOSE_MS, False
+        if seen.flushed is not None and seen.flushed > self._flushed:
+            self._flushed = seen.flushed
+            self._advanced_ms = now_ms
+        pace = max(PACE_BYTES_PER_MS_MIN, (mark.position - mark.flushed) // WAIT_MS_MAX)
+        on_pace_until_ms = mark.at_ms + (self._flushed - mark.flushed) // pace
+        is_bulk = seen.position - mark.flushed >= BULK_BYTES
+        may_be_flushing = is_bulk and is_node_ready and seen.flushed is not None
+        stall_ms = BULK_STALL_MS if may_be_flushing else STALL_MS
+        return False, now_ms - min(self._advanced_ms, on_pace_until_ms) >= stall_ms
 
     def on_checkpointed(self) -> None:
         """Note that the checkpoints of the last CHECKPOINT step are done. Call this between polls."""

@@ -6,7 +6,7 @@ They use only PostgreSQL's programs and those that both BusyBox and coreutils ha
 from __future__ import annotations
 
 from cube.model.storage.streams import LAST_ERROR, LOG_PIPE, RUN_DIRECTORY
-from cube.postgres.core.commits import PREFIX
+from cube.postgres.core.commits import BULK_STALL_MS, PREFIX
 
 ROLE = "cube_standby"
 STARTING = 75  # the exit code while the server does not accept TCP connections yet
@@ -175,7 +175,8 @@ _OPTIONS = (
     f"-c listen_addresses= -c unix_socket_directories={RUN_DIRECTORY} -c ssl=off",
     "-c logging_collector=off -c external_pid_file=/dev/null",
     PLAIN_RECOVERY,
-    "-c wal_retrieve_retry_interval=500 -c wal_receiver_timeout=5s",
+    "-c wal_retrieve_retry_interval=500 -c wal_receiver_status_interval=10s",
+    f"-c wal_receiver_timeout={BULK_STALL_MS}",  # its own flushes count as the primary's silence
     "-c primary_slot_name=$name -c 'primary_conninfo=$login options=$timeout application_name=$name'",
 )
 _SERVER_FILES = (

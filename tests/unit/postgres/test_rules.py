@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
@@ -108,6 +109,43 @@ def test_old_copy_is_reused_only_as_far_as_it_shares_the_history(
 ) -> None:
     source = Source("7", 3, {1: 0x40000A0, 2: 0x90000A0}, "0000000000000008", 1 << 30)
     assert refill_of(copy, source) is expected
+
+
+MB = 1_000_000
+
+
+@pytest.mark.parametrize(
+    ("written", "flushed_at", "is_node_ready", "released_s"),
+    [
+        pytest.param(16 * MB, lambda s: s * MB // 2, True, None, id="segment on a slow link"),
+        pytest.param(1000 * MB, lambda s: s * 10 * MB, True, None, id="huge transaction"),
+        pytest.param(100 * MB, lambda s: s // 8 * 16 * MB, True, None, id="slow flushes"),
+        pytest.param(1_000, lambda _: 0, True, 3, id="silent"),
+        pytest.param(100 * MB, lambda _: None, True, 3, id="disconnected"),
+        pytest.param(900 * MB, lambda s: min(s, 20) * 40 * MB, False, 23, id="dies midway"),
+        pytest.param(900 * MB, lambda s: min(s, 20) * 40 * MB, True, 30, id="hangs midway"),
+        pytest.param(MB, lambda s: s * 10_000, True, 4, id="trickles"),
+        pytest.param(16 * MB, lambda s: s * 10_000, True, 11, id="trickles in a bulk load"),
+        pytest.param(3000 * MB, lambda s: s * MB, True, 11, id="would take 50 minutes"),
+    ],
+)
+def test_commits_wait_for_a_standby_as_long_as_it_keeps_a_useful_pace(
+    written: int,
+    flushed_at: Callable[[int], int | None],
+    is_node_ready: bool,
+    released_s: int | None,
+) -> None:
+    standby = Streaming().standby
+    gate = Gate()
+
+    def is_released(now_s: int) -> bool:
+        seen = Replication(standby_name(standby.id), written, flushed_at(now_s))
+        step = gate.next_step(
+            seen, standby, now_s * 1000, may_join=True, is_node_ready=is_node_ready
+        )
+        return step is Step.PROPOSE_RELEASE
+
+    assert next(filter(is_released, range(300)), None) == released_s
 
 
 def test_frozen_agent_looks_again_before_it_stops_the_database() -> None:
