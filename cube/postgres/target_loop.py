@@ -202,8 +202,9 @@ class TargetLoop:
         source = await replica.reserve()
         if (number := await self._give_up_copy(standby)) is None:
             return
-        refill = refill_of(await replica.old_copy() if may_reuse else None, source)
-        if refill is Refill.REWIND and not await replica.rewind():
+        old = await replica.old_copy() if may_reuse else None
+        refill = refill_of(old, source)
+        if old and refill is Refill.REWIND and not await replica.rewind(old, source):
             refill = Refill.SEED
         if refill is Refill.SEED:
             await self._seed(standby, replica, source.size_bytes)

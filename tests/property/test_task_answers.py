@@ -82,6 +82,8 @@ Database cluster state: shut down
 Latest checkpoint location: 0/1000028
 Latest checkpoint's REDO WAL file: %b
 Latest checkpoint's TimeLineID: 1
+wal_log_hints setting: off
+Data page checksum version: 0
 """
 # What a sound container answers, by a part of the script or the query.
 HOME = {

@@ -258,7 +258,7 @@ class FakeReplica(_Exec):
         data.lineage, data.database, data.is_whole = primary.data.lineage, files, True
         self._world.cluster.counts[f"standby: {how}"] += 1
 
-    async def rewind(self) -> bool:
+    async def rewind(self, copy: OldCopy, source: Source) -> bool:
         try:
             await self._fetch(await self._overwrite(), "rewound")
         except VolumeFailed:

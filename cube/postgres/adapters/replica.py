@@ -76,12 +76,18 @@ class ShellReplica:
                 int(found["Latest checkpoint's TimeLineID"]),
                 wal_offset(found["Latest checkpoint location"]),
                 found["Latest checkpoint's REDO WAL file"],
+                found["wal_log_hints setting"] == "on"
+                or found["Data page checksum version"] != "0",
             )
         except (KeyError, ValueError):
             return None
 
-    async def rewind(self) -> bool:
+    async def rewind(self, copy: OldCopy, source: Source) -> bool:
         try:
+            if not copy.logs_hints:
+                high, low = divmod(source.forks[copy.timeline], 1 << 32)
+                fork = f"--timeline={copy.timeline} --start={high:X}/{low:X}"
+                await self._run(scripts.FORGET_HINTS, fork, COPY_TIMEOUT_S)
             await self._run(scripts.REWIND, timeout_s=COPY_TIMEOUT_S)
         except VolumeFailed as error:
             _log.info("standby_not_rewound cause=%r", str(error))

@@ -101,7 +101,7 @@ class Replica(Protocol):
 
     async def old_copy(self) -> OldCopy | None: ...
 
-    async def rewind(self) -> bool:
+    async def rewind(self, copy: OldCopy, source: Source) -> bool:
         """Undo what the copy has beyond the primary's history. If this fails, it must be erased."""
         ...
 

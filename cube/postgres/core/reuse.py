@@ -22,6 +22,7 @@ class OldCopy(NamedTuple):
     timeline: int
     checkpoint: int
     wal_file: str  # the file that holds the checkpoint
+    logs_hints: bool = True  # it ran with wal_log_hints or with checksums
 
 
 class Source(NamedTuple):
@@ -49,5 +50,7 @@ def refill_of(copy: OldCopy | None, source: Source) -> Refill:
     if copy.is_shut_down and (is_same_timeline or is_before_fork):
         has_wal = source.oldest_segment <= copy.wal_file[-_SEGMENT_CHARS:]
         return Refill.FOLLOW if has_wal else Refill.SEED
+    if not copy.logs_hints and copy.timeline not in source.forks:
+        return Refill.SEED  # see scripts.FORGET_HINTS
     # pg_rewind assumes that two servers on the same timeline have not diverged.
     return Refill.SEED if is_same_timeline else Refill.REWIND

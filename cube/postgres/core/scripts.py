@@ -16,6 +16,7 @@ FILES_MAX = 200
 FILE_BYTES_MAX = 1 << 20
 DEPTH_MAX = 4
 FREE_BYTES_MIN = 64 << 10  # some file systems refuse writes before they report no room at all
+CLOCK_MARGIN_S = 2  # a file's timestamp comes from a coarser clock than a commit's
 
 # Options of a connection override ALTER DATABASE and ALTER ROLE, and apply before its first
 # statement. With this search path, no name resolves to a user's function, operator, type or table.
@@ -292,6 +293,30 @@ ask "select convert_from(pg_read_binary_file('pg_wal/' || upper(lpad(to_hex(time
 """
 EXPLAIN = f"cat {LAST_ERROR} 2>/dev/null || echo 'its log gives no reason'"
 CONTROL_DATA = f"{_STANDBY}LC_ALL=C pg_controldata || true"
+# pg_rewind finds the changed pages in the copy's WAL, but wal_log_hints applies only from a server's
+# next start. Until then, a page can gain an unlogged hint about a commit that came after the fork.
+# Such a page is written after that commit, so removing every file that is as recent makes a rewind
+# safe: pg_rewind fetches those whole. $5 has pg_waldump's options for starting at the fork.
+FORGET_HINTS = f"""{_STANDBY}
+export LC_ALL=C TZ=UTC
+cd "$PGDATA"
+pg_waldump --version >/dev/null
+first=$(pg_waldump -p pg_wal -r Transaction $5 2>/dev/null | while read -r line; do
+    case ${{line#*desc: }} in COMMIT* | ABORT_PREPARED*) echo "${{line#*desc: *[T:] }}"; break ;; esac
+done)
+recent=
+if [ -n "$first" ]; then
+    first_s=$(date -d "${{first%%.*}}" +%s)
+    touch -d @$((first_s - {CLOCK_MARGIN_S})) $run/fork
+    recent=$(for file in base/[0-9]*/[0-9]* global/[0-9]*; do
+        [ "$file" -ot $run/fork ] || echo "$file"
+    done)
+fi
+# This finishes any crash recovery, and records the setting that pg_rewind asks for.
+rm -f postmaster.pid
+postgres --single -F -c wal_log_hints=on template1 </dev/null >&2
+echo "$recent" | while read -r file; do [ -z "$file" ] || rm -f "$file"; done
+"""
 # pg_rewind succeeds even if the primary lacks the WAL that the copy must replay next, as one that was
 # seeded after the fork does. The label begins with "START WAL LOCATION: 0/3000028 (file NAME)".
 REWIND = f"""{_STANDBY}

@@ -102,6 +102,11 @@ def old_copy(timeline: int, checkpoint: str, segment: int, *, is_shut_down: bool
             Refill.SEED,
             id="other database",
         ),
+        pytest.param(
+            old_copy(4, "0/A000028", 10, is_shut_down=True)._replace(logs_hints=False),
+            Refill.SEED,
+            id="unlogged hints since an unknown fork",
+        ),
     ],
 )
 def test_old_copy_is_reused_only_as_far_as_it_shares_the_history(
