@@ -33,6 +33,7 @@ OLDEST_LEVEL = 5
 SINCE: dict[str, int] = {
     "Checkout": 6,
     "ClosedPort": 6,
+    "Database.beside": 6,
     "Deployment.resumes": 6,
     "DeploymentStep.resumes": 6,
     "Failover.fault": 6,
@@ -59,6 +60,7 @@ SINCE: dict[str, int] = {
     "ReportVolumes.mounted": 6,
     "RestartJob.group": 6,
     "SeenVolume.identity": 6,
+    "SetAsideCopy.beside": 6,
     "SetAsideCopy.job_id": 6,
     "SetAsideCopy.job_version": 6,
     "SiteReport": 6,
@@ -80,6 +82,7 @@ SINCE: dict[str, int] = {
     "VolumeData.identity": 6,
     "VolumeData.is_suspicious": 6,
 }
+BESIDE_LEVEL = SINCE["Database.beside"]
 CHECKOUT_LEVEL = SINCE["Checkout"]
 LOCK_OUT_LEVEL = SINCE["LockOut"]
 NAMES_LEVEL = 6  # from then on, an anonymous volume's name is claimed like any other

@@ -55,6 +55,10 @@ class Promoter(Protocol):
         """Return True if the database has unlogged tables, which a promotion empties."""
         ...
 
+    async def would_lose_files(self, standby: Standby) -> bool:
+        """Return True if a running database's volume has files that only a copy would move."""
+        ...
+
     async def promote(self, standby: Standby) -> None:
         """Make the standby's copy ready for an ordinary task. The operation must be HOLDING."""
         ...

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import glob
 import hashlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
@@ -33,13 +34,15 @@ from cube.postgres.core.archive import Position
 from cube.postgres.core.commits import standby_name
 from cube.postgres.core.servers import backup_refusal, path_in_volume
 from cube.postgres.health_loop import HealthLoop
+from cube.postgres.core.servers import backup_refusal, depth_in_volume, path_in_volume
 from cube.postgres.home_loop import Hold, HomeLoop
 from cube.postgres.target_loop import TargetLoop
 from cube.trust.stored_values import StoredValues
 from cube.volumes.adapters.archives import unpack
 from cube.volumes.adapters.staging import EngineStaging
+from cube.volumes.adapters.tool_shell import output_of
 from cube.volumes.adapters.toolbox import VOLUMES, Tool, Toolbox, ToolMount
-from cube.volumes.core.moves import app_of_volume
+from cube.volumes.core.moves import app_of_volume, copy_limit_s
 from cube.volumes.core.tools import Purpose
 from cube.volumes.moves import check_space, pulling
 
@@ -52,6 +55,7 @@ class Connection(NamedTuple):
     primary: PsqlPrimary
     owner: str
     path: str
+    beside: str  # see Database
 
 
 @dataclass(kw_only=True)
@@ -116,6 +120,7 @@ class NodeDatabases:
         return PsqlPrimary(self.shell(task), mounted_at)
 
     def _replica(self, standby: Standby, database: Database, task: Task) -> ShellReplica:
+        mounted_at = mount_point(self.states.state, task, standby.names[0])
         return ShellReplica(
             self.shell(task),
             database,
@@ -123,6 +128,7 @@ class NodeDatabases:
             # The final dot rules out search domains, in which another job could have this name.
             host=f"{task.slot}.{task.group}.",
             password=self._password(standby.id),
+            depth=depth_in_volume(database.directory, mounted_at),
         )
 
     def _password(self, standby_id: str) -> str:
@@ -217,13 +223,16 @@ class NodeDatabases:
                 raise VolumeFailed(failure.code, failure.detail)
             else:
                 path = path_in_volume(server.directory, mounted_at) or ""
-                yield Connection(primary, server.owner, path)
+                yield Connection(primary, server.owner, path, server.beside)
         finally:
             await primary.close()
 
     async def _fill(self, connection: Connection, name: str, volume: str) -> StagedCopy:
         primary = connection.primary
-        await check_space(self.disk(), await primary.size_bytes())
+        current = self.states.state.storage.data_of(self.node_id, name).engine_name
+        whole = await self.disk().usage(current) if connection.beside else None
+        size_bytes = whole.size_bytes if whole else await primary.size_bytes()
+        await check_space(self.disk(), size_bytes)
         at_ms = self.clock.now_ms()
         before = await wal_position(primary.psql)
         standby = self.states.state.storage.standby_of(self.node_id, name)
@@ -233,9 +242,22 @@ class NodeDatabases:
         tags = self._archive_tags(name, before, await wal_position(primary.psql))
         await self._run_tool(scripts.ARRANGE, volume, connection.path, connection.owner)
         await self.detach(volume)
+        if connection.path:
+            await self._add_beside(current, volume, connection.path, size_bytes)
         usage = await self.disk().usage(volume)
         sizes = {name: usage.size_bytes if usage else 0}
         return StagedCopy(volumes={name: volume}, sizes=sizes, at_ms=at_ms, freeze_ms=0, tags=tags)
+
+    async def _add_beside(self, source: str, target: str, path: str, size_bytes: int) -> None:
+        """Copy what a Docker volume has outside the data directory `path` into its base backup."""
+        pattern = f"/{glob.escape(path)}"
+        tool = Tool(
+            purpose=Purpose.COPY_BESIDE,
+            argv=("sh", "-c", scripts.ADD_BESIDE, f"{VOLUMES}/new", f"{VOLUMES}/data", pattern),
+            mounts=(ToolMount(source, "data"), ToolMount(target, "new", is_writable=True)),
+            programs=("rsync",),
+        )
+        output_of(await self.toolbox().run(tool, timeout_s=copy_limit_s(size_bytes)))
 
     def _archive_tags(self, name: str, before: Position, after: Position) -> tuple[str, ...]:
         """Return the tags that let a restore replay archived WAL on top of a base backup."""

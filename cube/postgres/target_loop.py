@@ -254,6 +254,14 @@ class TargetLoop:
         # A server with a fault cannot stop cleanly, which empties them anyway.
         return not standby.fault and await (await self._started(standby)).has_unlogged_tables()
 
+    async def would_lose_files(self, standby: Standby) -> bool:
+        if self._primary_task(standby) is None:
+            return False  # its disk may be at fault, and the old copy keeps the files
+        try:  # the home's last look may be a few seconds old
+            return await (await self._started(standby)).lacks_files()
+        except VolumeFailed:
+            return bool(standby.beside)
+
     async def promote(self, standby: Standby) -> None:
         await self._workers.wait_until_ended(standby.id)
         assert standby.copy is not None

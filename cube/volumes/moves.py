@@ -113,6 +113,8 @@ class MoveRunner:
         standby = here(operation.state)
         if standby is None or not standby.in_sync or await promoter().would_lose_tables(standby):
             return False
+        if await promoter().would_lose_files(standby):
+            return False
         await pull_images(self._pull_image, operation.state, find_set(operation.state, request))
         while self._must_wait(operation):  # noqa: ASYNC110 - it depends on the time too
             await asyncio.sleep(HOLD_CHECK_INTERVAL_S)

@@ -282,6 +282,9 @@ class FakeReplica(_Exec):
         await self._run()
         return False
 
+    async def lacks_files(self) -> bool:
+        return False
+
     async def promote(self) -> None:
         (volume,) = mounted(await self._run())
         self._world.on_step("promoting", volume)

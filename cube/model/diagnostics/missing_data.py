@@ -85,7 +85,7 @@ def missing_data_warnings(state: ClusterState) -> list[WarningText]:
     strays = (
         copy
         for copy in state.storage.set_aside
-        if copy.reason is SetAsideReason.STRAY and copy.node_id in state.nodes
+        if (copy.beside or copy.reason is SetAsideReason.STRAY) and copy.node_id in state.nodes
     )
     return [*sorted(warnings), *(_describe_stray(state, copy) for copy in strays)][:WARNINGS_MAX]
 
@@ -122,9 +122,14 @@ def _describe_emptied(state: ClusterState, data: VolumeData) -> WarningText:
 
 def _describe_stray(state: ClusterState, copy: SetAsideCopy) -> WarningText:
     node = state.name_of_node(copy.node_id)
+    what = f"a task was replaced, and the data it wrote to {copy.name}"
+    if copy.beside:
+        what = (
+            f"the standby of {copy.name} took over without the files beside the data directory, "
+            f"such as {copy.beside}; the copy that has them"
+        )
     return WarningText(
-        f"a task was replaced, and the data it wrote to {copy.name} was set aside on "
-        f"{node} at {format_time(copy.at_ms)}",
+        f"{what} was set aside on {node} at {format_time(copy.at_ms)}",
         f"read it with cube volume export {copy.reference} "
         f"PATH, or delete it with cube volume rm {copy.reference} --node {node}",
     )

@@ -146,12 +146,13 @@ _TEXTS = {
     ),
     FailureCode.UNSAFE_SETTING: (
         "a standby cannot replicate every commit when the database uses {detail}",
-        "restore PostgreSQL's default for that setting; pg_hba.conf must also be writable",
+        "restore PostgreSQL's default for that setting; a read-only pg_hba.conf must begin with "
+        "`host replication,all cube_standby all scram-sha-256`",
     ),
     FailureCode.DATA_OUTSIDE: (
         "the standby would not include {detail}",
-        "store the whole data directory, and nothing else, in volume {name}, or set standby to an "
-        "interval",
+        "store all of the service's data in volume {name}, without tablespaces or a linked pg_wal, "
+        "or set standby to an interval",
     ),
     FailureCode.OTHER_DATABASE: (
         "the server is running a new database (as happens with a new major version), but the "

@@ -270,10 +270,11 @@ class SetAsideCopy(msgspec.Struct, frozen=True, kw_only=True):
     is_reusable: bool = False
     job_id: JobId = JobId("")
     job_version: int = 0
+    beside: str = ""  # a path that the standby lacked when it took over; see Database
 
     @property
     def expires(self) -> bool:
-        return self.replaced_by is OperationKind.MOVE and not self.is_kept
+        return self.replaced_by is OperationKind.MOVE and not (self.is_kept or self.beside)
 
     @property
     def engine_name(self) -> str:

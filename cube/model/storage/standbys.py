@@ -112,6 +112,11 @@ class Standby(msgspec.Struct, frozen=True, kw_only=True):
         return second if self.copy is not None and self.copy.copy_id == first else first
 
     @property
+    def beside(self) -> str:
+        """Return a path in the volume that a streaming standby lacks, or ""."""
+        return self.stream.database.beside if self.stream and self.stream.database else ""
+
+    @property
     def has_own_copy(self) -> bool:
         """Return True if a round has succeeded since the standby was assigned to `target`."""
         copy = self.copy

@@ -25,6 +25,7 @@ class Database(msgspec.Struct, frozen=True, kw_only=True):
 
     `system_id` is set by initdb, and is the same in all copies. `directory` is the data directory in
     the container, and `owner` its `UID:GID`. `version` is that of the job whose task runs the server.
+    `beside` is one of the volume's paths outside the data directory, which a standby lacks, or "".
     """
 
     system_id: str
@@ -32,6 +33,7 @@ class Database(msgspec.Struct, frozen=True, kw_only=True):
     owner: str
     port: int
     version: int
+    beside: str = ""
 
 
 class ServerFault(enum.StrEnum):

@@ -15,12 +15,13 @@ from typing import TypeVar
 import msgspec
 
 from cube.model.errors import VolumeFailed
-from cube.model.storage.operations import FailureCode
+from cube.model.sessions import one_line
+from cube.model.storage.operations import DETAIL_CHARS_MAX, FailureCode
 from cube.postgres.adapters.task_shell import OUTPUT_BYTES_MAX, Script, TaskShell, limited
 from cube.postgres.core import scripts
 from cube.postgres.core.commits import PREFIX, ByteCount, Replication
 from cube.postgres.core.scripts import ROLE
-from cube.postgres.core.servers import SETTINGS, Server
+from cube.postgres.core.servers import SETTINGS, Server, depth_in_volume
 
 T = TypeVar("T")
 
@@ -108,6 +109,9 @@ select json_build_object(
     'settings', json_object_agg(name, case name when 'synchronous_commit' then reset_val else setting end),
     'fixed', coalesce(json_agg(name) filter (where source = 'command line'), '[]'))
 from pg_settings where name = any ('{{{",".join(SETTINGS)}}}');
+"""
+_BESIDE = f"""\\unset ON_ERROR_STOP{scripts.BESIDE};
+\\if :ERROR \\echo unreadable \\endif \\set ON_ERROR_STOP 1
 """
 # A standby whose role has been dropped goes on streaming, without a user name.
 _REPLICATION = """
@@ -214,15 +218,26 @@ class PsqlPrimary:
         if server.settings.keys() != set(SETTINGS):
             raise VolumeFailed(FailureCode.NOT_POSTGRES, "POSTGRES_USER is not a superuser")
         self._hba_file = server.settings["hba_file"]
-        if not self._files:
-            where = server.directory, self._mounted_at, self._hba_file
+        if self._files[1:] != ["yes"]:  # a refusal must end once its cause is gone
+            where = server.directory, self._hba_file
             self._files = (await self._shell.run(scripts.LOOK, *where)).splitlines()
         owner, can_write, stray, *_ = *self._files, "", "", ""
         if not _OWNER.fullmatch(owner):
             raise VolumeFailed(FailureCode.NOT_POSTGRES, "its data directory has an invalid owner")
         return msgspec.structs.replace(
-            server, owner=owner, can_write_hba=can_write == "yes", stray=server.stray or stray
+            server,
+            owner=owner,
+            can_write_hba=can_write == "yes",
+            stray=server.stray or stray,
+            beside=await self._find_beside(server),
         )
+
+    async def _find_beside(self, server: Server) -> str:
+        if not (depth := depth_in_volume(server.directory, self._mounted_at)):
+            return ""
+        found = await self.psql.run(_BESIDE.format(depth=depth))
+        path = self._mounted_at if found == b"unreadable\n" else found.decode(errors="replace")
+        return one_line(path.strip(), DETAIL_CHARS_MAX)
 
     async def prepare(self, password: str) -> None:
         verifier = scram_verifier(password)

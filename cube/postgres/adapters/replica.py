@@ -27,15 +27,24 @@ _log = logging.getLogger(__name__)
 class ShellReplica:
     """The implementation of cube.postgres.core.interface.Replica.
 
-    The standby `name` logs in to the primary at `host` with `password`.
+    The standby `name` logs in to the primary at `host` with `password`. `depth` is that of the
+    data directory in its volume.
     """
 
     def __init__(
-        self, shell: TaskShell, database: Database, *, name: str, host: str, password: str
+        self,
+        shell: TaskShell,
+        database: Database,
+        *,
+        name: str,
+        host: str,
+        password: str,
+        depth: int = 0,
     ) -> None:
         self._shell = shell
         self._arguments = database.directory, host, str(database.port), name
         self._password = password
+        self._depth = str(depth)
 
     async def _run(
         self,
@@ -46,7 +55,13 @@ class ShellReplica:
     ) -> str:
         stdin = f"{self._password}\n"
         return await self._shell.run(
-            text, *self._arguments, extra, stdin=stdin, timeout_s=timeout_s, on_error=on_error
+            text,
+            *self._arguments,
+            extra,
+            self._depth,
+            stdin=stdin,
+            timeout_s=timeout_s,
+            on_error=on_error,
         )
 
     async def follow(self, *, asks_primary: bool) -> Following:
@@ -113,6 +128,9 @@ class ShellReplica:
 
     async def has_unlogged_tables(self) -> bool:
         return await self._run(scripts.FIND_UNLOGGED) == scripts.UNLOGGED
+
+    async def lacks_files(self) -> bool:
+        return bool(await self._run(scripts.FIND_BESIDE))
 
     async def promote(self) -> None:
         output = await self._run(scripts.PROMOTE, str(PROMOTE_TIMEOUT_S), 3 * PROMOTE_TIMEOUT_S)

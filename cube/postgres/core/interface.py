@@ -119,6 +119,10 @@ class Replica(Protocol):
 
     async def has_unlogged_tables(self) -> bool: ...
 
+    async def lacks_files(self) -> bool:
+        """Return True if the primary's volume has files beside its data directory."""
+        ...
+
     async def promote(self) -> None:
         """Replay all WAL, and leave a stopped primary that waits for nobody. This is idempotent."""
         ...

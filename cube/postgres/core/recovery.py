@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import datetime
 
-from cube.postgres.core.scripts import PLAIN_RECOVERY
+from cube.postgres.core.scripts import LABEL, PLAIN_RECOVERY
 
 # In a helper container, with the volume at $0. Print the data directory's owner and its path.
-LOCATE = """
-label=$(find "$0" -maxdepth 4 -type f -name backup_label | head -n 1)
-[ -n "$label" ] || { echo 'the backup has no backup_label' >&2; exit 1; }
-stat -c '%u:%g %n' "${label%/*}"
+# The user's own base backup may lie beside it, but not in a backup from before Cube had a label.
+LOCATE = f"""
+first_label() {{ find "$0" -maxdepth 4 -type f -name backup_label "$@" | head -n 1; }}
+label=$(first_label -exec grep -lx 'LABEL: {LABEL}' {{}} +)
+[ -n "$label" ] || label=$(first_label)
+[ -n "$label" ] || {{ echo 'the backup has no backup_label' >&2; exit 1; }}
+stat -c '%u:%g %n' "${{label%/*}}"
 """
 # The settings are only on the command line, so none remains in the copy. Those of the database may
 # name files that this container lacks, or start background work.

@@ -9,6 +9,7 @@ from cube.model.storage.streams import LAST_ERROR, LOG_PIPE, RUN_DIRECTORY
 from cube.postgres.core.commits import BULK_STALL_MS, PREFIX
 
 ROLE = "cube_standby"
+LABEL = "cube_backup"  # of Cube's base backups
 STARTING = 75  # the exit code while the server does not accept TCP connections yet
 UNLOGGED = "unlogged"
 # The limits for the user's own files in the data directory, which are copied when they change.
@@ -61,6 +62,19 @@ choose_database() {
 }
 """
 
+# A path in the volume that is outside the data directory, which is `depth` levels below its root.
+# Shell histories do not count, nor does the image's `data`, which is empty or links to its parent.
+BESIDE = """
+select min(path)
+from string_to_array(current_setting('data_directory'), '/') parts,
+    generate_series(cardinality(parts) - {depth}, cardinality(parts) - 1) level,
+    array_to_string(parts[1 : level], '/') parent, pg_ls_dir(parent, true, false) name,
+    concat(parent, '/', name) path
+where case when name = parts[level + 1] then false
+    when name = 'data' and (pg_stat_file(path, true)).isdir
+        then exists (select pg_ls_dir(path) except select pg_ls_dir(parent))
+    else name !~ '^(lost[+]found|[.]([a-z]+_history|lesshst|viminfo))$' end"""
+
 # In the database's container
 
 # The image's entrypoint runs a temporary server without TCP, which must be left alone.
@@ -94,7 +108,7 @@ $as_owner psql -Xw replication=true </dev/null 2>/dev/null || [ -z "$password" ]
 [ "$(cat "$PGDATA/PG_VERSION")" = 13 ] || PGOPTIONS="$PGOPTIONS -cidle_session_timeout=0"
 $as_owner psql -Xqw -v ON_ERROR_STOP=1 -o /dev/null -d replication=true \\
     -c "CREATE_REPLICATION_SLOT $1 TEMPORARY PHYSICAL RESERVE_WAL" \\
-    -c '\\! pg_basebackup -w -D - -F tar -X fetch -c fast --no-manifest || kill $PPID'
+    -c '\\! pg_basebackup -w -D - -F tar -X fetch -c fast --no-manifest -l {LABEL} || kill $PPID'
 """
 # Replace the setting $1 with the text $2, in a server that does not allow ALTER SYSTEM.
 CONFIGURE = f'{_REWRITE}rewrite "$PGDATA/postgresql.auto.conf" "$1 = *" "$2"'
@@ -105,21 +119,13 @@ stop_waiting "$file" && kill -HUP "$(head -n 1 "$PGDATA/postmaster.pid")"
 """
 
 _HAS_RULES = f'case $(cat "$hba") in *replication*{ROLE}*) ;; *) false ;; esac'
-# Print the owner of the data directory $1, whether the file $3 can admit a standby, and any file in
-# the volume $2 that is outside that directory.
+# Print the owner of the data directory $1, whether the file $2 can admit a standby, and any link that
+# leads the server's own files out of that directory.
 LOOK = f"""
 stat -L -c %u:%g "$1" || exit
-hba=$3
+hba=$2
 if {_HAS_RULES} || (: >>"$hba") 2>/dev/null; then echo yes; else echo no; fi
 for link in "$1/pg_wal" "$1"/pg_tblspc/*; do [ ! -L "$link" ] || {{ echo "$link"; exit; }}; done
-inner=$1
-while case $inner in "$2"/*) ;; *) false ;; esac; do
-    for path in "${{inner%/*}}"/*; do
-        [ "$path" = "$inner" ] || [ -L "$path" ] || [ ! -e "$path" ] && continue
-        [ -d "$path" ] && [ -z "$(ls -A "$path" 2>/dev/null)" ] || {{ echo "$path"; exit; }}
-    done
-    inner=${{inner%/*}}
-done
 """
 # Make $2 the only rules of Cube's in the file $1, and print a word if that has changed it. A file
 # that cannot be replaced may have the user's own rules for the role.
@@ -168,7 +174,7 @@ while read -r pings; do (examine) </dev/null 2>/dev/null; done
 """
 
 # In the standby's container. The arguments are the data directory, the primary's host and port, and
-# the standby's name. The password is the first line of the input.
+# the standby's name. $6 is that directory's depth in the volume. The input is the password.
 
 _OPTIONS = (
     "-c hot_standby=off",  # a hot standby stops replaying when max_connections is raised
@@ -202,6 +208,17 @@ from (select path from found where not is_directory and size <= {FILE_BYTES_MAX}
         order by path like '%.conf' desc, depth, path limit {FILES_MAX}) files,
     pg_read_binary_file(path, 0, {FILE_BYTES_MAX}, true) data
 where data is not null order by path like '%.conf', length(path) desc"""
+# The same for the settings and certificates elsewhere in the volume, which the server needs to start.
+_FILES_BESIDE = """
+select encode(sha256(data), 'hex'), encode(convert_to(path, 'SQL_ASCII'), 'hex'), path
+from (select sourcefile from pg_file_settings union select setting from pg_settings
+        where name ~ '^(hba|ident)_file$' or name ~ '^ssl_.*_file$' and current_setting('ssl')::bool
+    ) named (file), current_setting('data_directory') directory,
+    regexp_replace(directory, '(/[^/]+){$depth}$', '/') root,
+    concat(case when file ^@ root then repeat('../', $depth) || substr(file, length(root) + 1)
+        when file ^@ '../' then file end) path,
+    pg_read_binary_file(nullif(path, ''), 0, (pg_stat_file(nullif(path, ''), true)).size, true) data
+where data is not null and not file ^@ (directory || '/')"""
 # The settings on the primary's command line, quoted for the shell in which pg_ctl starts a server.
 _COMMAND_LINE = """(select convert_to(string_agg(format('-c %s%s=%s%s', q, name,
         replace(setting, q, q || chr(92) || q || q), q), ' ' order by name), 'SQL_ASCII')
@@ -211,7 +228,7 @@ _COMMAND_LINE = """(select convert_to(string_agg(format('-c %s%s=%s%s', q, name,
 _STANDBY = f"""{_CHOOSE_DATABASE}
 set -eu
 umask 077
-run={RUN_DIRECTORY} name=$4 newline='
+run={RUN_DIRECTORY} name=$4 depth=$6 newline='
 '
 unset PGPASSWORD PGHOSTADDR PGSERVICE PGAPPNAME
 # Without the timeout, a sender that writes to a dead host can block the primary's checkpoints.
@@ -252,7 +269,8 @@ fetch() {{
 # WAL does not carry these files, so the promoted server would otherwise lose later changes.
 copy_settings() {{
     log_in
-    files=$(ask "{_FILES}")
+    # A home of release 0.4.0 does not let the role read beside the data directory.
+    files=$([ $depth = 0 ] || ask "{_FILES_BESIDE}" 2>/dev/null || true; ask "{_FILES}")
     printf '%s\\n' "$files" | while read -r hash code file; do
         [ "$(hash_of "$file")" = "$hash" ] ||
             fetch "$file" "pg_read_binary_file(convert_from(decode('$code', 'hex'), 'SQL_ASCII'))"
@@ -346,6 +364,9 @@ sync "$PGDATA/standby.signal" "$PGDATA"
 FIND_UNLOGGED = f"""{_STANDBY}
 for file in "$PGDATA"/base/*/*_init; do [ ! -e "$file" ] || {{ echo {UNLOGGED}; break; }}; done
 """
+FIND_BESIDE = f"""{_STANDBY}
+[ $depth = 0 ] || {{ log_in && ask "{BESIDE.format(depth="$depth")}"; }}
+"""
 # $5 is the time limit in seconds. The server replays all of its WAL before it is promoted.
 PROMOTE = f"""{_STANDBY}{STOP_WAITING}
 trap '[ $? = 0 ] || runs || cat {LAST_ERROR} >&2 2>/dev/null' EXIT
@@ -385,4 +406,8 @@ if [ -n "$1" ]; then
 fi
 chown "$2" "./$1"
 chmod 700 "./$1"
+"""
+# Add the files of the volume at $1 that do not match the pattern $2. Some may vanish meanwhile.
+ADD_BESIDE = """
+rsync -aHAXS --no-D --numeric-ids --ignore-existing --exclude="$2" "$1/" "$0/" || [ $? = 24 ]
 """

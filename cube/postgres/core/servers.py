@@ -38,7 +38,7 @@ class Server(msgspec.Struct, frozen=True, kw_only=True):
 
     `settings` has the values of SETTINGS, and `fixed` names those that are set on the command line.
     `stray` is a path with data that a base backup would leave out, or "". `unsafe_default` names a
-    database or role whose sessions do not wait for a standby, or is "".
+    database or role whose sessions do not wait for a standby, or is "". For `beside`, see Database.
     """
 
     system_id: Annotated[str, msgspec.Meta(pattern=r"^-?[0-9]{1,19}\Z")]
@@ -47,6 +47,7 @@ class Server(msgspec.Struct, frozen=True, kw_only=True):
     is_standby: bool = False
     owner: str = ""
     stray: str = ""
+    beside: str = ""
     unsafe_default: str = ""
     can_write_hba: bool = True
 
@@ -63,6 +64,12 @@ def path_in_volume(directory: str, mounted_at: str) -> str | None:
     """Return the directory's path relative to a mount, or None if it is not inside."""
     root = mounted_at.rstrip("/")
     return directory[len(root) + 1 :] if f"{directory}/".startswith(f"{root}/") else None
+
+
+def depth_in_volume(directory: str, mounted_at: str) -> int:
+    """Return how many levels the directory is below a mount, or 0 if it is not inside."""
+    path = path_in_volume(directory, mounted_at)
+    return path.count("/") + 1 if path else 0
 
 
 def refusal(server: Server, mounted_at: str) -> VolumeFailure | None:

@@ -610,6 +610,8 @@ def _replace_copy(
         put_data(draft, msgspec.structs.replace(new, series=f"{request.target}.{request.id}"))
         return
     put_data(draft, new)
+    standby = draft.base.storage.standby_of(request.source, name)
+    beside = standby.beside if standby and operation.is_lossless else ""
     aside = SetAsideCopy(
         node_id=request.source,
         name=name,
@@ -618,7 +620,8 @@ def _replace_copy(
         lost=old.lost,
         series=old.series,
         at_ms=draft.now_ms,
-        is_reusable=is_complete and old.is_replicated,
+        is_reusable=is_complete and old.is_replicated and not beside,
+        beside=beside,
     )
     set_aside(draft, aside)
 

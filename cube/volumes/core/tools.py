@@ -55,6 +55,7 @@ class Purpose(enum.Enum):
     UNPACK = "unpack an import or a base backup", Mounts.ANY_VOLUME, Trust.PLAIN
     EDIT_DATABASE = "arrange or detach a database's files", Mounts.ANY_VOLUME, Trust.PLAIN
     UPGRADE_DATABASE = "duplicate a database for an upgrade", Mounts.ANY_VOLUME, Trust.PLAIN
+    COPY_BESIDE = "add a volume's other files to a base backup", Mounts.ANY_VOLUME, Trust.PLAIN
     STAGE_WAL = "copy WAL out of a running database", Mounts.ANY_VOLUME, Trust.PLAIN
     LOCATE_DATABASE = "find a restored data directory", Mounts.NEW_COPIES, Trust.PLAIN
 

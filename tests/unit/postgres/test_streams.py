@@ -11,6 +11,7 @@ import pytest
 from cube.model import commands as c
 from cube.model.commands.storage import ReportVolumes, SeenVolume, WrittenVolume
 from cube.model.deployment import DeploymentStatus
+from cube.model.diagnostics.missing_data import missing_data_warnings
 from cube.model.failovers import usable_copy
 from cube.model.ids import TaskId
 from cube.model.lifecycle import NodeStatus
@@ -272,6 +273,17 @@ def test_old_home_is_reused_after_a_lossless_failover() -> None:
     cluster = Streaming()
     cluster.lose_home()
     assert cluster.is_reused("b")
+
+
+@pytest.mark.parametrize("switch", [Streaming.lose_home, Streaming.swap])
+def test_old_home_with_files_that_the_standby_lacked_is_kept_and_reported(switch: Action) -> None:
+    cluster = Streaming()
+    found = msgspec.structs.replace(prepared("1"), beside="/data/app.sql")
+    cluster.do(RecordStream(id=cluster.standby.id, step=StreamStep.PREPARED, database=found))
+    switch(cluster)
+    [copy] = cluster.state.storage.set_aside
+    assert not copy.is_reusable and not copy.expires
+    assert "/data/app.sql" in str(missing_data_warnings(cluster.state))
 
 
 def test_old_home_becomes_the_standby_in_a_swap() -> None:
