@@ -42,6 +42,12 @@ volumes:
 """
 
 
+def fills(agent: Agent) -> list[str]:
+    """Return how the agent has filled its standbys, oldest first."""
+    lines = agent.log.read_text().splitlines()
+    return [line.partition(" by=")[2].split()[0] for line in lines if "standby_filled" in line]
+
+
 def finished_second(sql: Callable[[str], str]) -> str:
     """Return the current second by the database's clock, once it has passed."""
     second = sql("select to_char(now() at time zone 'UTC', 'YYYY-MM-DD HH24:MI:SS')")

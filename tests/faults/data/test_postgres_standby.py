@@ -18,7 +18,7 @@ from tests.application.base_images import POSTGRES, import_image
 from tests.application.newest_postgres import IMAGES, NEWEST, VOLUME_PATH
 from tests.faults.cluster import Agent
 from tests.faults.data.databases import connect, servers_on
-from tests.faults.data.postgres import VOLUME, Bank, finished_second, new_bank
+from tests.faults.data.postgres import VOLUME, Bank, fills, finished_second, new_bank
 from tests.faults.data.postgres_faults import Strike
 from tests.faults.networked import TASK_LABEL, add_built_image
 
@@ -61,12 +61,6 @@ def bank(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Bank]:
         made.sql("create table ledger (n bigint primary key)")
         made.deploy("postgres", OPTIONS)
         yield made
-
-
-def fills(agent: Agent) -> list[str]:
-    """Return how the agent has filled its standbys, oldest first."""
-    lines = agent.log.read_text().splitlines()
-    return [line.partition(" by=")[2].split()[0] for line in lines if "standby_filled" in line]
 
 
 def add_image(bank: Bank, name: str) -> str:

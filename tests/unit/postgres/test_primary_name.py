@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import dns.message
 import pytest
@@ -22,7 +22,9 @@ def test_no_other_job_can_take_the_name_of_a_primary_that_is_down(alias: str) ->
     client = address(cluster.run("shop", "standby", "n1")[0], 1)
     cluster.run("spy", "g", "n1")
     table = NameTable(cluster.plan("n1"))
-    replica = NodeDatabases._replica(Mock(), Mock(), Mock(), Mock(slot=0, group="db"))
+    replica = NodeDatabases._replica(
+        MagicMock(), Mock(names=["db"]), Mock(), Mock(slot=0, group="db")
+    )
     host = replica._arguments[1]
     # The container's resolver also tries a relative name in the host's search domain.
     for name in (host,) if host.endswith(".") else (host, f"{host}.lan"):
