@@ -32,9 +32,8 @@ from cube.postgres.adapters.wal import wal_position
 from cube.postgres.core import archive, scripts
 from cube.postgres.core.archive import Position
 from cube.postgres.core.commits import standby_name
-from cube.postgres.core.servers import backup_refusal, path_in_volume
-from cube.postgres.health_loop import HealthLoop
 from cube.postgres.core.servers import backup_refusal, depth_in_volume, path_in_volume
+from cube.postgres.health_loop import HealthLoop
 from cube.postgres.home_loop import Hold, HomeLoop
 from cube.postgres.target_loop import TargetLoop
 from cube.trust.stored_values import StoredValues

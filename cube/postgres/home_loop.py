@@ -219,7 +219,7 @@ class _Watch:
                 await asyncio.sleep(RETRY_S)
 
     def _is_target_ready(self) -> bool:
-        node = self._standby and self._loop.states.state.nodes.get(self._standby.target)
+        node = self._loop.states.state.nodes.get(self._standby.target) if self._standby else None
         return node is not None and node.status is NodeStatus.READY
 
     def _may_join(self) -> bool:
