@@ -170,7 +170,6 @@ class _Watch:
     async def run(self) -> None:
         now_ms = self._loop.clock.monotonic_ms
         inspect_at_ms = 0
-        was_streaming = False
         name = standby_name(self._standby_id) if self._standby_id else ""
         checkpoints: asyncio.Task[None] | None = None
         try:
@@ -180,9 +179,8 @@ class _Watch:
                     checkpoints = None
                     self._gate.on_checkpointed()
                 seen = await self.primary.replication(name)
-                if was_streaming and not seen.is_streaming:
+                if self.standby_in_sync and seen.flushed is None:
                     inspect_at_ms = 0  # a quick repair may let it return before it is given up
-                was_streaming = seen.is_streaming
                 self._loop.health.on_answer(self._standby_id, seen.position)
                 step = self._gate.next_step(
                     seen,

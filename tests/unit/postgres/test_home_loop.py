@@ -155,3 +155,17 @@ async def test_standby_stays_in_sync_if_the_server_is_at_fault(
     await watch_for_a_while(cluster, primary, has_fault=True)
     assert cluster.standby.in_sync
     assert cluster.stream.refusal is None
+
+
+@virtual
+async def test_dropped_slot_is_restored_before_the_standby_would_be_given_up() -> None:
+    cluster = Streaming()
+    primary = AsyncMock()
+
+    def replication(name: str) -> Replication:
+        has_slot = primary.replication.await_count < 2 or primary.restore_slot.called
+        return Replication(name, 1, 1 if has_slot else None, 1)
+
+    primary.replication.side_effect = replication
+    await watch_for_a_while(cluster, primary)
+    assert primary.restore_slot.called and cluster.standby.in_sync
