@@ -132,6 +132,7 @@ class NodeVolumes:
             propose=node.proposer.propose,
             hold=node.hold,
             supervisor=node.supervisor,
+            examine=node.volume_watch.check,
             new_id=outside.new_id,
             toolbox=lambda: self.toolbox,
             disk=lambda: self.disk,
@@ -304,7 +305,9 @@ class NodeVolumes:
         async def restore(operation: RunningOperation) -> BackupRecord | None:
             if operation.request.until_ms:
                 return await self.archives.restore(operation)
-            return await backups[OperationKind.RESTORE](operation)
+            record = await backups[OperationKind.RESTORE](operation)
+            await self.archives.check_majors(operation)
+            return record
 
         async def check(operation: RunningOperation) -> None:
             from cube.postgres.upgrades import Upgrade

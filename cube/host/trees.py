@@ -158,6 +158,27 @@ def _chown_entry(parent: int, name: str, former: int, uid: int, gid: int) -> Non
 @contextlib.contextmanager
 def scan(top: str, path: str = "") -> Iterator[Iterator[os.DirEntry[str]]]:
     """Like os.scandir for the relative `path` below `top`, but raise OSError if it has a link."""
+    with _directory(top, path) as directory, os.scandir(directory) as entries:
+        yield entries
+
+
+def read_start(top: str, path: str, size_bytes: int) -> bytes:
+    """Read the start of a regular file below `top`. Raise OSError if `path` has a link."""
+    parent, _, name = path.rpartition("/")
+    with _directory(top, parent) as directory:
+        pinned = os.open(name, PINNED, dir_fd=directory)
+    try:
+        if not stat.S_ISREG(os.fstat(pinned).st_mode):
+            raise OSError(errno.EINVAL, "not a regular file")
+        # A task's lease on the file would otherwise block this.
+        with open(os.open(f"/proc/self/fd/{pinned}", os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
+            return file.read(size_bytes)
+    finally:
+        os.close(pinned)
+
+
+@contextlib.contextmanager
+def _directory(top: str, path: str) -> Iterator[int]:
     if path.count("/") >= DEPTH_MAX:
         raise OSError(errno.ENAMETOOLONG, "too many levels of directories")
     with contextlib.ExitStack() as stack:
@@ -166,7 +187,7 @@ def scan(top: str, path: str = "") -> Iterator[Iterator[os.DirEntry[str]]]:
         for name in filter(None, path.split("/")):
             directory = os.open(name, DIRECTORY, dir_fd=directory)
             stack.callback(os.close, directory)
-        yield stack.enter_context(os.scandir(directory))
+        yield directory
 
 
 def walk(top: int) -> Generator[tuple[int, os.DirEntry[str]], None, None]:

@@ -198,6 +198,8 @@ def after_seeing(
         contents = seen.contents
     if contents is not data.contents or (contents and not data.contents_at_ms):
         data = msgspec.structs.replace(data, contents=contents, contents_at_ms=now_ms)
+    if seen.databases:  # a directory that is merely damaged or unreadable has not been converted
+        data = msgspec.structs.replace(data, databases=seen.databases)
     return msgspec.structs.replace(data, missing_since_ms=0, identity=seen.identity)
 
 

@@ -9,7 +9,7 @@ from typing import NamedTuple, Protocol, runtime_checkable
 import msgspec
 
 from cube.model.ids import TaskId
-from cube.model.storage.operations import Contents
+from cube.model.storage.operations import Contents, DataDirectory
 from cube.model.views.volumes import ComposeVolume
 
 
@@ -49,6 +49,7 @@ class FoundVolume(NamedTuple):
 
     contents: Contents
     identity: str = ""
+    databases: tuple[DataDirectory, ...] = ()
 
 
 @runtime_checkable

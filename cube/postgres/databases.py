@@ -34,7 +34,7 @@ from cube.postgres.core.archive import Position
 from cube.postgres.core.commits import standby_name
 from cube.postgres.core.servers import backup_refusal, depth_in_volume, path_in_volume
 from cube.postgres.health_loop import HealthLoop
-from cube.postgres.home_loop import Hold, HomeLoop
+from cube.postgres.home_loop import Examine, Hold, HomeLoop
 from cube.postgres.target_loop import TargetLoop
 from cube.trust.stored_values import StoredValues
 from cube.volumes.adapters.archives import unpack
@@ -69,6 +69,7 @@ class NodeDatabases:
     propose: Propose
     hold: Hold
     supervisor: LoopSupervisor
+    examine: Examine
     new_id: Callable[[], str]
     toolbox: Callable[[], Toolbox]
     disk: Callable[[], VolumeDisk]
@@ -90,6 +91,7 @@ class NodeDatabases:
             clock=self.clock,
             propose=self.propose,
             hold=self.hold,
+            examine=self.examine,
             primary=self._primary,
             password=self._password,
             health=self.health,

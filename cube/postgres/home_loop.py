@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Container
 from dataclasses import dataclass, field
 
 from cube.asyncutil.loop_supervisor import LoopSupervisor
@@ -49,6 +49,8 @@ LAG_STEP_BYTES = 64 << 20  # the replay lag is recorded in these steps, so that 
 
 # Keeps the tasks that mount a volume stopped, without needing a leader.
 Hold = Callable[[str], contextlib.AbstractContextManager[None]]
+# Reports what these volumes hold, without waiting for the next regular look.
+Examine = Callable[[Container[str]], Awaitable[None]]
 
 _log = logging.getLogger(__name__)
 
@@ -65,6 +67,7 @@ class HomeLoop:
     clock: Clock
     propose: Propose
     hold: Hold
+    examine: Examine
     primary: Callable[[Task, str], Primary]
     password: Callable[[str], str]
     health: HealthLoop
@@ -260,6 +263,8 @@ class _Watch:
         self._refusal = refusal(server, self._mounted_at)
         if standby.copy and stream.database and stream.database.system_id != server.system_id:
             self._refusal = VolumeFailure(FailureCode.OTHER_DATABASE)
+            # After an upgrade in place, this ends the standby before a refusal causes a rollback.
+            await self._loop.examine([self._name])
         elif len(standby.names) > 1:
             others = (name for name in standby.names if name != self._name)
             where = mount_point(self._loop.states.state, self._task, next(others))

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from cube.model.cluster import ClusterState
+from cube.model.cluster import ClusterState, Job
 from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId
+from cube.model.levels import SINCE
 from cube.model.sessions import one_line
 from cube.model.standby_tasks import asks_for_stream
 from cube.model.storage.operations import (
@@ -22,7 +23,9 @@ from cube.model.storage.operations import (
     engine_name,
     written_names,
 )
-from cube.model.volume_sets import set_or_alone
+from cube.model.storage.volumes import written_by
+from cube.model.units import whole_number
+from cube.model.volume_sets import jobs_of_set, set_or_alone
 from cube.ports.volumes import VolumeSnapshot, WalSpan
 from cube.postgres.adapters.wal import commit_marker, wal_position
 from cube.postgres.archive_loop import ArchiveLoop
@@ -116,17 +119,12 @@ class NodeArchives:
             is_pending = not is_uploaded and all(one.at_ms <= at_ms for one in found.pieces)
             code = FailureCode.NOT_UPLOADED if is_pending else FailureCode.NOT_ARCHIVED
             raise VolumeFailed(code, str(archive.last_covered_ms(found, at_ms) or ""))
-        image = await self._image(operation.state, request)
         disk = databases.disk()
         record = await backup_runners.restore(operation, restic, disk, replay.base.snapshot)
         await check_space(disk, sum(one.end - one.start for one in replay.pieces))
         data = ToolMount(engine_name(written_names(request)[0], request.id), "data", True)
-        locate = Tool(
-            purpose=Purpose.LOCATE_DATABASE,
-            argv=("sh", "-c", recovery.LOCATE, _DATA),
-            mounts=(data,),
-        )
-        owner, _, directory = (await self._run(locate)).partition(" ")
+        image = await self._image_for(operation, name, data)
+        owner, _, directory = (await self._search(recovery.LOCATE, data)).partition(" ")
         async with databases.staging().empty() as volume:
             await download(restic, replay.pieces, volume)
             target = str(replay.pieces[-1].timeline), recovery.target_time(at_ms)
@@ -144,14 +142,53 @@ class NodeArchives:
             raise VolumeFailed(FailureCode.RECOVERY, one_line(result.message, DETAIL_CHARS_MAX))
         return result.stdout.decode(errors="replace").strip()
 
-    async def _image(self, state: ClusterState, request: StartVolumeOperation) -> str:
-        """Return the id of the database's image, which is pulled if necessary."""
-        name = request.names[0]
-        for record in set_or_alone(state, request.source, name).records:
-            job = state.jobs.get(record.job_id)
-            if job and asks_for_stream(job, name) and record.group in job.spec.groups:
-                return await self.databases.image_id(state, job, record.group, job.version)
-        raise VolumeFailed(FailureCode.JOB_CHANGED)
+    async def _search(self, script: str, data: ToolMount) -> str:
+        argv = "sh", "-c", script, _DATA
+        return await self._run(Tool(purpose=Purpose.LOCATE_DATABASE, argv=argv, mounts=(data,)))
+
+    async def check_majors(self, operation: RunningOperation) -> None:
+        """Refuse a restored backup if its job is known to run another major version."""
+        request = operation.request
+        for name in () if request.as_name else request.names:
+            current = operation.state.storage.data_of(request.source, name)
+            copy = ToolMount(engine_name(name, request.id), "data")
+            try:
+                if current.databases or current.lineage:
+                    await self._image_for(operation, name, copy)
+            except VolumeFailed as error:
+                if error.failure.code is FailureCode.OTHER_MAJOR:
+                    raise
+
+    async def _image_for(self, operation: RunningOperation, name: str, copy: ToolMount) -> str:
+        """Return the id of an image of the volume's jobs that can read the restored copy."""
+        state = operation.state
+        printed = await self._search(recovery.MAJORS, copy)
+        majors = set(filter(None, map(whole_number, printed.split())))
+        failure = VolumeFailed(FailureCode.RECOVERY, "no image of the job can read the backup")
+        for job, group, version in _users(state, operation.request, name):
+            image = await self.databases.image_id(state, job, group, version)
+            argv = "sh", "-c", recovery.IMAGE_MAJOR
+            ask = Tool(purpose=Purpose.ASK_VERSION, argv=argv, image=image)
+            if (major := whole_number(await self._run(ask))) in majors:
+                return image
+            if major and majors and state.level >= SINCE["FailureCode.OTHER_MAJOR"]:
+                failure = VolumeFailed(FailureCode.OTHER_MAJOR, str(max(majors)))
+        raise failure
+
+
+def _users(
+    state: ClusterState, request: StartVolumeOperation, name: str
+) -> Iterator[tuple[Job, str, int]]:
+    """Yield each job, group and version that writes to the volume, likeliest first.
+
+    Earlier versions count only for a restore under a new name, whose data no task gets.
+    """
+    jobs = jobs_of_set(state, set_or_alone(state, request.source, name))
+    for job in sorted(jobs, key=lambda job: not asks_for_stream(job, name)):
+        for entry in reversed(job.versions if request.as_name else job.versions[-1:]):
+            for group, spec in entry.spec.groups.items():
+                if name in written_by(spec):
+                    yield job, group, entry.version
 
 
 class _Store:

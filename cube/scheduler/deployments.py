@@ -9,6 +9,7 @@ from cube.model.deployment import Deployment, DeploymentStatus, DeploymentStep
 from cube.model.diagnostics.refusals import NODE_ERRORS
 from cube.model.diagnostics.volume_standbys import stream_cause
 from cube.model.dropped_volumes import is_being_given_up
+from cube.model.images.references import pinned
 from cube.model.job import GroupSpec, OnCheckFailure, OnUpdateFailure
 from cube.model.lifecycle import PARTITIONED, Desired, Health, TaskState
 from cube.model.next_images import failed_pull
@@ -154,7 +155,9 @@ def _are_databases_accepted(
         for standby in state.storage.standbys:
             stream = standby.stream
             name = standby.names[0]
-            if stream is None or stream.database is None or not asks_for_stream(draft.job, name):
+            if stream is None or not asks_for_stream(draft.job, name):
+                continue
+            if stream.database is None and not _has_converted_data(draft.job, deployment):
                 continue
             task = database_task(state, standby.source, name)
             if task is None or task not in group_pass.tasks:
@@ -172,9 +175,36 @@ def _are_databases_accepted(
                 return False
             else:
                 why = f"PostgreSQL did not accept connections within {format_duration(limit_ms)}"
+                if _has_new_image(draft.job, deployment, task.group):
+                    _await_upgrade(draft, deployment, why, task)
+                    draft.wake(draft.now_ms + DATABASE_POLL_MS)
+                    return False
             _fail(draft, deployment, f"{task.name} was refused: {why}", [group_pass.group])
             return False
     return True
+
+
+def _has_converted_data(job: Job, deployment: Deployment) -> bool:
+    """Return True if the version before the deployment can no longer read a database's files."""
+    base = job.entry_of(deployment.from_version)
+    return base is not None and not base.stable
+
+
+def _has_new_image(job: Job, deployment: Deployment, group: str) -> bool:
+    images = {
+        pinned(spec.image, entry.digests.get(spec.image, ""))
+        for entry in (job.entry_of(deployment.from_version), job.versions[-1])
+        if entry and (spec := entry.spec.groups.get(group))
+    }
+    return len(images) > 1
+
+
+def _await_upgrade(draft: WorkDraft, deployment: Deployment, message: str, task: Task) -> None:
+    message += (
+        f"; {task.name} keeps running because it may be upgrading its data, and the "
+        "update will continue if it becomes healthy"
+    )
+    _set_verdict(draft, deployment, DeploymentStatus.PAUSED, message, resumes=True)
 
 
 def _set_verdict(
@@ -186,9 +216,10 @@ def _set_verdict(
     roll_back: bool = False,
     resumes: bool = False,
 ) -> None:
-    draft.verdict = DeploymentStep(
-        draft.job.id, deployment.version, status, message, roll_back, resumes
-    )
+    if status is not deployment.status:
+        draft.verdict = DeploymentStep(
+            draft.job.id, deployment.version, status, message, roll_back, resumes
+        )
 
 
 def _fail(
@@ -197,6 +228,13 @@ def _fail(
     """Fail, pause or roll back the deployment, according to the policy of the failing groups."""
     if not deployment.may_go_back:
         _set_verdict(draft, deployment, DeploymentStatus.FAILED, message)
+    elif _has_converted_data(draft.job, deployment):
+        message += "; the database's files have changed, so nothing is rolled back"
+        needed = draft.job.id, deployment.from_version
+        copies = draft.state.storage.set_aside
+        if old := [one for one in copies if (one.job_id, one.job_version) == needed]:
+            message += f"; to go back to an earlier copy, run cube volume undo {old[-1].reference}"
+        _set_verdict(draft, deployment, DeploymentStatus.PAUSED, message)
     elif any(group.update.on_failure is OnUpdateFailure.PAUSE for group in groups):
         _set_verdict(draft, deployment, DeploymentStatus.PAUSED, message)
     else:
@@ -311,11 +349,7 @@ def _watch_deadline(
     limit = format_duration(max(group_pass.group.update.deadline_ms for group_pass in passes))
     message = f"no new task became healthy within {limit}; still not healthy: {names}"
     if upgrading := _upgrading(job, writers):
-        message += (
-            f"; {upgrading[0].name} keeps running because it may be upgrading its data, and the "
-            "update will continue if it becomes healthy"
-        )
-        _set_verdict(draft, deployment, DeploymentStatus.PAUSED, message, resumes=True)
+        _await_upgrade(draft, deployment, message, upgrading[0])
     else:
         _fail(draft, deployment, message, [group_pass.group for group_pass in behind])
 

@@ -300,7 +300,14 @@ class VolumeWatch:
         )
         if state.level < EMPTIED_LEVEL:
             return SeenVolume(data.name, name, found.contents, is_left)
-        latest = SeenVolume(data.name, name, found.contents, is_left, identity=found.identity)
+        latest = SeenVolume(
+            data.name,
+            name,
+            found.contents,
+            is_left,
+            identity=found.identity,
+            databases=found.databases,
+        )
         for seen in (self._emptied.pop(name, latest), latest):
             if after_seeing(state, data, seen, now_ms).contents < data.contents:
                 self._emptied[name] = seen

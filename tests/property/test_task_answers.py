@@ -197,6 +197,7 @@ async def watch_home(odd: dict[str, bytes]) -> Streaming:
         clock=VirtualClock(),
         propose=access.propose,
         hold=lambda _: contextlib.nullcontext(),
+        examine=AsyncMock(),
         primary=lambda _, mounted_at: PsqlPrimary(shell_of(answers), mounted_at),
         password=str,
         health=health(),

@@ -91,6 +91,7 @@ class Databases(Volumes):
             clock=outside.clock,
             propose=node.proposer.propose,
             hold=node.hold,
+            examine=node.volume_watch.check,
             primary=lambda task, _: FakePrimary(self, host, task),
             password=password,
             health=health,

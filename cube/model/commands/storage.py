@@ -7,7 +7,7 @@ import msgspec
 from cube.model.ids import NodeId, TaskId
 from cube.model.images.repository import PushedImage
 from cube.model.network.certificates import SiteCertificate
-from cube.model.storage.operations import Contents
+from cube.model.storage.operations import Contents, DataDirectory
 from cube.model.storage.stored_values import StoredKind
 
 
@@ -128,6 +128,7 @@ class SeenVolume(msgspec.Struct, frozen=True):
     is_left_by_task: bool = False
     is_unchanged: bool = False
     identity: str = ""  # see VolumeData.identity
+    databases: tuple[DataDirectory, ...] = ()
 
 
 class MountedVolumes(msgspec.Struct, frozen=True):

@@ -181,6 +181,11 @@ _TEXTS = {
         "the repository is locked or too slow",
         "wait; a lock that a dead host left behind expires after 30 minutes",
     ),
+    FailureCode.OTHER_MAJOR: (
+        "the backup is from PostgreSQL {detail}, but the job's image has another major version",
+        "cube volume history {name}    (lists the other backups)\n"
+        "or restore it with --as NAME, and mount that volume in a service with version {detail}",
+    ),
     FailureCode.RECOVERY: (
         "PostgreSQL could not replay the WAL: {detail}",
         "choose another time, or set --at to a backup id from cube volume history {name}",

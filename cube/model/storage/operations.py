@@ -143,6 +143,7 @@ class FailureCode(enum.StrEnum):
     WAL_GAP = "wal_gap"  # no detail; WAL is missing since the newest base backup
     WAL_STALLED = "wal_stalled"  # no detail
     RECOVERY = "recovery"  # the output of the server that replayed the WAL
+    OTHER_MAJOR = "other_major"  # the major version of a backup that the job's image cannot read
 
 
 class VolumeFailure(msgspec.Struct, frozen=True):
@@ -181,6 +182,13 @@ class BackupRecord(msgspec.Struct, frozen=True, kw_only=True):
     freeze_ms: int = 0
 
 
+class DataDirectory(msgspec.Struct, frozen=True):
+    """A PostgreSQL data directory. `path` is relative to its volume."""
+
+    path: str
+    major: int
+
+
 class VolumeData(msgspec.Struct, frozen=True, kw_only=True):
     """The Docker volume that holds a named volume's data on a node, and the status of its backups.
 
@@ -203,6 +211,7 @@ class VolumeData(msgspec.Struct, frozen=True, kw_only=True):
     - `lineage`: an id of the database's history, which changes when a restore, import or undo
       replaces the data. It is empty if the volume has never had a streaming standby.
     - `archive_failure`: why the database's WAL is not being uploaded, or None.
+    - `databases`: the data directories that the node last found in the Docker volume.
     """
 
     node_id: NodeId
@@ -225,6 +234,7 @@ class VolumeData(msgspec.Struct, frozen=True, kw_only=True):
     contents_at_ms: int = 0
     emptied_at_ms: int = 0
     is_suspicious: bool = False
+    databases: tuple[DataDirectory, ...] = ()
 
     @property
     def engine_name(self) -> str:

@@ -278,7 +278,7 @@ def _succeeded(draft: Draft, job: Job, deployment: Deployment) -> Job:
 def _roll_back(draft: Draft, job: Job, deployment: Deployment) -> Job | None:
     """Return the job rolled back to the deployment's base version, or None if that is impossible."""
     entry = job.entry_of(deployment.from_version) if deployment.may_go_back else None
-    if entry is None or apps.revoked(draft, entry.spec):
+    if entry is None or not entry.stable or apps.revoked(draft, entry.spec):
         return None
     wanted = msgspec.structs.replace(
         entry,

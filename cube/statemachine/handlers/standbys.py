@@ -26,6 +26,7 @@ from cube.model.storage.operations import (
     StartVolumeOperation,
     VolumeData,
     VolumeFailure,
+    id_from_seed,
 )
 from cube.model.storage.standbys import (
     DISCARDED_MAX,
@@ -196,6 +197,18 @@ def set_copy_aside(draft: Draft, node_id: NodeId, name: str) -> None:
     end_reuse(draft, name)
     if standby := draft.storage.standby_of(node_id, name):
         _remove(draft, standby, keeps_copy=True)
+
+
+def start_over(draft: Draft, node_id: NodeId, name: str) -> None:
+    """Set the standby's copy aside, and assign a new standby at once, which a deployment waits for."""
+    old = draft.storage.standby_of(node_id, name)
+    if old is None or draft.storage.promotion_of(node_id, name):
+        return
+    copy = old.copy and out_of_sync(old.copy, draft.now_ms)
+    replace_standby(draft, old, msgspec.structs.replace(old, copy=copy))
+    set_copy_aside(draft, node_id, name)
+    id_ = id_from_seed(f"{old.id}/{draft.index}")
+    _assign(draft, AssignStandby(id=id_, source=node_id, target=old.target, names=old.names))
 
 
 def keep_last_copies(draft: Draft, data: VolumeData) -> None:

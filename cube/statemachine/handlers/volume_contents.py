@@ -51,7 +51,7 @@ from cube.model.volume_contents import (
     offered_volumes,
     unrecorded_volumes,
 )
-from cube.model.volume_sets import set_of, set_or_alone
+from cube.model.volume_sets import set_of, set_or_alone, tasks_of_set
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import apps, standbys, volumes
@@ -119,9 +119,47 @@ def _note_contents(draft: Draft, node_id: NodeId, seen: SeenVolume) -> None:
         revive_slots(draft, set_or_alone(state, node_id, seen.name), StopReason.VOLUME_RESTORED)
     else:
         put_data(draft, after)
+    if not set(before.databases) <= set(after.databases):
+        _note_conversion(draft, node_id, seen.name)
     if before.missing_since_ms != after.missing_since_ms:
         kind = "volume_missing" if after.missing_since_ms else "volume_found"
         announce(draft, kind, seen.name, f"on {draft.base.name_of_node(node_id)}")
+
+
+def _note_conversion(draft: Draft, node_id: NodeId, name: str) -> None:
+    """Record that an update has moved or upgraded a data directory, as pgautoupgrade does.
+
+    The earlier versions could not use it, so they stop being targets of a rollback. Nor can the
+    standby follow it, whose copy may now be the only one that those versions can read.
+    """
+    for task in tasks_of_set(draft.base, set_or_alone(draft.base, node_id, name)):
+        job = draft.job(task.job_id)
+        if job is None or job.deployment is None or job.versions[-1].stable:
+            continue
+        earlier = {
+            entry.version
+            for entry in job.versions
+            if entry.version < task.version
+            if not job.same_container(task.group, entry.version, task.version)
+        }
+        if not earlier:
+            continue
+        versions = tuple(
+            msgspec.structs.replace(entry, stable=entry.stable and entry.version not in earlier)
+            for entry in job.versions
+        )
+        draft.put_job(msgspec.structs.replace(job, versions=versions), "")
+        standbys.start_over(draft, node_id, name)
+        data = draft.storage.data_of(node_id, name)
+        put_data(draft, msgspec.structs.replace(data, lineage=data.lineage and f"{draft.index}"))
+        version = job.deployment.from_version or max(earlier)
+        copies = tuple(
+            msgspec.structs.replace(copy, job_id=job.id, job_version=version)
+            if copy.name == name and copy.series in ("", data.series) and not copy.job_id
+            else copy
+            for copy in draft.storage.set_aside
+        )
+        draft.storage = msgspec.structs.replace(draft.storage, set_aside=copies)
 
 
 def _note_left_behind(draft: Draft, node_id: NodeId, seen: SeenVolume) -> None:

@@ -601,6 +601,7 @@ def _replace_copy(
             contents=_known_contents(draft.base, request, old),
             missing_since_ms=0,
             is_unchanged=False,
+            databases=old.databases if operation.is_lossless else (),
             may_be_empty=old.may_be_empty and request.kind is OperationKind.FAILOVER,
             emptied_at_ms=0,
         )

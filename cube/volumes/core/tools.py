@@ -59,6 +59,7 @@ class Purpose(enum.Enum):
     STAGE_WAL = "copy WAL out of a running database", Mounts.ANY_VOLUME, Trust.PLAIN
     LOCATE_DATABASE = "find a restored data directory", Mounts.NEW_COPIES, Trust.PLAIN
 
+    ASK_VERSION = "ask PostgreSQL for its version", Mounts.NOTHING, Trust.JOB_IMAGE
     REPLAY_WAL = "replay WAL in a restored copy", Mounts.NEW_COPIES, Trust.JOB_IMAGE
 
     def __init__(self, description: str, mounts: Mounts, trust: Trust) -> None:

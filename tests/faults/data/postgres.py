@@ -65,6 +65,7 @@ class Bank:
     path: str = "/var/lib/postgresql/data"
     timeout_s: float = 180
     password: str = "secret"
+    volume_name: str = VOLUME
     acknowledged: dict[int, float] = field(default_factory=dict)  # monotonic times, by number
     # When each server acknowledged its first commit, and when it was sent its last, by start time.
     _spans: dict[bytes, tuple[float, float]] = field(default_factory=dict)
@@ -168,7 +169,12 @@ class Bank:
     def volume(self) -> Json:
         found = self.team.cluster.agents[self.team.command_host - 1].try_get("/v1/volumes", 30)
         return next(
-            (dict(one) for one in (found or {}).get("items", ()) if one["name"] == VOLUME), {}
+            (
+                dict(one)
+                for one in (found or {}).get("items", ())
+                if one["name"] == self.volume_name
+            ),
+            {},
         )
 
     def wait_until_in_sync(self) -> tuple[Agent, Agent, Agent]:

@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.application.base_images import POSTGRES, import_image
+from tests.application.newest_postgres import IMAGES, NEWEST
 from tests.application.team import Team
 from tests.faults.data.postgres import COMPOSE, VOLUME, Bank, finished_second, new_bank
 from tests.faults.networked import empty_hosts
@@ -30,6 +32,39 @@ services:
 volumes:
   db: {{name: bank_early}}
 """
+# An image that upgrades the data when it starts, as pgautoupgrade does.
+AUTOUPGRADE = f"""
+FROM {POSTGRES}
+COPY --from={NEWEST} /opt/pg /opt/pg
+COPY upgrade /
+ENV PATH=/opt/pg/bin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
+ENTRYPOINT ["gosu", "postgres", "bash", "-e", "/upgrade"]
+"""
+UPGRADE = """
+cd "$PGDATA"
+if [ "$(cat PG_VERSION)" = 15 ]; then
+    files=(*)
+    mkdir -m 700 old
+    mv "${files[@]}" old
+    initdb -N -D new -U bank --no-data-checksums
+    pg_upgrade -N --link -U bank -b /usr/lib/postgresql/15/bin -d "$PWD/old" -D "$PWD/new" -s /tmp
+    mv new/* .
+    mv old/pg_hba.conf .
+    echo "listen_addresses = '*'" >>postgresql.conf
+    rm -r old new
+fi
+exec "$@"
+"""
+
+
+def deploy_built(bank: Bank, name: str, **files: str) -> None:
+    (context := bank.team.checkout / name).mkdir()
+    for file, text in files.items():
+        (context / file).write_text(text)
+    own = {"standby": "postgres", "options": "", "path": bank.path, "password": bank.password}
+    text = COMPOSE.format(image=f"{name}\n    build: {name}", **own)
+    (bank.team.checkout / "compose.yaml").write_text(text)
+    bank.team.cube("run", "--yes", "--build", "compose.yaml")
 
 
 def backups(bank: Bank) -> list[str]:
@@ -106,13 +141,7 @@ def write_and_lose_all_hosts(bank: Bank, repository: Path) -> None:
     cube = bank.team.cube
     cube("secret", "set", "backup/password", stdin=PASSWORD)
     cube("cluster", "settings", f"volume_repository={repository}")
-    (context := bank.team.checkout / "db").mkdir()
-    (context / "Dockerfile").write_text(f"FROM {bank.image}\nENV BUILT=1\n")
-    text = COMPOSE.replace("image: {image}", "build: db").format(
-        standby="postgres", options="", path=bank.path, password=bank.password
-    )
-    (bank.team.checkout / "compose.yaml").write_text(text)
-    cube("run", "--yes", "--build", "compose.yaml")
+    deploy_built(bank, "built", Dockerfile=f"FROM {bank.image}\nENV BUILT=1\n")
     deployed_at = time.time()
     wait_for_backup(bank)
     with bank.writing():
@@ -155,3 +184,42 @@ def test_printed_commands_recover_every_uploaded_commit_after_all_hosts_are_lost
         bank.check_ledger()
         bank.sql("insert into ledger values (0)")
         cluster.check_logs()
+
+
+def test_upgrade_in_place_is_kept_and_an_older_backup_goes_into_a_new_volume(
+    tmp_path: Path,
+) -> None:
+    major = "select current_setting('server_version_num')::int / 10000"
+    with new_bank(tmp_path) as bank:
+        cube = bank.team.cube
+        (repository := tmp_path / "backups").mkdir()
+        cube("cluster", "settings", f"volume_repository={repository}")
+        bank.deploy()
+        original = (tmp_path / "compose.yaml").read_text()
+        home, target, third = bank.wait_until_in_sync()
+        import_image(bank.team.cluster.network.engine(third.number), NEWEST, IMAGES)
+        first = wait_for_backup(bank)
+        bank.sql("create table notes as select 'early' as note")
+        early = finished_second(bank.sql)
+        cube("volume", "restore", VOLUME, "--at", early, "--as", "bank_early")  # uploads the WAL
+
+        # This build of pg_upgrade fails on some tables of version 15.
+        bank.sql("drop table notes", "create sequence late start 42")
+        deploy_built(bank, "autoupgrade", Dockerfile=AUTOUPGRADE, upgrade=UPGRADE)
+        bank.wait_until_in_sync()
+        assert int(bank.sql(major)) > 15
+        history = json.loads(cube("volume", "history", VOLUME, "-o", "json"))
+        assert [copy["node_name"] for copy in history["set_aside"]] == [target.name]
+
+        wait_for_backup(bank, other_than=first)
+        refusal = cube("volume", "restore", VOLUME, "--at", first, "--yes", code=1)
+        assert "the backup is from PostgreSQL 15" in refusal
+        assert bank.sql("select nextval('late')") == "42"
+
+        cube("volume", "restore", VOLUME, "--at", early, "--as", "bank_old")
+        (tmp_path / "compose.yaml").write_text(f"{original}    name: bank_old\n")
+        cube("run", "--yes", "compose.yaml")
+        bank.volume_name = "bank_old"
+        assert bank.wait_until_in_sync()[0] is home
+        assert bank.sql(major, "select note from notes").split() == ["15", "early"]
+        assert VOLUME not in cube("status")

@@ -432,7 +432,6 @@ def test_standby_is_known_to_be_leaving_as_soon_as_an_update_is_accepted() -> No
     [
         (lambda cluster: refuse(cluster, 2), "the image has no psql"),
         (lambda cluster: cluster.prepare("2", version=2), "is running a new database"),
-        (lambda cluster: cluster.roll(250_000), "did not accept connections within 5m"),
     ],
 )
 def test_update_to_an_unsuitable_server_is_rolled_back(

@@ -89,8 +89,8 @@ def test_jobs_image_runs_without_capabilities_and_cannot_write_to_staging(purpos
         with pytest.raises(ValueError, match="image"):
             tool(purpose, image="job")
         return
-    assert purpose.mounts is Mounts.NEW_COPIES
-    assert mountable(purpose, is_writable=True) == {COPY}
+    assert purpose.mounts in (Mounts.NOTHING, Mounts.NEW_COPIES)
+    assert mountable(purpose, is_writable=True) <= {COPY}
     assert host_config(tool(purpose, user="0:0"), is_remapped=False)["CapAdd"] == []
 
 

@@ -22,14 +22,17 @@ from cube.drivers.docker.engine.hangs import ContainerHung
 from cube.drivers.docker.labels import LABEL_TASK, Found, NodeLabels, Raw, time_ns
 from cube.drivers.docker.mounts import anonymous_mounts
 from cube.drivers.docker.storage.scratch import read_entry
-from cube.host.trees import scan
+from cube.host.trees import read_start, scan
 from cube.model.ids import TaskId
 from cube.model.storage.anonymous import SCRATCH_PATHS, clean_path, is_within
-from cube.model.storage.operations import Contents
+from cube.model.storage.operations import Contents, DataDirectory
 from cube.ports.volumes import AnonymousVolume, FoundVolume
 
 ENTRIES_MAX = 500_000  # a volume with more counts as written
 INSPECTED_MAX = 3  # for more volumes, one listing is cheaper
+SEARCHED_MAX = 16  # directories that may be PostgreSQL's, in each volume
+SEARCHED_ENTRIES_MAX = 64  # in each of them
+_SEARCHED_PATH = re.compile(r"[\w.-]{1,32}(/[\w.-]{1,32})?", re.ASCII)  # such as 18/docker
 # These come and go with a program, or are left by its crash.
 _NO_DATA = re.compile(r"lost\+found|core(\.\d+)?|.*\.(pid|lock)", re.DOTALL)
 
@@ -43,10 +46,30 @@ def contents_by_name(client: Client, names: Collection[str]) -> dict[str, FoundV
         try:
             volume = listed.get(name) or client.inspect_volume(name)
             if (contents := _contents(client, volume)) is not None:
-                found[name] = FoundVolume(contents, _identity(volume))
+                databases = data_directories(volume["Mountpoint"])
+                found[name] = FoundVolume(contents, _identity(volume), databases)
         except docker.errors.NotFound:
             found[name] = FoundVolume(Contents.ABSENT)
     return found
+
+
+def data_directories(top: str) -> tuple[DataDirectory, ...]:
+    """Return the directories near the top of a volume in which PostgreSQL has run, and could again."""
+    found = []
+    paths = [""]
+    for path in itertools.islice(paths, SEARCHED_MAX):  # the list grows meanwhile
+        try:
+            # A base backup lacks the first, and pg_upgrade --link renames the second.
+            for name in "postmaster.opts", "global/pg_control":
+                read_start(top, f"{path}/{name}", 0)
+            found.append(DataDirectory(path, int(read_start(top, f"{path}/PG_VERSION", 3))))
+        except (OSError, ValueError):
+            with contextlib.suppress(OSError), scan(top, path) as entries:
+                first = itertools.islice(entries, SEARCHED_ENTRIES_MAX)
+                names = sorted(one.name for one in first if one.is_dir(follow_symlinks=False))
+                below = (posixpath.join(path, name) for name in names)
+                paths.extend(filter(_SEARCHED_PATH.fullmatch, below))
+    return tuple(found)
 
 
 def _identity(volume: Raw) -> str:
