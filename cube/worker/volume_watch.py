@@ -335,5 +335,5 @@ class VolumeWatch:
             SeenVolume(
                 copies[name], name, held, False, name in unchanged or held is Contents.ABSENT
             )
-            for name, (held, _) in found.items()
+            for name, (held, *_) in found.items()
         ]

@@ -15,7 +15,7 @@ from cube.model.errors import DriverFailed
 from cube.model.job import MountSpec, MountType
 from cube.model.launch import Launch
 from cube.model.storage.operations import Contents
-from cube.ports.volumes import VolumeInspector, VolumeStore
+from cube.ports.volumes import FoundVolume, VolumeInspector, VolumeStore
 from tests.contract.docker_rig import DockerRig, run, shell
 from tests.contract.driver_cases import new_task_id
 from tests.support.engine_exec import exec_output
@@ -146,10 +146,10 @@ async def test_contents_are_found_with_or_without_access_to_the_engines_director
         exec_output(rig.client, command["Id"])
         assert await inspector.volume_contents([name]) == {name: (expected, identity)}, script
     await rig.driver.stop(launch.task_id, launch.attempt, "SIGKILL", 0)
-    assert await inspector.volume_contents([name]) == {name: (Contents.HIDDEN, identity)}
+    assert await inspector.volume_contents([name]) == {name: FoundVolume(Contents.HIDDEN, identity)}
     await rig.driver.remove(launch.task_id, keep_logs=False)
     rig.client.remove_volume(name)
-    assert await inspector.volume_contents([name]) == {name: (Contents.ABSENT, "")}
+    assert await inspector.volume_contents([name]) == {name: FoundVolume(Contents.ABSENT, "")}
     if is_root:  # the engine's own record of the time is only accurate to a second
         rig.client.create_volume(name)
         assert (await inspector.volume_contents([name]))[name].identity != identity
