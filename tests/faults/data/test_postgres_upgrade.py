@@ -110,6 +110,7 @@ def test_upgrade_keeps_everything_and_one_command_goes_back(bank: Bank) -> None:
         "alter database postgres set work_mem = '7MB'",
         "revoke connect on database postgres from public",
         "alter system set temp_buffers = '9MB'",
+        "select pg_reload_conf()",
         "create unlogged table cache as select 1",
         "create type pair as (a int, b text)",
         "create table pairs (p pair check ((p).a > 0), n int generated always as ((p).a) stored)",
