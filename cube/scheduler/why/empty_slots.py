@@ -429,7 +429,7 @@ def _describe_stop_reason(reason: StopReason, text: str) -> str:
         case StopReason.VOLUME_MOVED:
             return "its volume has moved"
         case StopReason.VOLUME_RESTORED:
-            return "its volume was restored"
+            return "its data was replaced"
         case StopReason.VOLUME_FAILED_OVER:
             return "its volume has failed over"
         case StopReason.NOT_ELIGIBLE:

@@ -8,7 +8,7 @@ const JOB = {
   run_stopping: "run is stopping", run_stopped: "run was stopped", volume_kept: "keeps data in an anonymous volume",
   volume_recovered: "recovered a lost volume", volume_emptied: "is restarting with an empty volume",
   platforms_found: "has images whose platforms are now known",
-  volume_moved: "had its volume moved to another node", volume_restored: "had its volume restored from a backup", volume_failed_over: "failed over to the standby copy of its volume",
+  volume_moved: "had its volume moved to another node", volume_restored: "had its volume's data replaced", volume_failed_over: "failed over to the standby copy of its volume",
   autoscaled: "was autoscaled", scale_limited: "needs more tasks than its limit allows", run_removed: "run was removed",
 };
 const JOB_STEPS = new Set(["removed", "run_removed"]); // consequences of other events, which add no information
