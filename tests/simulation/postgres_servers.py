@@ -229,7 +229,8 @@ class FakeReplica(_Exec):
 
     def _change(self, launch: Launch, **changes: Any) -> None:
         data = self._data(launch)
-        assert data.database is not None
+        if data.database is None:
+            raise VolumeFailed(FailureCode.REPLICATION, "a refill has erased the copy")
         data.database = dataclasses.replace(data.database, **changes)
 
     async def reserve(self) -> Source:
