@@ -15,7 +15,7 @@ from cube.model.storage.state import Storage
 from cube.model.storage.streams import LAST_ERROR, LOG_PIPE, RUN_DIRECTORY
 from cube.model.task import Task
 from cube.model.volume_contents import anonymous_volumes_of, mounted_by
-from cube.model.volume_sets import set_of, tasks_of_set
+from cube.model.volume_sets import VolumeSet, set_of, tasks_of_set
 
 RUN_DIRECTORY_BYTES = 1 << 20
 # The image's entrypoint never runs, because it would create a new database in an empty copy. The
@@ -55,6 +55,17 @@ def database_task(state: ClusterState, node_id: NodeId, name: str) -> Task | Non
     tasks = [task for task in tasks if name in mounted_by(state, task)]
     own = [task for task in tasks if asks_for_stream(state.jobs.get(task.job_id), name)]
     return next(filter(_is_running, own or tasks), None)
+
+
+def newest_task(state: ClusterState, volume_set: VolumeSet) -> Task | None:
+    """Return the newest task of the set's database on its node, even if it has ended."""
+    tasks = [
+        task
+        for task in state.tasks_of_node(volume_set.node_id)
+        if (task.job_id, task.group, task.slot) in volume_set.slots
+        if asks_for_stream(state.jobs.get(task.job_id), volume_set.names[0])
+    ]
+    return max(tasks, key=lambda task: task.fence, default=None)
 
 
 def is_checked(state: ClusterState, standby: Standby) -> bool:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from cube.model.cluster import ClusterState
 from cube.model.lifecycle import VOLUME_HELD, Desired, TaskState
-from cube.model.standby_tasks import asks_for_stream
+from cube.model.standby_tasks import newest_task
 from cube.model.storage.standbys import Standby
 from cube.model.storage.streams import ServerFault
 from cube.model.task import Task
@@ -39,17 +39,10 @@ def expected_task(state: ClusterState, standby: Standby) -> Task | None:
     That excludes a container in which no server has worked yet, because a failover cannot cure a
     bad update.
     """
-    name = standby.names[0]
-    volume_set = set_of(state, standby.source, name)
+    volume_set = set_of(state, standby.source, standby.names[0])
     if volume_set is None or standby.stream is None or standby.stream.database is None:
         return None
-    tasks = [
-        task
-        for task in state.tasks_of_node(standby.source)
-        if (task.job_id, task.group, task.slot) in volume_set.slots
-        if asks_for_stream(state.jobs.get(task.job_id), name)
-    ]
-    if (task := max(tasks, key=lambda task: task.fence, default=None)) is None:
+    if (task := newest_task(state, volume_set)) is None:
         return None
     job = state.jobs[task.job_id]
     group = job.spec.groups.get(task.group)

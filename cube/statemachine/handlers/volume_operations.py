@@ -19,6 +19,7 @@ from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.reasons import StopReason
 from cube.model.resources import NOTHING
 from cube.model.standby_backups import backup_node
+from cube.model.standby_tasks import newest_task
 from cube.model.storage.operations import (
     ACTIVE_BACKUPS_MAX,
     ACTIVE_OPERATIONS_MAX,
@@ -501,16 +502,26 @@ def _switch(draft: Draft, operation: VolumeOperation) -> None:
         _replace_copy(draft, operation, name, copy_id, is_mounted=bool(volume_set.records))
     for record in volume_set.records:
         draft.put_volume(msgspec.structs.replace(record, node_id=request.target, lost_with=""))
-    replace_tasks(draft, volume_set, _STOP_REASONS[request.kind])
-    is_stuck = request.kind is OperationKind.MOVE and not have_stopped(draft.base, volume_set)
-    if _leaves_fault(draft.base, request) or (
-        operation.is_lossless and is_stuck and draft.level >= FAULTS_LEVEL
-    ):
+    is_swap = operation.is_lossless and request.kind is OperationKind.MOVE
+    is_broken = _leaves_fault(draft.base, request) or (
+        is_swap and _has_stopped_badly(draft.base, volume_set)
+    )
+    if is_broken:
         end_reuse(draft, request.names[0])  # a rewind would keep any damage
-        if operation.is_lossless:
-            _abandon_tasks(draft, volume_set)
-    elif operation.is_lossless and request.kind is OperationKind.MOVE:
+    if is_broken and operation.is_lossless:
+        replace_tasks(draft, volume_set, StopReason.VOLUME_FAILED_OVER)
+        _abandon_tasks(draft, volume_set)
+        return
+    replace_tasks(draft, volume_set, _STOP_REASONS[request.kind])
+    if is_swap:
         swap_roles(draft, request)
+
+
+def _has_stopped_badly(state: ClusterState, volume_set: VolumeSet) -> bool:
+    """Return True if a swap's database has failed or does not stop, before any fault is recorded."""
+    task = newest_task(state, volume_set)
+    has_failed = task is not None and task.state is TaskState.FAILED and task.desired is Desired.RUN
+    return state.level >= FAULTS_LEVEL and (has_failed or not have_stopped(state, volume_set))
 
 
 def _abandon_tasks(draft: Draft, volume_set: VolumeSet) -> None:

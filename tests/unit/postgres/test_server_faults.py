@@ -206,6 +206,16 @@ def test_swap_does_not_wait_for_a_task_that_cannot_be_stopped() -> None:
     assert cluster.state.tasks[old.id].is_abandoned
 
 
+def test_swap_starts_a_database_that_has_failed_for_good() -> None:
+    cluster = Streaming()
+    cluster.report(cluster.live("db")[0], "failed")
+    cluster.hold_swap()
+    advance(cluster, "done")
+    cluster.settle()
+    assert cluster.live("db")[0].node_id == cluster.node("b")
+    assert not cluster.is_reused("b")
+
+
 def test_standbys_copy_is_kept_if_a_faulty_database_is_copied_elsewhere() -> None:
     cluster = Streaming()
     report(cluster)

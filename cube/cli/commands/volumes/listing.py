@@ -139,10 +139,8 @@ def volume_ls(settings: Settings) -> None:
     table(_HEADER, rows, spare=("AGE", "USED BY", "BELONGS TO"))
     _print_advice(settings, volumes, [item for _, item in others])
     if any(copy.lossless for copy in set_aside):
-        note(
-            "if no commits were lost, a database's old copy is reused when its node becomes the standby"
-        )
-    if any(copy.expires_at is None and not copy.lossless for copy in set_aside):
+        note("a database's old copy is reused for its standby, unless it may be damaged or newer")
+    if any(copy.expires_at is None for copy in set_aside):
         note("data that was set aside is kept until you run: cube volume rm NAME --node NODE")
 
 
