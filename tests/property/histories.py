@@ -720,13 +720,10 @@ def likely(draw: st.DrawFn, state: ClusterState) -> c.Body | None:
 def likely_contents(draw: Draw, state: ClusterState, task: Task) -> c.Body:
     """Draw a report that the task has written to anonymous volumes, or of what its node holds."""
     written = st.builds(WrittenVolume, st.just(task.id), TARGETS, ANONYMOUS)
+    databases = (v.DataDirectory("", 13 + task.version),)
+    data_of = state.storage.data_of
     seen = tuple(
-        SeenVolume(
-            name,
-            state.storage.data_of(task.node_id, name).engine_name,
-            contents,
-            databases=(v.DataDirectory("", 13 + task.version),),
-        )
+        SeenVolume(name, data_of(task.node_id, name).engine_name, contents, databases=databases)
         for found in sets_on(state, task.node_id)
         for name in found.names
         if (contents := draw(st.none() | st.sampled_from(v.Contents))) is not None

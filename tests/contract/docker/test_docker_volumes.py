@@ -144,7 +144,9 @@ async def test_contents_are_found_with_or_without_access_to_the_engines_director
     ):
         command = rig.client.exec_create(started.handle, ["sh", "-c", f"cd /data; {script}"])
         exec_output(rig.client, command["Id"])
-        assert await inspector.volume_contents([name]) == {name: (expected, identity)}, script
+        assert await inspector.volume_contents([name]) == {name: FoundVolume(expected, identity)}, (
+            script
+        )
     await rig.driver.stop(launch.task_id, launch.attempt, "SIGKILL", 0)
     assert await inspector.volume_contents([name]) == {name: FoundVolume(Contents.HIDDEN, identity)}
     await rig.driver.remove(launch.task_id, keep_logs=False)
