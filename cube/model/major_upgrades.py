@@ -9,6 +9,7 @@ Each of the two images runs in a one-off task that mounts only the new copy.
 
 from __future__ import annotations
 
+import posixpath
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -21,8 +22,8 @@ from cube.model.one_offs import one_off_spec
 from cube.model.standby_rules import postgres_major
 from cube.model.storage.anonymous import clean_path, is_within, keeps_volume_at
 from cube.model.storage.copies import copied_volumes
-from cube.model.storage.operations import UPGRADE_KINDS, SetAsideCopy, VolumeOperation
-from cube.model.storage.volumes import Volume
+from cube.model.storage.operations import UPGRADE_KINDS, StartVolumeOperation, VolumeOperation
+from cube.model.storage.volumes import Volume, written_by
 
 UPGRADE_LEVEL = SINCE["OperationKind.UPGRADE"]
 HOME = "/var/lib/postgresql"  # the official image keeps its data below this directory
@@ -43,28 +44,52 @@ class ImageChange(NamedTuple):
 
 def image_changes(state: ClusterState, job: Job, wanted: JobVersion) -> list[ImageChange]:
     """Return the job's databases whose major version `wanted` may change, the certain ones first."""
-    if job.spec.type is not JobType.SERVICE or job.id not in state.volumes:
-        return []
     newest = job.versions[-1]
-    found = {}
-    for _, record in sorted(state.volumes[job.id].items()):
+    changes = []
+    for record in database_volumes(state, job):
         name = record.group
-        group = wanted.spec.groups.get(name)
-        if group is None or group.one_shot or record.slot >= group.count:
-            continue
-        if name not in job.spec.groups or _UPGRADES_ITSELF in group.image:
-            continue
-        is_same_major = _major_key(wanted, name) == _major_key(newest, name)
-        if is_same_major and group.mounts == job.spec.groups[name].mounts:
+        renamed = (
+            one for one, group in wanted.spec.groups.items() if record.name in written_by(group)
+        )
+        new_name = name if name in wanted.spec.groups else next(renamed, "")
+        group = wanted.spec.groups.get(new_name)
+        if group is None or record.slot >= group.count or not mounted_at(group, record):
             continue
         working = working_version(state, job, name)
-        if is_same_major and _major_key(wanted, name) == _major_key(working, name):
-            continue
-        if mounted_at(group, record) and _may_hold_database(working.spec, record):
+        compared = [newest] if group.mounts == job.spec.groups[name].mounts else [newest, working]
+        is_changed = any(_major_key(one, name) != _major_key(wanted, new_name) for one in compared)
+        if is_changed and _UPGRADES_ITSELF not in group.image:
             old_major = postgres_major(working.spec.groups[name].image)
-            change = ImageChange(record, old_major, postgres_major(group.image))
-            found[record.node_id, record.name] = change
-    return sorted(found.values(), key=lambda change: not change.is_certain)
+            changes.append(ImageChange(record, old_major, postgres_major(group.image)))
+    by_volume: dict[tuple[str, str], ImageChange] = {}
+    for change in sorted(changes, key=lambda change: not change.is_certain):
+        by_volume.setdefault((change.volume.node_id, change.volume.name), change)
+    return list(by_volume.values())
+
+
+def database_volumes(state: ClusterState, job: Job) -> list[Volume]:
+    """Return each slot's volume that may hold a data directory. Likely servers precede sidecars."""
+    if job.spec.type is not JobType.SERVICE or job.id not in state.volumes:
+        return []
+    groups = job.spec.groups
+    records = [
+        record
+        for _, record in sorted(state.volumes[job.id].items())
+        if record.group in groups and not groups[record.group].one_shot
+        if _may_hold_database(job.spec, record)
+    ]
+    # An image's VOLUME inside another volume is the one that has the data.
+    records.sort(key=lambda record: len(mounted_at(groups[record.group], record)))
+    innermost = {(record.group, record.slot): record for record in records}
+    return sorted(innermost.values(), key=lambda one: server_options(groups[one.group]) is None)
+
+
+def server_options(group: GroupSpec) -> tuple[str, ...] | None:
+    """Return the options that the group's command gives to postgres, or None for another command."""
+    words = group.command
+    if words and posixpath.basename(words[0]) == "postgres":
+        words = words[1:]
+    return words if not words or words[0].startswith("-") else None
 
 
 def _major_key(entry: JobVersion, group: str) -> object:
@@ -152,8 +177,10 @@ def upgrade_of(state: ClusterState, job: Job) -> VolumeOperation | None:
     return None
 
 
-def version_for(state: ClusterState, copy: SetAsideCopy) -> tuple[Job, JobVersion] | None:
-    """Return the job and version that a copy from the other side of an upgrade needs."""
-    job = state.jobs.get(copy.job_id)
-    entry = job and not job.deleted and job.entry_of(copy.job_version)
-    return (job, entry) if job and entry else None
+def version_for(state: ClusterState, undo: StartVolumeOperation) -> tuple[Job, JobVersion] | None:
+    """Return the job and version that an undo needs, if it crosses a major upgrade."""
+    for name, copy in state.storage.set_aside_with(undo.target, undo.set_aside).items():
+        job = state.jobs.get(copy.job_id)
+        if name in undo.names and job and job.listed and (entry := job.entry_of(copy.job_version)):
+            return job, entry
+    return None

@@ -12,16 +12,16 @@ from cube.asyncutil.timeouts import within
 from cube.model.cluster import ClusterState
 from cube.model.errors import VolumeFailed
 from cube.model.ids import TaskId
+from cube.model.job import GroupSpec
 from cube.model.lifecycle import TaskState
-from cube.model.major_upgrades import upgrade_tasks
+from cube.model.major_upgrades import HOME, upgrade_tasks
 from cube.model.sessions import NOT_FOUND
 from cube.model.storage.operations import FailureCode, engine_name
-from cube.model.task import Task
 from cube.model.units import whole_number
 from cube.ports.volumes import CopyProgress
 from cube.postgres.adapters.task_shell import TaskShell
 from cube.postgres.core import upgrades
-from cube.postgres.core.upgrades import DataDirectory, Image
+from cube.postgres.core.upgrades import FoundDatabase, Image
 from cube.postgres.databases import NodeDatabases
 from cube.volumes.adapters.toolbox import VOLUMES, Tool, ToolMount
 from cube.volumes.core.moves import copy_limit_s, hold_idle_max_ms
@@ -34,7 +34,8 @@ EXIT_REPORT_S = 10.0  # how long the state may take to show why a container is g
 
 
 class _Container(NamedTuple):
-    task: Task
+    current: GroupSpec  # the database's group in the job
+    wanted: GroupSpec  # and in the waiting version
     shell: TaskShell
     mounted_at: str
     image: Image
@@ -71,6 +72,8 @@ class Upgrade:
             raise VolumeFailed(FailureCode.OLDER_IMAGE, majors)
         if image.path is None:
             raise VolumeFailed(FailureCode.MOUNT_POINT, new.shell.cause(image.mount_point))
+        if upgrades.is_dropped(image, new.wanted, self.operation.request.names[0], new.mounted_at):
+            raise VolumeFailed(FailureCode.MOUNT_POINT, HOME)
         await check_space(disk, usage.size_bytes + data.tables_bytes + upgrades.WAL_BYTES)
         if not self.operation.request.may_upgrade:
             raise VolumeFailed(FailureCode.NEEDS_UPGRADE, f"{majors} {data.tables_bytes}")
@@ -94,7 +97,11 @@ class Upgrade:
 
         await within(PULL_TIMEOUT_S, self.operation.wait_until(is_settled))
         state = self.operation.state
-        if (task := state.tasks.get(task_id)) is None or (group := state.group_of(task)) is None:
+        if (
+            (task := state.tasks.get(task_id)) is None
+            or (group := state.group_of(task)) is None
+            or state.jobs[task.job_id].deleted
+        ):
             raise VolumeFailed(FailureCode.CANCELLED)
         shell = self.databases.shell(task)
         try:
@@ -108,32 +115,28 @@ class Upgrade:
             raise VolumeFailed(FailureCode.TASK_FAILED, why) from error
         mounted_at = group.mounts[0].target
         image = upgrades.image_of(output, mounted_at)
-        return image and _Container(task, shell, mounted_at, image)
+        child = state.jobs[task.job_id]
+        current = state.jobs[child.parent].spec.groups.get(task.group, group)
+        wanted = child.versions[0].spec.groups[task.group]
+        return image and _Container(current, wanted, shell, mounted_at, image)
 
     async def _hold(self) -> None:
         request = self.operation.request
         await self.operation.hold()
         state = self.operation.state
-        if state.storage.data_of(request.source, request.names[0]).engine_name != self._current:
-            raise VolumeFailed(FailureCode.JOB_CHANGED)  # a check does not rule out a restore
         try:
             async with asyncio.timeout(hold_idle_max_ms(state, request) / 1000):
                 await self.wait_until_held(request.id)
         except TimeoutError:
             raise VolumeFailed(FailureCode.IN_USE, self._current) from None
 
-    async def _transfer(self, new: _Container, owner: str, path: str, data: DataDirectory) -> None:
+    async def _transfer(self, new: _Container, owner: str, path: str, data: FoundDatabase) -> None:
         old = await self._container(self._tasks.old)
         if old is None or old.image.path is None or old.image.major != data.major:
             raise VolumeFailed(
                 FailureCode.DUMP, "the job's current image does not run this database"
             )
-        jobs = self.operation.state.jobs
-        child = jobs[new.task.job_id]
-        options = upgrades.changed_options(
-            jobs[child.parent].spec.groups[new.task.group],
-            child.versions[0].spec.groups[new.task.group],
-        )
+        options = upgrades.changed_options(new.current, new.wanted)
 
         async def run(container: _Container, script: str, *arguments: str) -> str:
             work = f"{container.mounted_at}/{upgrades.WORK}"

@@ -122,7 +122,7 @@ _TEXTS = {
     ),
     FailureCode.MOUNT_POINT: (
         "this version of PostgreSQL would keep its data outside the volume",
-        "change the volume's mount point to {detail}, and deploy again",
+        "mount volume {name} at {detail} instead, and deploy again",
     ),
     FailureCode.TASK_FAILED: ("the image did not start on {node}: {detail}", "{again}"),
     FailureCode.DUMP: (

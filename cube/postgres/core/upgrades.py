@@ -14,9 +14,10 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from cube.model.job import GroupSpec
-from cube.model.major_upgrades import HOME
-from cube.model.storage.anonymous import is_within
+from cube.model.major_upgrades import HOME, server_options
+from cube.model.storage.anonymous import clean_path, is_within
 from cube.model.storage.copies import MANIFEST
+from cube.model.storage.volumes import volumes_of
 from cube.postgres.core.scripts import SESSION_OPTIONS
 from cube.postgres.core.servers import path_in_volume
 
@@ -47,7 +48,7 @@ class Image(NamedTuple):
         return HOME if self.directory == f"{HOME}/{self.major}/docker" else self.directory
 
 
-class DataDirectory(NamedTuple):
+class FoundDatabase(NamedTuple):
     major: int
     tables_bytes: int
     path: str  # in the volume
@@ -65,10 +66,10 @@ def image_of(output: str, mounted_at: str) -> Image | None:
     return Image(int(found[1]), found[2], directory, path)
 
 
-def data_for(image: Image, output: str) -> DataDirectory | None:
+def data_for(image: Image, output: str) -> FoundDatabase | None:
     """Parse the output of LOCATE. Return the directory that the image would use, or the newest."""
     found = [
-        DataDirectory(int(major), int(size_kib) << 10, path)
+        FoundDatabase(int(major), int(size_kib) << 10, path)
         for major, size_kib, path in _DIRECTORY.findall(output)
     ]
     return max(found, key=lambda one: (one.path == image.path, one.major), default=None)
@@ -76,11 +77,14 @@ def data_for(image: Image, output: str) -> DataDirectory | None:
 
 def changed_options(old: GroupSpec, new: GroupSpec) -> Sequence[str]:
     """Return the new server's options as one argument, or nothing if it keeps the old server's."""
-    words = new.command
-    if words and posixpath.basename(words[0]) == "postgres":
-        words = words[1:]
-    is_plain = not words or words[0].startswith("-")
-    return [shlex.join(words)] if is_plain and new.command != old.command else []
+    options = server_options(new)
+    return [] if options is None or new.command == old.command else [shlex.join(options)]
+
+
+def is_dropped(image: Image, group: GroupSpec, name: str, mounted_at: str) -> bool:
+    """Return True for an anonymous volume that only the official images before 18 declare."""
+    is_declared = name in volumes_of(group) or mounted_at in map(clean_path, group.docker.volumes)
+    return not is_declared and image.major >= 18 and mounted_at != HOME
 
 
 # In a helper container, with the current copy at $0/old and the new one at $0/new
@@ -93,6 +97,11 @@ find . -maxdepth 5 -path '*/global/pg_control' | head -n {DIRECTORIES_MAX} | whi
         echo "$(head -c 4 "$data/PG_VERSION") $(du -sk "$data/base" | cut -f 1) $data"
 done
 """
+_SERVER_FILES = """
+base global pg_commit_ts pg_dynshmem pg_logical pg_multixact pg_notify pg_replslot pg_serial pg_snapshots
+pg_stat pg_stat_tmp pg_subtrans pg_tblspc pg_twophase pg_wal pg_xact pg_xlog pg_clog PG_VERSION
+postmaster.* backup_label* tablespace_map* current_logfiles standby.opts *.signal
+"""
 # Duplicate the data directory $1, and give the user's own files to the new one, $2, whose owner is $3.
 DUPLICATE = f"""
 set -e
@@ -100,6 +109,7 @@ for link in "$0/old/$1/pg_wal" "$0/old/$1"/pg_tblspc/*; do
     [ ! -L "$link" ] || {{ echo 'its WAL or a tablespace is outside the data directory' >&2; exit 1; }}
 done
 cd "$0/new"
+chown --reference="$0/old" .
 mkdir {WORK}
 cp -a --reflink=auto "$0/old" {WORK}/volume
 mv "{WORK}/volume/$1" {WORK}/old
@@ -110,16 +120,15 @@ fi
 mkdir -p "./$2"
 for path in {WORK}/old/* {WORK}/old/.[!.]*; do
     case ${{path##*/}} in
-    *.conf) ;;
     {MANIFEST}) cp -a "$path" .; continue ;;
-    base | global | pg_* | PG_VERSION | postmaster.* | backup_label* | tablespace_map*) continue ;;
-    current_logfiles | standby.opts | *.signal) continue ;;
+    {"|".join(_SERVER_FILES.split())}) continue ;;
     esac
     [ ! -e "$path" ] || cp -a "$path" "./$2"
 done
 rm -rf {WORK}/old/postmaster.pid {WORK}/volume
 echo 'local all all trust' >{WORK}/hba.conf
-chown -hR "$3" .
+chown -hR --from="$(stat -c %u {WORK}/old)" "$3" .
+chown -hR "$3" {WORK} "./$2"
 chmod 700 {WORK} {WORK}/old "./$2"
 """
 FINISH = f'rm -rf "$0/new/{WORK}" && sync -f "$0/new"'
@@ -144,20 +153,22 @@ exec "$(command -v su-exec || echo gosu)" "$owner" sh -c "$script" sh "$@"
 """
 # No client reaches these servers, and they start no work of their own. FINISH flushes the copy.
 _OPTIONS = (
-    "-c listen_addresses= -c unix_socket_directories=$work -c hba_file=$work/hba.conf",
-    "-c logging_collector=off -c log_destination=stderr -c log_statement=none -c lc_messages=C",
+    "-c listen_addresses= -c unix_socket_directories=$work",
+    "-c log_destination=stderr -c log_statement=none -c lc_messages=C",
     "-c external_pid_file=/dev/null -c archive_mode=off -c synchronous_standby_names=",
     "-c max_worker_processes=0 -c autovacuum=off -c huge_pages=off -c shared_buffers=128MB",
     f"-c fsync=off -c full_page_writes=off -c max_wal_size={WAL_BYTES >> 20}MB",
 )
+# An extension fills its own tables, so their rows may differ. But pg_dump can also leave them out.
 _COUNTS = r"""
-select format('select count(*), %L from only %s',
+select format(
+    case when oid in (select objid from pg_depend where classid = c.tableoid and deptype = 'e')
+        then 'select true, %L from only %s limit 1' else 'select count(*), %L from only %s' end,
     format('%s in database %I', oid::regclass, current_database()), oid::regclass)
-from pg_class
+from pg_class c
 where relkind = 'r' and relpersistence <> 't'
     and (relnamespace::regnamespace::text not in ('pg_catalog', 'information_schema')
         or relname = 'pg_largeobject_metadata')
-    and oid not in (select objid from pg_depend where classid = pg_class.tableoid and deptype = 'e')
 \gexec
 """
 # Release 15.20 gives each column an option that its own pg_dump omits. That of 18.6 would keep it, and
@@ -176,13 +187,16 @@ unset PGHOSTADDR PGSERVICE
 export PGHOST="$work" PGUSER="${{POSTGRES_USER:-postgres}}" PGDATABASE=template1 LC_MESSAGES=C
 export PGOPTIONS='{SESSION_OPTIONS}'
 options=$(cut -s -d ' ' -f 2- "$work/old/postmaster.opts" 2>/dev/null) || true
+private="-c hba_file=$work/hba.conf -c logging_collector=off"
 sql() {{ psql -XqAtw -v ON_ERROR_STOP=1 "$@"; }}
-# Start a server with port $1 in the directory $2. Only the first of its complaints names a bad setting.
+# Start a server with port $1 in the directory $2, with the further options $3.
 start() {{
     pg_ctl start -s -w -t 86400 -D "$2" -l "$work/log$1" </dev/null >/dev/null 2>&1 \\
-        -o "$options -p $1 -D '$2' -c 'data_directory=$2' {" ".join(_OPTIONS)}" && return
+        -o "$options -p $1 -D '$2' {" ".join(_OPTIONS)} $3" && return
     while read -r line; do
-        case $line in *parameter* | *FATAL:* | *PANIC:*) echo "${{line#*:  }}" >&2; exit 1 ;; esac
+        case $line in *parameter* | *"could not open"* | *"invalid value"* | *FATAL:* | *PANIC:*)
+            echo "${{line#*:  }}" >&2; exit 1 ;;
+        esac
     done <"$work/log$1"
     tail -n 1 "$work/log$1" >&2
     exit 1
@@ -190,8 +204,7 @@ start() {{
 """
 START_OLD = f"""{_COMMON}
 printf %s "$options" >"$work/options"
-options="$options -c ssl=off"
-start 1 "$work/old"
+start 1 "$work/old" "$private -c ssl=off -c data_directory=$work/old"
 """
 # $2, if given, replaces the old server's options. Print a table whose number of rows differs, if any.
 TRANSFER = f"""{_COMMON}
@@ -215,7 +228,11 @@ initdb --data-checksums "$@" -N -A trust -D "$work/new" -U "$PGUSER" >/dev/null 
     -E "$(template 'pg_encoding_to_char(encoding)')" \\
     --lc-collate "$(template datcollate)" --lc-ctype "$(template datctype)"
 for path in "$work"/new/*; do [ -e "$PGDATA/${{path##*/}}" ] || mv "$path" "$PGDATA"; done
-start 2 "$PGDATA"
+# Try the user's own pg_hba.conf and paths. A log directory in another volume is read-only here.
+logs=$(eval "postgres -C log_directory $options" 2>/dev/null) || true
+start 2 "$PGDATA" "$([ ! -d "$logs" ] || echo -c logging_collector=off)"
+pg_ctl stop -s -w -m fast
+start 2 "$PGDATA" "$private"
 # Without --clean, the databases postgres and template1 would lose their settings and privileges.
 {{ pg_dumpall -w -p 1 --clean --if-exists --no-sync && : >"$work/dumped"; }} | {{
     while IFS= read -r line && [ "$line" != "CREATE ROLE $role;" ]; do
@@ -228,6 +245,7 @@ everywhere 2 >"$work/rows2" <<'END'{_COUNTS}END
 vacuumdb -q -w -p 2 --all --analyze-only
 pg_ctl stop -s -w -t 86400 -m fast
 rm -f "$PGDATA/postmaster.opts"
-LC_ALL=C sort "$work/rows1" "$work/rows2" | uniq -u | head -n 1 | cut -d '|' -f 2-
+# What remains are the lines that only the old server has printed.
+LC_ALL=C sort "$work/rows1" "$work/rows2" "$work/rows2" | uniq -u | head -n 1 | cut -d '|' -f 2-
 """
 STOP_OLD = 'pg_ctl stop -s -w -m immediate -D "$1/old"'

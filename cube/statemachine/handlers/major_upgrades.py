@@ -10,7 +10,9 @@ from cube.model.ids import JobId, TaskId
 from cube.model.lifecycle import NodeStatus
 from cube.model.major_upgrades import (
     UPGRADE_LEVEL,
+    database_volumes,
     image_changes,
+    mounted_at,
     upgrade_of,
     upgrade_spec,
     upgrade_tasks,
@@ -19,6 +21,7 @@ from cube.model.major_upgrades import (
 )
 from cube.model.outcome import Done, JobAccepted, Outcome, Rejected, RejectReason
 from cube.model.security.apps import NameKind, owner_of
+from cube.model.standby_rules import postgres_major
 from cube.model.storage.operations import (
     ACTIVE_OPERATIONS_MAX,
     UPGRADE_KINDS,
@@ -35,8 +38,17 @@ from cube.model.storage.operations import (
 from cube.model.storage.volumes import Volume
 from cube.model.volume_sets import jobs_of_set, set_or_alone
 from cube.statemachine.draft import Draft
-from cube.statemachine.handlers import apps, one_offs, stored, versions, volume_operations
+from cube.statemachine.handlers import (
+    apps,
+    deployments,
+    one_offs,
+    stored,
+    versions,
+    volume_operations,
+)
 from cube.statemachine.handlers.standbys import set_copy_aside
+
+ACTIVE_UPGRADES_MAX = 10  # any deployer can start one, so they must leave room for failovers
 
 
 def supersede(draft: Draft, job: Job) -> Rejected | None:
@@ -61,13 +73,7 @@ def begin(draft: Draft, job: Job, wanted: JobVersion, *, may_upgrade: bool) -> O
     if not changes:
         return None
     record = changes[0].volume
-    if len(changes) > 1 and changes[1].is_certain:
-        return Rejected(
-            RejectReason.REFUSED,
-            f"the databases in volumes {record.name} and {changes[1].volume.name} would both get "
-            "another major version of PostgreSQL; upgrade one database at a time",
-        )
-    if problem := _obstacle(draft, job, record):
+    if problem := _obstacle(draft, job, record, wanted):
         what = f"cannot change the major version of PostgreSQL in volume {record.name}: {problem}"
         return Rejected(RejectReason.REFUSED, what) if changes[0].is_certain else None
     if rejection := apps.check_spec(draft, wanted.spec) if draft.apps else None:
@@ -88,13 +94,17 @@ def begin(draft: Draft, job: Job, wanted: JobVersion, *, may_upgrade: bool) -> O
     return JobAccepted(job.id, job.name, job.version, False, False, operation_id=request.id)
 
 
-def _obstacle(draft: Draft, job: Job, record: Volume) -> str:
+def _obstacle(draft: Draft, job: Job, record: Volume, wanted: JobVersion) -> str:
+    if record.group not in wanted.spec.groups:
+        return f"{record.group} would also be renamed; deploy one change at a time"
     node = draft.node(record.node_id)
     if node is None or node.status is not NodeStatus.READY or node.engine_down_at_ms:
         return "its node is not ready"
     if node.drain_deadline_ms is not None:
         return f"node {node.name} is being drained"
-    if len(draft.storage.active()) >= ACTIVE_OPERATIONS_MAX:
+    active = draft.storage.active()
+    upgrades = sum(one.request.kind in UPGRADE_KINDS for one in active)
+    if upgrades >= ACTIVE_UPGRADES_MAX or len(active) >= ACTIVE_OPERATIONS_MAX:
         return "too many volume operations are running"
     users = jobs_of_set(draft.base, set_or_alone(draft.base, record.node_id, record.name))
     names = [NameKind.VOLUME.of(record.name), *(NameKind.JOB.of(one.name) for one in users)]
@@ -127,11 +137,9 @@ def advance(draft: Draft, body: AdvanceVolumeOperation) -> Outcome:
     if operation is None or not operation.is_active or body.failure or body.step is operation.step:
         return volume_operations.change(draft, body)
     request = operation.request
-    copy = draft.storage.set_aside_with(request.target, request.set_aside).get(request.names[0])
     is_undone = request.kind is OperationKind.UNDO and body.step is OperationStep.DONE
-    if is_undone and copy and (found := version_for(draft.base, copy)):
-        job, entry = found
-        failure = _refusal(draft, job, entry) or _switch(draft, operation, job, entry, job.version)
+    if is_undone and (found := version_for(draft.base, request)):
+        failure = _undo(draft, operation, *found)
     elif request.kind in UPGRADE_KINDS and body.step in (OperationStep.HOLDING, OperationStep.DONE):
         failure = _take_step(draft, operation, body.step)
     else:
@@ -154,6 +162,10 @@ def _take_step(
     waiting = child.versions[0]
     if job.version >= child.version:  # a secret or a config may have changed meanwhile
         waiting = replace(waiting, uses=stored.uses_of(draft, waiting.spec))
+    later = draft.storage.operations[draft.storage.operations.index(operation) :]
+    for other in (one for one in later if one.request.kind is not OperationKind.BACKUP):
+        if other.step is OperationStep.DONE and other.uses(request.source, request.names[0]):
+            return VolumeFailure(FailureCode.REFUSED, "the volume's data was replaced meanwhile")
     if failure := _refusal(draft, job, waiting):
         return failure
     if step is OperationStep.HOLDING:
@@ -195,6 +207,8 @@ def _hold(
     request = replace(operation.request, kind=OperationKind.UPGRADE)
     if not request.may_upgrade:
         return VolumeFailure(FailureCode.CANCELLED)
+    if problem := _left_behind(draft, job, record, waiting):
+        return VolumeFailure(FailureCode.REFUSED, problem)
     if rejection := volume_operations.refusal(draft.base, request):
         return VolumeFailure(FailureCode.REFUSED, rejection.message)
     for backup in volume_operations.displaced_backups(draft.base, request):
@@ -205,6 +219,39 @@ def _hold(
     return None
 
 
+def _left_behind(draft: Draft, job: Job, record: Volume, waiting: JobVersion) -> str:
+    """Describe the database or the server that would not match after this upgrade, or return ""."""
+    for change in image_changes(draft.base, job, waiting):
+        if change.volume != record:
+            return (
+                f"volume {change.volume.name} gets a new image too; change one database at a time"
+            )
+    major = postgres_major(waiting.spec.groups[record.group].image)
+    for other in database_volumes(draft.base, job):
+        group = waiting.spec.groups.get(other.group)
+        if group is None or other.name != record.name or not mounted_at(group, other):
+            continue
+        if postgres_major(group.image) not in ("", major):
+            return f"{other.group} also writes to the volume, so it needs the new image too"
+    return ""
+
+
+def _undo(
+    draft: Draft, operation: VolumeOperation, job: Job, entry: JobVersion
+) -> VolumeFailure | None:
+    upgraded = {copy.name for copy in draft.storage.set_aside if copy.job_id == job.id}
+    for change in image_changes(draft.base, job, entry):
+        name = change.volume.name
+        if name not in operation.request.names and (change.is_certain or name in upgraded):
+            why = f"v{entry.version} cannot read volume {name} any more; undo its upgrade first"
+            return VolumeFailure(FailureCode.REFUSED, why)
+    failure = _refusal(draft, job, entry) or _switch(draft, operation, job, entry, job.version)
+    if failure is None and job.stopped and (started := draft.job(job.id)):
+        closed = deployments.close(draft, started, "the job was stopped")
+        draft.put_job(replace(closed, stopped=True), "")
+    return failure
+
+
 def _switch(
     draft: Draft, operation: VolumeOperation, job: Job, entry: JobVersion, old_version: int
 ) -> VolumeFailure | None:
@@ -212,13 +259,13 @@ def _switch(
     request = operation.request
     if failure := volume_operations.late_failure(draft.base, request):
         return failure
-    data = draft.storage.data_of(request.source, request.names[0])
+    series = {name: draft.storage.data_of(request.source, name).series for name in request.names}
     # Until a new standby is filled, no other host has any of the data.
-    set_copy_aside(draft, request.source, data.name)
+    set_copy_aside(draft, request.source, request.names[0])
     volume_operations.change(draft, AdvanceVolumeOperation(request.id, OperationStep.DONE))
     copies = []
     for copy in draft.storage.set_aside:
-        if copy.name != data.name or copy.series not in ("", data.series):
+        if copy.name not in series or copy.series not in ("", series[copy.name]):
             copies.append(copy)
         elif (copy.job_id, copy.job_version) == (job.id, entry.version):
             copies.append(replace(copy, job_id=JobId(""), job_version=0))

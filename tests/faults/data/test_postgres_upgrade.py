@@ -50,7 +50,7 @@ def bank(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Bank]:
 def test_refused_upgrade_does_not_stop_the_database(bank: Bank) -> None:
     started_at = bank.sql(STARTED)
     bank.path = OLD_PATH
-    assert f"change the volume's mount point to {VOLUME_PATH}," in bank.deploy(code=1)
+    assert f"mount volume {VOLUME} at {VOLUME_PATH} instead" in bank.deploy(code=1)
     bank.path = VOLUME_PATH
 
     filler = f"{OLD_PATH}/pg_stat_tmp/filler"
@@ -69,8 +69,13 @@ def test_refused_upgrade_does_not_stop_the_database(bank: Bank) -> None:
     [
         ("create extension adminpack", "drop extension adminpack", '"adminpack" is not available'),
         (TRAP.format("delete from public.ledger"), NO_TRAP, "public.ledger in database"),
+        (
+            f"alter system set hba_file = '{OLD_PATH}/pg_hba.conf'",
+            "alter system reset hba_file",
+            "pg_hba.conf",
+        ),
     ],
-    ids=["missing extension", "lost rows"],
+    ids=["missing extension", "lost rows", "path in the old mount"],
 )
 def test_old_version_runs_again_after_a_failure(
     bank: Bank, cause: str, cure: str, message: str
@@ -155,7 +160,7 @@ def test_built_image_is_upgraded_without_a_standby(bank: Bank) -> None:
 
     deploy(f"FROM {POSTGRES}")
     run("psql", "-U", "Own User", "-c", "create table kept as select 7")
-    run("sh", "-c", "echo beside >/srv/note; echo inside >/srv/files/note")
+    run("sh", "-c", "echo beside >/srv/note; echo inside >/srv/files/pg_note")
     deploy(f"FROM {POSTGRES}\nENV PATCHED=yes")
     assert run("printenv", "PATCHED") == "yes"
 
@@ -163,5 +168,5 @@ def test_built_image_is_upgraded_without_a_standby(bank: Bank) -> None:
     deploy(f"FROM {NEWEST}", "--yes")
     query = f"{MAJOR}, current_setting('work_mem'), * from kept"
     assert run("psql", "-U", "Own User", "-Atc", query) == "18|5MB|7"
-    assert run("cat", "/srv/note", "/srv/files/note").split() == ["beside", "inside"]
+    assert run("cat", "/srv/note", "/srv/files/pg_note").split() == ["beside", "inside"]
     assert run("ls", "-A", "/srv").split() == ["files", "note"]

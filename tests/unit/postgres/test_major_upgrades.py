@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from cube.model import commands as c
 from cube.model.cluster import Job
@@ -28,6 +29,13 @@ def server(image: str, target: str = f"{HOME}/data", name: str = "data", **more:
     return database(name, options=VolumeOptions(), image=image, mounts=mounts, **more)
 
 
+def pair(image: str, other_image: str, other_volume: str) -> JobSpec:
+    """Return a job with a second group, which has a database of its own or shares the first."""
+    spec = server(image)
+    other = server(other_image, name=other_volume).groups["g"]
+    return replace(spec, groups={**spec.groups, "h": other})
+
+
 class Upgrading(StandbyCluster):
     def __init__(self, spec: JobSpec | None = None) -> None:
         super().__init__(spec or server("postgres:15"), target="")
@@ -43,21 +51,23 @@ class Upgrading(StandbyCluster):
     def deploy(self, spec: JobSpec, new_major: c.NewMajor = c.NewMajor.UPGRADE) -> Outcome:
         return self.do(c.SubmitJob(spec, JobId("unused"), new_major=new_major))
 
-    def upgrade(self, *steps: str, new_major: c.NewMajor = c.NewMajor.UPGRADE) -> str:
-        accepted = self.deploy(server("postgres:18", HOME), new_major)
+    def upgrade(
+        self, *steps: str, spec: JobSpec | None = None, new_major: c.NewMajor = c.NewMajor.UPGRADE
+    ) -> str:
+        accepted = self.deploy(spec or server("postgres:18", HOME), new_major)
         assert isinstance(accepted, JobAccepted)
         for step in steps:
             advance(self, step, accepted.operation_id)
         return accepted.operation_id
 
-    def undo(self, id_: str) -> None:
+    def undo(self, id_: str, index: int = -1) -> None:
         request = StartVolumeOperation(
             id=id_,
             kind=OperationKind.UNDO,
             names=("data",),
             source=self.node("a"),
             target=self.node("a"),
-            set_aside=self.state.storage.set_aside[-1].engine_name,
+            set_aside=self.state.storage.set_aside[index].engine_name,
         )
         self.do(request)
         advance(self, "done", id_)
@@ -156,6 +166,54 @@ def test_move_may_start_during_a_check_and_then_rules_out_the_upgrade() -> None:
     assert not isinstance(start(cluster, "move", "a", "b", ("data", "logs")), Rejected)
     advance(cluster, "holding", id_)
     assert cluster.result == "refused"
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "volume", "result"),
+    [
+        (("postgres:15", "postgres:15"), ("postgres:17", "postgres:17"), "other", "refused"),
+        (("own:1", "own:1"), ("own:2", "own:2"), "other", "refused"),
+        (("postgres:15", "postgres:15"), ("postgres:17", "postgres:15"), "other", "holding"),
+        (("postgres:15", "postgres:15"), ("postgres:15", "postgres:17"), "data", "refused"),
+    ],
+)
+def test_upgrade_leaves_no_server_with_data_that_it_cannot_read(
+    old: tuple[str, str], new: tuple[str, str], volume: str, result: str
+) -> None:
+    cluster = Upgrading(pair(*old, volume))
+    cluster.upgrade("holding", spec=pair(*new, volume))
+    assert cluster.result == result
+
+
+def test_undo_is_refused_if_another_database_was_upgraded_later() -> None:
+    cluster = Upgrading(pair("postgres:15", "postgres:15", "other"))
+    for other in "postgres:15", "postgres:17":
+        cluster.upgrade("holding", "done", spec=pair("postgres:17", other, "other"))
+        cluster.roll()
+    cluster.undo("undone", index=0)
+    assert (cluster.result, cluster.image) == ("refused", "postgres:17")
+
+
+def test_undo_leaves_a_stopped_job_stopped() -> None:
+    cluster = Upgrading()
+    cluster.upgrade("holding", "done")
+    cluster.do(c.StopJob("db"))
+    cluster.undo("undone")
+    assert (cluster.image, cluster.db.stopped) == ("postgres:15", True)
+
+
+def test_check_of_data_that_has_been_replaced_does_not_count() -> None:
+    cluster = Upgrading()
+    cluster.upgrade("holding", "done")
+    id_ = cluster.upgrade(spec=server("own:18", HOME))
+    cluster.undo("undone")
+    advance(cluster, "done", id_)
+    assert cluster.image == "postgres:15"
+
+
+def test_renamed_group_does_not_escape_the_check() -> None:
+    spec = server("postgres:17")
+    assert isinstance(Upgrading().deploy(replace(spec, groups={"h": spec.groups["g"]})), Rejected)
 
 
 def test_dead_node_blocks_only_a_deploy_whose_tag_names_another_major() -> None:

@@ -69,7 +69,7 @@ def _plan(
         )
         raise Problem("refused", detail, hint=f"bring {node} back, and then try again")
     lines = [f"the tasks will use the data set aside on {node} at {since}, without later writes"]
-    if found := version_for(state, copy):
+    if found := version_for(state, request):
         job, entry = found
         lines.append(
             f"{job.name} will return to v{entry.version}, whose PostgreSQL reads that data"
