@@ -194,8 +194,8 @@ start() {{
     pg_ctl start -s -w -t 86400 -D "$2" -l "$work/log$1" </dev/null >/dev/null 2>&1 \\
         -o "$options -p $1 -D '$2' {" ".join(_OPTIONS)} $3" && return
     while read -r line; do
-        case $line in *parameter* | *"could not open"* | *"invalid value"* | *FATAL:* | *PANIC:*)
-            echo "${{line#*:  }}" >&2; exit 1 ;;
+        case $line in *unrecognized* | *"could not open"* | *"invalid value"* | *FATAL:* | *PANIC:*)
+            echo "ERROR: ${{line#*:  }}" >&2; exit 1 ;;
         esac
     done <"$work/log$1"
     tail -n 1 "$work/log$1" >&2
