@@ -46,11 +46,11 @@ from cube.model.storage import standbys as sb
 from cube.model.storage import streams
 from cube.model.storage.stored_values import StoredKind
 from cube.model.storage.volumes import RelocateVolume
-from cube.model.task import Task
 from cube.model.volume_sets import sets_on
 from cube.scheduler.cron import jobs_that_ran_early
 from cube.statemachine.apply import apply
 from tests.property.outside_services import dns_bodies, notify_bodies
+from tests.property.volume_reports import ANONYMOUS, TARGETS, likely_contents
 from tests.support.builders import facts, group, job
 
 Draw = Callable[[st.SearchStrategy[Any]], Any]
@@ -59,8 +59,6 @@ GROUPS = st.sampled_from(["g", "h", "nope"])
 NODES = st.sampled_from([NodeId(f"id-n{i}") for i in range(4)])
 VOLUMES = st.sampled_from(["u", "v", "data"])
 OPERATIONS = st.sampled_from(["first1", "second", "third3", "no"])
-ANONYMOUS = st.sampled_from([digit * 64 for digit in "12345"])
-TARGETS = st.sampled_from(["/var/lib", "/var/lib", "/var-lib", "/u", "/u/inner", "no"])
 TASK_POOL_SEEDS = 3
 MESH = Mesh(MeshKind.KERNEL, "key", 7703, 1420)
 NETWORK = NetworkSettings(enabled=True, range="10.212.0.0/14")
@@ -715,20 +713,6 @@ def likely(draw: st.DrawFn, state: ClusterState) -> c.Body | None:
         planned = c.PlannedStop(draw(st.sampled_from(tasks)).id, "scale_down")
         return c.ApplyPlan(1, "stop", stops=(planned,))
     return None
-
-
-def likely_contents(draw: Draw, state: ClusterState, task: Task) -> c.Body:
-    """Draw a report that the task has written to anonymous volumes, or of what its node holds."""
-    written = st.builds(WrittenVolume, st.just(task.id), TARGETS, ANONYMOUS)
-    databases = (v.DataDirectory("", 13 + task.version),)
-    data_of = state.storage.data_of
-    seen = tuple(
-        SeenVolume(name, data_of(task.node_id, name).engine_name, contents, databases=databases)
-        for found in sets_on(state, task.node_id)
-        for name in found.names
-        if (contents := draw(st.none() | st.sampled_from(v.Contents))) is not None
-    )
-    return ReportVolumes(task.node_id, tuple(draw(st.lists(written, max_size=3))), seen)
 
 
 def likely_run(draw: st.DrawFn, state: ClusterState) -> c.Body | None:

@@ -177,7 +177,6 @@ def test_printed_commands_recover_every_uploaded_commit_after_all_hosts_are_lost
             *restore, "--data-dir", str(agent.directory), RESTIC_PASSWORD=PASSWORD
         )
         cluster.wait_ready(cluster.start(agent))
-        assert "lose about the last minute" in bank.team.cube("volume", "ls")
         assert "RESTORABLE FROM" in bank.team.cube("volume", "history", VOLUME)
         [command] = re.findall(r"^  cube (.*)", printed, re.MULTILINE)
         bank.team.cube(*command.split(), "--yes")

@@ -11,14 +11,22 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from cube.model import commands as c
-from cube.model.storage.operations import VolumeSettings
+from cube.model.storage.operations import (
+    AdvanceVolumeOperation,
+    BackupRecord,
+    FailureCode,
+    OperationStep,
+    VolumeFailure,
+    VolumeSettings,
+)
+from cube.model.storage.streams import RecordArchive
 from cube.postgres.core.archive import Base, Piece, owner_tag
 from cube.postgres.wal_archives import list_backups
 from cube.volumes.core.restic_listing import ListedSnapshot
 from tests.fakes.local_volumes import FakeLocalVolumes
 from tests.fakes.served import Served, served
 from tests.support.command_line import cube
-from tests.support.volume_operations import data_on
+from tests.support.volume_operations import data_on, start
 from tests.unit.postgres.test_streams import Streaming
 from tests.unit.postgres.test_wal_archive import base, piece
 
@@ -90,3 +98,16 @@ async def test_history_joins_the_times_of_backups_unless_a_gap_separates_them() 
         history = json.loads((await cube(api, "volume history data -o json")).out)
     seconds = [(one["first"][17:19], one["last"][17:19]) for one in history["restorable"]]
     assert seconds == [("10", "19"), ("35", "49")]
+
+
+async def test_listing_counts_on_the_wal_only_while_it_is_being_uploaded() -> None:
+    cluster = Streaming()
+    cluster.do(c.ChangeSettings(volumes=VolumeSettings(repository="/backups")))
+    start(cluster, "backup", "a", "a")
+    record = BackupRecord(snapshot="abc", at_ms=5)
+    cluster.do(AdvanceVolumeOperation("first1", OperationStep.DONE, backup=record))
+    async with served(cluster, "a") as api:
+        for failure in None, VolumeFailure(FailureCode.WAL_GAP):
+            cluster.do(RecordArchive(node_id=cluster.node("a"), name="data", failure=failure))
+            listing: Any = await api.get("/v1/volumes")
+            assert listing["items"][0]["wal_archived"] is (failure is None)
