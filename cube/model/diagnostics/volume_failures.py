@@ -134,7 +134,7 @@ _TEXTS = {
         "table {detail} has a different number of rows in the new copy",
         "check that table with pg_dump, and deploy again",
     ),
-    FailureCode.REFUSED: ("{detail}", "{again}"),
+    FailureCode.REFUSED: ("it was refused: {detail}", "{again}"),
     FailureCode.NOT_POSTGRES: (
         "Cube cannot use PostgreSQL in the volume's container: {detail}",
         "use an image like the official one, with a superuser's current login in POSTGRES_USER and "
