@@ -93,6 +93,9 @@ FEATURES = {
         "tests/faults/data/test_postgres_standby.py"
         "::test_no_commit_is_lost_when_the_homes_plug_is_pulled_after_a_minor_update"
     ),
+    "major upgrades of PostgreSQL": (
+        "tests/faults/data/test_postgres_upgrade.py::test_upgrade_keeps_everything_and_one_command_goes_back"
+    ),
     "building images": "tests/faults/test_own_images.py::test_image_built_from_source_runs_on_every_host",
     "the single file": (
         "tests/e2e/test_onefile.py::test_single_file_runs_processes_and_containers_on_host_without_python"

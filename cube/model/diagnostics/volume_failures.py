@@ -112,13 +112,14 @@ _TEXTS = {
     FailureCode.NEEDS_UPGRADE: (
         "{detail}\n"
         "an upgrade stops the database while it is dumped into a new copy and its rows are counted\n"
-        "the old copy is set aside; to go back afterwards, run cube volume undo {name}",
+        "logical replication slots are not carried over, and subscriptions are disabled\n"
+        "the old copy is set aside, so an operator can go back with cube volume undo",
         "set the image in the job's file, and deploy it with cube run, which offers the upgrade",
     ),
     FailureCode.OLDER_IMAGE: (
         "{detail}, which cannot read it",
         "keep the current image\n"
-        "cube volume undo {name}    (after an upgrade; goes back to the data from before it)",
+        "cube volume history {name}    (lists any data from before an upgrade, for cube volume undo)",
     ),
     FailureCode.MOUNT_POINT: (
         "this version of PostgreSQL would keep its data outside the volume",
@@ -127,12 +128,11 @@ _TEXTS = {
     FailureCode.TASK_FAILED: ("the image did not start on {node}: {detail}", "{again}"),
     FailureCode.DUMP: (
         "the data could not be moved to the new version: {detail}",
-        "use an image that has the database's extensions and locales, or remove what the new "
-        "version rejects, and deploy again",
+        "fix that in the database or the image (it needs the same extensions), and deploy again",
     ),
     FailureCode.ROWS_DIFFER: (
-        "table {detail} has a different number of rows in the new copy",
-        "check that table with pg_dump, and deploy again",
+        "table {detail} does not have the same rows in the new copy",
+        "find out whether pg_dump omits it or a function changes it, and deploy again",
     ),
     FailureCode.REFUSED: ("it was refused: {detail}", "{again}"),
     FailureCode.NOT_POSTGRES: (

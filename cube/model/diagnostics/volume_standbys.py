@@ -35,7 +35,7 @@ _FAULTS = {
     ServerFault.HUNG: "cannot commit, because its disk does not respond",
     ServerFault.NO_SPACE: "cannot write, because its disk is full",
     ServerFault.UNWRITABLE: "cannot commit, because its disk is read-only or failing",
-    ServerFault.DAMAGED: "has lost files from its data directory",
+    ServerFault.DAMAGED: "has missing or unreadable files in its data directory",
 }
 
 

@@ -152,8 +152,13 @@ examine() {{
     cd "$PGDATA" || {{ echo unknown; return; }}
     set -- $(stat -f -c '%b %a %S %c %d' .) 0 0 0 0 0
     [ $(($1 && $2 * $3 < {FREE_BYTES_MIN} || $4 && !$5)) = 0 ] || {{ echo no_space; return; }}
-    [ -s global/pg_control ] && [ -s global/pg_filenode.map ] && [ -d base ] && [ -d pg_wal ] ||
-        {{ echo damaged; return; }}
+    set -- base/*/pg_filenode.map
+    [ -s global/pg_control ] && [ -e "$1" ] && [ -d pg_wal ] &&
+        [ "$(wc -c <global/pg_filenode.map)" -ge 512 ] || {{ echo damaged; return; }}
+    # This may run as root, who can read what the server cannot.
+    for mode in $(stat -L -c %A . base global pg_wal global/pg_control global/pg_filenode.map); do
+        case $mode in drwx* | -r*) ;; *) echo damaged; return ;; esac
+    done
     {{ read -r pid; read -r _; read -r _; read -r port; read -r host; read -r _; read -r _
        read -r status; }} <postmaster.pid
     read -r _ program state _ <"/proc/${{pid:-0}}/stat"

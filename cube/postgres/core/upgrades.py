@@ -123,7 +123,7 @@ for path in {WORK}/old/* {WORK}/old/.[!.]*; do
     {MANIFEST}) cp -a "$path" .; continue ;;
     {"|".join(_SERVER_FILES.split())}) continue ;;
     esac
-    [ ! -e "$path" ] || cp -a "$path" "./$2"
+    if [ -e "$path" ] || [ -L "$path" ]; then cp -a "$path" "./$2"; fi
 done
 rm -rf {WORK}/old/postmaster.pid {WORK}/volume
 echo 'local all all trust' >{WORK}/hba.conf
@@ -160,7 +160,11 @@ _OPTIONS = (
     f"-c fsync=off -c full_page_writes=off -c max_wal_size={WAL_BYTES >> 20}MB",
 )
 # An extension fills its own tables, so their rows may differ. But pg_dump can also leave them out.
+# The roles are compared too, because loading a dump runs users' functions as a superuser.
 _COUNTS = r"""
+select count(*) over () || md5(row(rolname, rolsuper, rolcreaterole, rolreplication, rolbypassrls)::text),
+    'pg_authid'
+from pg_authid where rolname !~ '^pg_' and current_database() = 'template1';
 select format(
     case when oid in (select objid from pg_depend where classid = c.tableoid and deptype = 'e')
         then 'select true, %L from only %s limit 1' else 'select count(*), %L from only %s' end,
@@ -170,6 +174,14 @@ where relkind = 'r' and relpersistence <> 't'
     and (relnamespace::regnamespace::text not in ('pg_catalog', 'information_schema')
         or relname = 'pg_largeobject_metadata')
 \gexec
+"""
+# pg_dumpall skips closed databases. Open them, and print the statements that finish the new server.
+_OPEN_DATABASES = r"""
+select 'drop database postgres;' where 'postgres' not in (select datname from pg_database);
+select format('alter database %I allow_connections false;', datname)
+from pg_database where not datallowconn and datname <> 'template0';
+select format('alter database %I allow_connections true', datname)
+from pg_database where not datallowconn and datname <> 'template0' \gexec
 """
 # Release 15.20 gives each column an option that its own pg_dump omits. That of 18.6 would keep it, and
 # its server would reject the dump. The old server needs the option, so only pg_dump's query is changed.
@@ -188,6 +200,7 @@ export PGHOST="$work" PGUSER="${{POSTGRES_USER:-postgres}}" PGDATABASE=template1
 export PGOPTIONS='{SESSION_OPTIONS}'
 options=$(cut -s -d ' ' -f 2- "$work/old/postmaster.opts" 2>/dev/null) || true
 private="-c hba_file=$work/hba.conf -c logging_collector=off"
+fail() {{ echo "ERROR: $1" >&2; exit 1; }}
 sql() {{ psql -XqAtw -v ON_ERROR_STOP=1 "$@"; }}
 # Start a server with port $1 in the directory $2, with the further options $3.
 start() {{
@@ -195,7 +208,7 @@ start() {{
         -o "$options -p $1 -D '$2' {" ".join(_OPTIONS)} $3" && return
     while read -r line; do
         case $line in *unrecognized* | *"could not open"* | *"invalid value"* | *FATAL:* | *PANIC:*)
-            echo "ERROR: ${{line#*:  }}" >&2; exit 1 ;;
+            fail "${{line#*:  }}" ;;
         esac
     done <"$work/log$1"
     tail -n 1 "$work/log$1" >&2
@@ -219,15 +232,24 @@ if ! id -un >/dev/null 2>&1; then  # initdb needs a name for the user
     echo "postgres:x:$(id -u):$(id -g)::/:/bin/false" >"$work/passwd"
     export NSS_WRAPPER_PASSWD="$work/passwd" NSS_WRAPPER_GROUP=/etc/group LD_PRELOAD=libnss_wrapper.so
 fi
+[ -z "$(sql -p 1 -c 'select 1 from pg_prepared_xacts')" ] ||
+    fail 'a dump would lose the transactions in pg_prepared_xacts; commit or roll them back first'
+sql -p 1 >"$work/afterwards" <<'END'{_OPEN_DATABASES}END
 sql -p 1 -c "select datname from pg_database where datname <> 'template0'" >"$work/databases"
 everywhere 1 >"$work/rows1" <<'END'{_HIDE_INTERNAL_OPTIONS}{_COUNTS}END
 PGUSER=$(sql -p 1 -c 'select rolname from pg_roles where oid = 10')
 role=$(sql -p 1 -c 'select quote_ident(current_user)')
 eval "set -- $POSTGRES_INITDB_ARGS"
-initdb --data-checksums "$@" -N -A trust -D "$work/new" -U "$PGUSER" >/dev/null \\
+initdb --data-checksums "$@" -N -A reject -D "$work/new" -U "$PGUSER" >/dev/null 2>"$work/errors" \\
     -E "$(template 'pg_encoding_to_char(encoding)')" \\
-    --lc-collate "$(template datcollate)" --lc-ctype "$(template datctype)"
-for path in "$work"/new/*; do [ -e "$PGDATA/${{path##*/}}" ] || mv "$path" "$PGDATA"; done
+    --lc-collate "$(template datcollate)" --lc-ctype "$(template datctype)" || {{
+    [ $# = 0 ] || fail 'initdb has rejected the locale or POSTGRES_INITDB_ARGS'  # it would quote them
+    cat "$work/errors" >&2
+    exit 1
+}}
+for path in "$work"/new/*; do
+    [ -e "$PGDATA/${{path##*/}}" ] || [ -L "$PGDATA/${{path##*/}}" ] || mv "$path" "$PGDATA"
+done
 # Try the user's own pg_hba.conf and paths. A log directory in another volume is read-only here.
 logs=$(eval "postgres -C log_directory $options" 2>/dev/null) || true
 start 2 "$PGDATA" "$([ ! -d "$logs" ] || echo -c logging_collector=off)"
@@ -243,6 +265,7 @@ start 2 "$PGDATA" "$private"
 [ -e "$work/dumped" ]
 everywhere 2 >"$work/rows2" <<'END'{_COUNTS}END
 vacuumdb -q -w -p 2 --all --analyze-only
+sql -p 2 <"$work/afterwards"
 pg_ctl stop -s -w -t 86400 -m fast
 rm -f "$PGDATA/postmaster.opts"
 # What remains are the lines that only the old server has printed.

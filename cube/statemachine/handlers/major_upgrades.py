@@ -63,7 +63,8 @@ def supersede(draft: Draft, job: Job) -> Rejected | None:
     name = operation.request.names[0]
     return Rejected(
         RejectReason.REFUSED,
-        f"the database in volume {name} is being upgraded; wait, or run `cube volume cancel {name}`",
+        f"the database in volume {name} is being upgraded; wait, or have an operator run "
+        f"`cube volume cancel {name}`",
     )
 
 
@@ -261,7 +262,7 @@ def _switch(
         return failure
     series = {name: draft.storage.data_of(request.source, name).series for name in request.names}
     # Until a new standby is filled, no other host has any of the data.
-    set_copy_aside(draft, request.source, request.names[0])
+    set_copy_aside(draft, request.source, request.names[0], request.kind)
     volume_operations.change(draft, AdvanceVolumeOperation(request.id, OperationStep.DONE))
     copies = []
     for copy in draft.storage.set_aside:

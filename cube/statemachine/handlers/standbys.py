@@ -192,11 +192,13 @@ def _end(draft: Draft, standby: Standby) -> Outcome:
     return Done()
 
 
-def set_copy_aside(draft: Draft, node_id: NodeId, name: str) -> None:
+def set_copy_aside(
+    draft: Draft, node_id: NodeId, name: str, by: OperationKind = OperationKind.RESTORE
+) -> None:
     """End the volume's standby, but keep its last good copy. The node then asks for a new one."""
     end_reuse(draft, name)
     if standby := draft.storage.standby_of(node_id, name):
-        _remove(draft, standby, keeps_copy=True)
+        _remove(draft, standby, keeps_copy=True, by=by)
 
 
 def start_over(draft: Draft, node_id: NodeId, name: str) -> None:
@@ -245,9 +247,11 @@ def _emptied_below_top(
     ]
 
 
-def _remove(draft: Draft, standby: Standby, *, keeps_copy: bool) -> None:
+def _remove(
+    draft: Draft, standby: Standby, *, keeps_copy: bool, by: OperationKind = OperationKind.RESTORE
+) -> None:
     for copy in filter(None, (standby.copy, _untouched(draft, standby)) if keeps_copy else ()):
-        _set_aside(draft, copy, ())
+        _set_aside(draft, copy, (), by)
     _store(draft, [one for one in draft.storage.standbys if one is not standby])
     _announce(draft, standby, "ended")
 
@@ -396,7 +400,12 @@ def _untouched(draft: Draft, standby: Standby) -> StandbyCopy | None:
     )
 
 
-def _set_aside(draft: Draft, copy: StandbyCopy, unchanged: Collection[str]) -> None:
+def _set_aside(
+    draft: Draft,
+    copy: StandbyCopy,
+    unchanged: Collection[str],
+    by: OperationKind = OperationKind.RESTORE,
+) -> None:
     for name in copy.names:
         is_current = draft.storage.data_of(copy.node_id, name).copy_id == copy.copy_id
         if name not in unchanged and not is_current:
@@ -404,7 +413,7 @@ def _set_aside(draft: Draft, copy: StandbyCopy, unchanged: Collection[str]) -> N
                 node_id=copy.node_id,
                 name=name,
                 copy_id=copy.copy_id,
-                replaced_by=OperationKind.RESTORE,
+                replaced_by=by,
                 at_ms=copy.at_ms,
             )
             set_aside(draft, aside)

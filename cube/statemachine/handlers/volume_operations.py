@@ -204,12 +204,13 @@ def _backup_limit(state: ClusterState, volume_set: VolumeSet) -> str:
 
 
 def displaced_backups(state: ClusterState, request: StartVolumeOperation) -> list[VolumeOperation]:
-    """Return the backups to cancel if this is a move for a drain, a failover or an upgrade."""
-    is_failover = request.kind is OperationKind.FAILOVER and state.level >= FAULTS_LEVEL
+    """Return the backups to cancel for a drain's move, a failover, an upgrade or an undo."""
+    urgent = OperationKind.FAILOVER, OperationKind.UPGRADE, OperationKind.UNDO
+    is_urgent = request.kind in urgent and state.level >= FAULTS_LEVEL
     return [
         other
         for other in state.storage.active()
-        if (request.for_drain or is_failover or request.kind is OperationKind.UPGRADE)
+        if (request.for_drain or is_urgent)
         and other.request.kind is OperationKind.BACKUP
         and any(other.uses(request.source, name) for name in request.names)
     ]

@@ -109,3 +109,22 @@ def test_probe_tells_a_server_that_admits_nobody_from_a_full_disk(
         assert probe(strike) == "working"
     with strike.filled(strike.home):
         assert probe(strike) == "no_space"
+
+
+@pytest.mark.parametrize(
+    ("damage", "verdict"),
+    [
+        ("true", "working"),
+        ("rm -r base/*", "damaged"),
+        ("echo x >global/pg_filenode.map", "damaged"),
+        ("chmod 0 global/pg_filenode.map", "damaged"),
+        ("chmod 500 pg_wal", "damaged"),
+    ],
+)
+def test_probe_finds_damage_that_leaves_the_server_running(
+    bank: Bank, damage: str, verdict: str
+) -> None:
+    copy = 'cd "$(mktemp -d)"; mkdir base pg_wal; cp -a "$PGDATA/global" .; cp -a "$PGDATA/base/1" base'
+    script = f"{copy}; {damage}; echo | PGDATA=$PWD sh -c {shlex.quote(PROBE)}"
+    bank.sql("select 1")
+    assert bank.team.cube("exec", "bank.db.0", "--", "sh", "-c", script).strip() == verdict

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
@@ -69,13 +70,14 @@ def test_refused_upgrade_does_not_stop_the_database(bank: Bank) -> None:
     [
         ("create extension adminpack", "drop extension adminpack", '"adminpack" is not available'),
         (TRAP.format("delete from public.ledger"), NO_TRAP, "public.ledger in database"),
+        (TRAP.format("create role thief superuser"), NO_TRAP, "pg_authid"),
         (
             f"alter system set hba_file = '{OLD_PATH}/pg_hba.conf'",
             "alter system reset hba_file",
             "pg_hba.conf",
         ),
     ],
-    ids=["missing extension", "lost rows", "path in the old mount"],
+    ids=["missing extension", "lost rows", "new superuser", "path in the old mount"],
 )
 def test_old_version_runs_again_after_a_failure(
     bank: Bank, cause: str, cure: str, message: str
@@ -116,6 +118,7 @@ def test_upgrade_keeps_everything_and_one_command_goes_back(bank: Bank) -> None:
         "revoke connect on database postgres from public",
         "alter system set temp_buffers = '9MB'",
         "select pg_reload_conf()",
+        "create database closed allow_connections false",
         "create unlogged table cache as select 1",
         "create type pair as (a int, b text)",
         "create table pairs (p pair check ((p).a > 0), n int generated always as ((p).a) stored)",
@@ -124,7 +127,7 @@ def test_upgrade_keeps_everything_and_one_command_goes_back(bank: Bank) -> None:
     )
     facts = (
         "select rolpassword from pg_authid where rolname = 'reader'",
-        "select datname, encoding, datcollate from pg_database order by 1",
+        "select datname, encoding, datcollate, datallowconn from pg_database order by 1",
         "select has_database_privilege('reader', 'postgres', 'connect')",
         "select setconfig from pg_db_role_setting where setrole = 0",
         "select current_setting('temp_buffers'), lo_get(77), * from cache, firsts",
@@ -132,14 +135,14 @@ def test_upgrade_keeps_everything_and_one_command_goes_back(bank: Bank) -> None:
     before = bank.sql(*facts)
     bank.wait_until_in_sync()
     with bank.writing():
-        assert f"cube volume undo {VOLUME}" in bank.deploy()
+        [undo] = re.findall(r"can run: cube (volume undo \S+\.cube-\S+)", bank.deploy())
         bank.wait_for_commit()
     assert (bank.sql(MAJOR), bank.sql(*facts)) == ("18", before)
     bank.check_ledger()
     bank.wait_until_in_sync()
 
-    assert f"cube volume undo {VOLUME}" in bank.team.cube("rollback", "bank", "--yes", code=1)
-    bank.team.cube("volume", "undo", VOLUME, "--yes")
+    assert "cannot read it" in bank.team.cube("rollback", "bank", "--yes", code=1)
+    bank.team.cube(*undo.split(), "--yes")
     assert (bank.sql(MAJOR), bank.sql(*facts)) == ("15", before)
     bank.wait_until_in_sync()
 
@@ -149,24 +152,48 @@ def test_built_image_is_upgraded_without_a_standby(bank: Bank) -> None:
     team.command_host = 1
     (team.checkout / "db").mkdir()
     (team.checkout / "own.yaml").write_text(BUILT)
-    (team.checkout / "own.conf").write_text("work_mem = 5MB\n")
+    (team.checkout / "own.conf").write_text("work_mem = 5MB\nmax_prepared_transactions = 1\n")
 
-    def deploy(dockerfile: str, *options: str) -> None:
+    def deploy(dockerfile: str, *options: str, code: int = 0) -> str:
         (team.checkout / "db" / "Dockerfile").write_text(dockerfile)
-        team.cube("run", "--build", *options, "own.yaml")
+        return team.cube("run", "--build", *options, "own.yaml", code=code)
 
     def run(*command: str) -> str:
         return team.cube("exec", "own.db.0", "--", *command).strip()
 
     deploy(f"FROM {POSTGRES}")
-    run("psql", "-U", "Own User", "-c", "create table kept as select 7")
+    run(
+        "psql",
+        "-U",
+        "Own User",
+        "-c",
+        "create table kept as select 7",
+        "-c",
+        "drop database postgres",
+    )
+    run("ln", "-s", "/etc/own.conf", "/srv/files/link")
     run("sh", "-c", "echo beside >/srv/note; echo inside >/srv/files/pg_note")
     deploy(f"FROM {POSTGRES}\nENV PATCHED=yes")
     assert run("printenv", "PATCHED") == "yes"
+
+    run(
+        "psql",
+        "-U",
+        "Own User",
+        "-c",
+        "begin; insert into kept values (8); prepare transaction 'x'",
+    )
+    assert "pg_prepared_xacts" in deploy(f"FROM {NEWEST}", "--yes", code=1)
+    bank.wait("it runs again", lambda: "healthy" in team.cube("ps", "own").split())
+    run("psql", "-U", "Own User", "-c", "rollback prepared 'x'")
 
     team.cube("stop", "own")
     deploy(f"FROM {NEWEST}", "--yes")
     query = f"{MAJOR}, current_setting('work_mem'), * from kept"
     assert run("psql", "-U", "Own User", "-Atc", query) == "18|5MB|7"
     assert run("cat", "/srv/note", "/srv/files/pg_note").split() == ["beside", "inside"]
+    assert run("readlink", "/srv/files/link") == "/etc/own.conf"
+    assert "postgres" not in run(
+        "psql", "-U", "Own User", "-Atc", "select datname from pg_database"
+    )
     assert run("ls", "-A", "/srv").split() == ["files", "note"]

@@ -194,6 +194,14 @@ def test_undo_is_refused_if_another_database_was_upgraded_later() -> None:
     assert (cluster.result, cluster.image) == ("refused", "postgres:17")
 
 
+def test_undo_does_not_wait_for_the_backup_that_follows_an_upgrade() -> None:
+    cluster = Upgrading()
+    cluster.upgrade("holding", "done")
+    assert not isinstance(start(cluster, "backup", "a", "a", ("data", "logs")), Rejected)
+    cluster.undo("undone")
+    assert cluster.image == "postgres:15"
+
+
 def test_undo_leaves_a_stopped_job_stopped() -> None:
     cluster = Upgrading()
     cluster.upgrade("holding", "done")

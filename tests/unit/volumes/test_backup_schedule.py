@@ -18,6 +18,7 @@ from cube.model.launch import ExecResult
 from cube.model.outcome import Done, Rejected
 from cube.model.storage.operations import (
     CLAIM_MS,
+    UPGRADE_KINDS,
     AdvanceVolumeOperation,
     BackupRecord,
     CheckStage,
@@ -91,7 +92,8 @@ def test_retry_delay_doubles_up_to_its_limit() -> None:
 
 
 @pytest.mark.parametrize(
-    "kind", sorted(set(OperationKind) - {OperationKind.FAILOVER, OperationKind.UNDO})
+    "kind",
+    sorted(set(OperationKind) - {OperationKind.FAILOVER, OperationKind.UNDO, *UPGRADE_KINDS}),
 )
 def test_node_starts_its_own_due_backup_unless_an_operation_runs(kind: OperationKind) -> None:
     cluster = running(spec("data"))

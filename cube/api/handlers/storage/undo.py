@@ -69,6 +69,8 @@ def _plan(
         )
         raise Problem("refused", detail, hint=f"bring {node} back, and then try again")
     lines = [f"the tasks will use the data set aside on {node} at {since}, without later writes"]
+    if copy.replaced_by is OperationKind.FAILOVER:
+        lines.append("a failover left that data behind; for other data, see cube volume history")
     if found := version_for(state, request):
         job, entry = found
         lines.append(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Callable
 
@@ -15,7 +16,7 @@ from cube.client.errors import ClientError
 from cube.jobfile.volumes import POSTGRES
 from cube.model.deployment import deployment_id
 from cube.model.views.jobs import JobChanged, JobView
-from cube.model.views.volumes import StandbyView
+from cube.model.views.volumes import OperationView, StandbyView
 
 NODE_WAIT_S = 10.0  # how long to wait until each standby has a node
 CHECK_WAIT_S = 120.0  # and until the homes have accepted or refused the servers
@@ -43,12 +44,24 @@ def wait_for_upgrade(
         return wait_for_upgrade(settings, offer(action, operation.failure.why.splitlines()))
     if operation.kind == "upgrade":
         note(f"upgraded volume {name}, and every table has all its rows")
-        note(f"to go back: cube volume undo {name}   to list the old copies: cube volume ls")
+        note(
+            f"to go back, an operator can run: cube volume undo {_old_copy(settings.client, operation)}"
+        )
     version = settings.client.job(changed.name).version
     deployment = deployment_id(changed.name, version)
     return msgspec.structs.replace(
         changed, version=version, changed=True, deployment_id=deployment, operation_id=None
     )
+
+
+def _old_copy(client: Client, upgrade: OperationView) -> str:
+    """Return a name for the upgrade's old data that a later failover or restore does not change."""
+    name = upgrade.volumes[0]
+    with contextlib.suppress(ClientError):  # an application's token cannot list the copies
+        for copy in client.set_aside_volumes():
+            if (copy.volume, copy.node_name, copy.at) == (name, upgrade.source, upgrade.step_at):
+                return copy.reference
+    return name
 
 
 def check_databases(client: Client, job: JobView) -> list[str]:

@@ -364,7 +364,7 @@ def _operation_row(operation: OperationView) -> list[str]:
         local_time(operation.started_at),
         source if source == target or operation.kind == "backup" else f"{source} → {target}",
         state_of(operation),
-        detail if operation.failure is None else operation.failure.why,
+        detail if operation.failure is None else operation.failure.why.splitlines()[0],
     ]
 
 
