@@ -88,7 +88,7 @@ def begin(draft: Draft, job: Job, wanted: JobVersion, *, may_upgrade: bool) -> O
         may_upgrade=may_upgrade,
     )
     volume_operations.add(draft, request)
-    # The one-off's job keeps the waiting version, and thereby its secrets, configs and images.
+    # The one-off's job keeps it as version 0, and thereby keeps its secrets, configs and images.
     waiting = replace(wanted, version=0)
     entry = replace(wanted, version=job.version + 1)
     _start_task(draft, job, record, request.id, upgrade_tasks(request.id).new, entry, waiting)
