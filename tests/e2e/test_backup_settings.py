@@ -39,7 +39,7 @@ def test_repository_is_set_only_if_it_opens_and_plain_restic_takes_its_password(
         assert "s3:" not in cluster.cube("cluster", "settings").stdout
 
         [password] = re.findall(r"\b[0-9a-f]{40}\b", set_repository("backups"))
-        s3.restic("snapshots", password=password)
+        s3.restic("snapshots", "--no-lock", password=password)
         assert "volume_password_saved=on" in cluster.cube("status").stdout
         cluster.cube("cluster", "settings", "volume_password_saved=on")
         assert "password" not in cluster.cube("status").stdout

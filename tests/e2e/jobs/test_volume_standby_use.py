@@ -99,14 +99,16 @@ def test_backup_and_move_use_the_standby_and_backup_manages_without_it(
         assert hosts.last_operation()["target"] == "n2"
         # The latest snapshot of all may be the cluster's own backup, which runs in the background.
         series = f"--tag=volume:ledger@{task['node_id']}"
-        assert s3.restic("dump", series, "latest", "/volumes/ledger/rows") == "one\n"
+        assert s3.restic("dump", "--no-lock", series, "latest", "/volumes/ledger/rows") == "one\n"
 
         hosts.shell("echo two >>/data/rows")
         second.kill()
         hosts.cube("volume", "backup", "ledger")
         assert hosts.last_operation()["target"] == "n1"
-        assert s3.restic("dump", series, "latest", "/volumes/ledger/rows") == "one\ntwo\n"
-        assert len(json.loads(s3.restic("snapshots", "--json", series))) == 2
+        assert (
+            s3.restic("dump", "--no-lock", series, "latest", "/volumes/ledger/rows") == "one\ntwo\n"
+        )
+        assert len(json.loads(s3.restic("snapshots", "--no-lock", "--json", series))) == 2
 
     hosts.cube("cluster", "settings", "volume_repository=off", SLOW_LINK)
     assert spoil_copies(hosts.engines["n2"]) >= 1
