@@ -64,7 +64,7 @@ class Upgrade:
         if new is None or (usage := await disk.usage(self._current)) is None:
             return
         image = new.image
-        data = upgrades.data_for(image, await self._run_tool(upgrades.LOCATE))
+        data = upgrades.data_for(image, await self._run_tool(upgrades.LOCATE, "old"))
         if data is None or data.major == image.major:
             return
         majors = f"{data.major} {image.major}"

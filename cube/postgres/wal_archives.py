@@ -29,7 +29,7 @@ from cube.model.volume_sets import jobs_of_set, set_or_alone
 from cube.ports.volumes import VolumeSnapshot, WalSpan
 from cube.postgres.adapters.wal import commit_marker, wal_position
 from cube.postgres.archive_loop import ArchiveLoop
-from cube.postgres.core import archive, recovery
+from cube.postgres.core import archive, recovery, upgrades
 from cube.postgres.core.archive import Archive, Piece, Position
 from cube.postgres.databases import NodeDatabases
 from cube.postgres.workers import is_accepted
@@ -162,8 +162,8 @@ class NodeArchives:
     async def _image_for(self, operation: RunningOperation, name: str, copy: ToolMount) -> str:
         """Return the id of an image of the volume's jobs that can read the restored copy."""
         state = operation.state
-        printed = await self._search(recovery.MAJORS, copy)
-        majors = set(filter(None, map(whole_number, printed.split())))
+        printed = await self._search(upgrades.LOCATE, copy)
+        majors = {found.major for found in upgrades.databases_in(printed)}
         failure = VolumeFailed(FailureCode.RECOVERY, "no image of the job can read the backup")
         for job, group, version in _users(state, operation.request, name):
             image = await self.databases.image_id(state, job, group, version)

@@ -15,13 +15,6 @@ label=$(first_label -exec grep -lx 'LABEL: {LABEL}' {{}} +)
 [ -n "$label" ] || {{ echo 'the backup has no backup_label' >&2; exit 1; }}
 stat -c '%u:%g %n' "${{label%/*}}"
 """
-# Likewise. Print the major version of each data directory.
-MAJORS = """
-find "$0" -maxdepth 5 -path '*/global/pg_control' | head -n 20 | while read -r file; do
-    file=${file%/global/*}/PG_VERSION
-    [ ! -f "$file" ] || echo "$(head -c 3 "$file")"
-done
-"""
 # In a container of any image. Print the major version of its server, if it has one.
 IMAGE_MAJOR = 'set -- $(pg_ctl --version); echo "${3%%[!0-9]*}"'
 # The settings are only on the command line, so none remains in the copy. Those of the database may

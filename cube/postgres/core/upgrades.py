@@ -66,12 +66,17 @@ def image_of(output: str, mounted_at: str) -> Image | None:
     return Image(int(found[1]), found[2], directory, path)
 
 
-def data_for(image: Image, output: str) -> FoundDatabase | None:
-    """Parse the output of LOCATE. Return the directory that the image would use, or the newest."""
-    found = [
+def databases_in(output: str) -> list[FoundDatabase]:
+    """Parse the output of LOCATE."""
+    return [
         FoundDatabase(int(major), int(size_kib) << 10, path)
         for major, size_kib, path in _DIRECTORY.findall(output)
     ]
+
+
+def data_for(image: Image, output: str) -> FoundDatabase | None:
+    """Return the directory in LOCATE's output that the image would use, or else the newest."""
+    found = databases_in(output)
     return max(found, key=lambda one: (one.path == image.path, one.major), default=None)
 
 
@@ -87,16 +92,18 @@ def is_dropped(image: Image, group: GroupSpec, name: str, mounted_at: str) -> bo
     return not is_declared and image.major >= 18 and mounted_at != HOME
 
 
-# In a helper container, with the current copy at $0/old and the new one at $0/new
-
+# In a helper container. Describe each data directory under $0/$1.
 LOCATE = f"""
-cd "$0/old" || exit
+cd "$0/$1" || exit
 find . -maxdepth 5 -path '*/global/pg_control' | head -n {DIRECTORIES_MAX} | while read -r file; do
     data=${{file%/global/*}}
     [ ! -f "$data/PG_VERSION" ] ||
         echo "$(head -c 4 "$data/PG_VERSION") $(du -sk "$data/base" | cut -f 1) $data"
 done
 """
+
+# In a helper container, with the current copy at $0/old and the new one at $0/new
+
 _SERVER_FILES = """
 base global pg_commit_ts pg_dynshmem pg_logical pg_multixact pg_notify pg_replslot pg_serial pg_snapshots
 pg_stat pg_stat_tmp pg_subtrans pg_tblspc pg_twophase pg_wal pg_xact pg_xlog pg_clog PG_VERSION

@@ -221,7 +221,7 @@ def _hold(
 
 
 def _left_behind(draft: Draft, job: Job, record: Volume, waiting: JobVersion) -> str:
-    """Describe the database or the server that would not match after this upgrade, or return ""."""
+    """Explain which other server and data would have different versions afterwards, if any."""
     for change in image_changes(draft.base, job, waiting):
         if change.volume != record:
             return (

@@ -227,7 +227,8 @@ def retire_replaced(draft: Draft, job: Job) -> None:
     replaced = replaced_volumes(job, draft.volumes_under(job.id))
     retire(draft, replaced)
     for record in replaced:
-        # A standby keeps its copy for a rollback, but its server would call the new database.
+        # Keep the standby's copy for a rollback, but stop its server before it connects to the
+        # database that replaced its primary.
         standby = draft.storage.standby_of(record.node_id, record.name)
         task = draft.task(standby.stream.task_id) if standby and standby.stream else None
         if task is not None and task.live:
