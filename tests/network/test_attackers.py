@@ -55,6 +55,8 @@ def lab(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
                 made.run(host, "sysctl", "-qw", f"net.ipv4.conf.{name}.rp_filter=0")
         made.run("clients", "ip", "route", "add", RANGE, "via", made.address(1))
         _add_bridge_container(made)
+        # Wait for the tunnel with TCP, because a datagram that is sent too early is not repeated.
+        assert made.ask("1t2", DB2) == {f"2t2 saw {WEB}": 1}
         yield made
     finally:
         made.close()
