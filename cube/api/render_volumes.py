@@ -14,6 +14,7 @@ from cube.model.diagnostics.volume_standbys import (
     describe_failover,
     describe_rescue,
     describe_salvage,
+    describe_unsuitable,
     freeze_hint,
     stream_cause,
     was_lossless,
@@ -164,7 +165,7 @@ def standby_view(
     options = watched.options
     stream = watched.stream
     since = None
-    reason = ""
+    reason = describe_unsuitable(state, watched.volume_set)
     if standby is not None and stream is not None and watched.is_unprotected:
         since = whole_second(stream.since_ms)
         reason = stream_cause(state, standby)[0]

@@ -56,7 +56,7 @@ FILE_VARIABLE = "COMPOSE_FILE"
 PROFILES_VARIABLE = "COMPOSE_PROFILES"
 _NOT_IN_PROJECTS = re.compile(r"[^a-z0-9_-]")
 _DOTENV_NAME = re.compile(r"[.]env([.][^/]*)?$")  # .env, .env.production or app.env
-_JOB_KEYS = ("name", "type", "priority", "meta", "cron")
+_JOB_KEYS = ("name", "type", "priority", "meta", "cron", "max_loss")
 _VOLUME_KEYS = VOLUME.keys.keys() - GROUP.keys.keys()
 _MOVE_TO_VOLUME = "this is a setting of a volume; move it to volumes.NAME.x-cube"
 

@@ -73,6 +73,7 @@ from cube.model.middlewares import MIDDLEWARES_MAX
 from cube.model.network import service_names
 from cube.model.network.addressing import ALIASES_MAX, NETWORKS_MAX
 from cube.model.network.ingress import INGRESS_MAX
+from cube.model.standby_rules import PROJECT_LOSS_MS_MIN
 from cube.model.storage import stored_values
 from cube.model.storage.stored_values import NAME as STORED_NAME
 from cube.model.storage.stored_values import NAMES_MAX
@@ -465,6 +466,18 @@ JOB = Section(
         help="Strings to hide in events and notifications, such as passwords inside commands or "
         "longer values. For a compose file, Cube lists the values of the variables here.",
         example='["s3cr3t"]',
+    ),
+    Key(
+        "max_loss",
+        field="max_loss_ms",
+        type=Duration(PROJECT_LOSS_MS_MIN),
+        after="meta",
+        nullable=True,
+        applies=lambda job: job.max_loss_ms,
+        help="Protect all of a service job's data against the loss of a host. PostgreSQL loses no "
+        "commits. Everything else shares a host, and fails over to a copy of one instant that is at "
+        "most this old. A volume's own options take precedence.",
+        example='"1m"',
     ),
     Key("cron", type=Subtable(CRON), applies=lambda job: job.cron is not None),
     Key("groups", type=NamedSubtables(GROUP, NAME, required=True), after="cron"),

@@ -10,7 +10,7 @@ import msgspec
 from cube.jobfile.group import read_group
 from cube.jobfile.keys import CRON, JOB, NAME, NAME_ACCEPTED, TIMEZONE_CHARS_MAX
 from cube.jobfile.middlewares import check_proxy_load
-from cube.jobfile.standbys import with_leases
+from cube.jobfile.standbys import check_project, with_leases
 from cube.jobfile.volumes import read_volumes
 from cube.model.errors import BadConfig
 from cube.model.job import (
@@ -108,6 +108,7 @@ def read_job(root: Table) -> JobSpec:
                 f"groups.{group_name}.at_most_one",
                 f"conflicts with {overlap}, which briefly runs two tasks",
             )
+    check_project(job, root)
     check_proxy_load(root, job.groups.values())
     root.close(_SYNONYMS)
     return job

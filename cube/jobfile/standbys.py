@@ -2,27 +2,22 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from cube.model.job import DriverName, GroupSpec, JobSpec, JobType, MountType, OnPartition
+from cube.model.job import GroupSpec, JobSpec, JobType, MountType, OnPartition
 from cube.model.parsing.tree_reader import Errors, Table, join
-from cube.model.standby_rules import DeclaredSet, standby_sets
+from cube.model.projects import Exemption, parts_of
+from cube.model.standby_rules import MAX_LOSS_MS_MAX, DeclaredSet, database_problem, standby_sets
 from cube.model.storage.standbys import INTERVAL_MS_MIN
-from cube.model.units import exact_duration
+from cube.model.storage.volumes import plain_path, volumes_of, written_by
+from cube.model.units import exact_duration, format_duration
 
 # The range of the default lease. A shorter one would stop the database during a slow election, and
 # a longer one would add too much to the loss.
 LOST_AFTER_MS_LOW = 10_000
 LOST_AFTER_MS_HIGH = 30_000
-# The server is asked for its settings too. This only lets `cube run` refuse the obvious cases.
-_UNSAFE_OPTION = re.compile(
-    r"\b(?:(?:fsync|synchronous[_-]commit)=(?:off|false|no|0|local|remote_write)\b"
-    r"|wal[_-]level=minimal|synchronous[_-]standby[_-]names)",
-    re.IGNORECASE,
-)
 
 
 def with_leases(job: JobSpec, tables: Mapping[str, Table], errors: Errors) -> JobSpec:
@@ -34,8 +29,8 @@ def with_leases(job: JobSpec, tables: Mapping[str, Table], errors: Errors) -> Jo
     for declared in standby_sets(job):
         _check_coverage(job, declared, errors)
         _check_interval(declared, errors)
-        for problem, hint in _database_problems(job, declared) if declared.databases else ():
-            errors.add(_path(declared.databases[0], "standby"), problem, hint)
+        if declared.databases and (why := database_problem(job, declared, declared.databases[0])):
+            errors.add(_path(declared.databases[0], "standby"), *why)
         for name in declared.groups if declared.automatic else ():
             groups[name] = _leased(groups[name], tables[name], declared)
     for name, table in tables.items():
@@ -79,31 +74,39 @@ def _check_coverage(job: JobSpec, declared: DeclaredSet, errors: Errors) -> None
                 errors.add(path, problem, "use a named volume instead")
 
 
-def _database_problems(job: JobSpec, declared: DeclaredSet) -> Iterator[tuple[str, str]]:
-    """Yield each reason why PostgreSQL could not replicate the set, with a hint."""
-    name = declared.groups[0]
-    group = job.groups[declared.groups[0]]
-    if len(declared.groups) > 1:
-        others = ", ".join(declared.groups)
-        yield (
-            f"supports only one group, but {others} share volumes or a network",
-            "give each group its own volumes and network",
-        )
-    elif others := ", ".join(one for one in declared.volumes if one != declared.databases[0]):
-        hint = "mount the project's files read-only, and keep other data in another service"
-        yield f"would not copy {others}, which group {name} also writes to", hint
-    elif job.type is not JobType.SERVICE or group.one_shot or group.driver != DriverName.DOCKER:
-        yield (
-            f"requires {name} to be a service that runs in a container",
-            "set standby to an interval instead",
-        )
-    elif group.docker.network_mode:
-        yield f"cannot reach group {name}, which sets network_mode", "remove network_mode"
-    elif unsafe := _UNSAFE_OPTION.search(" ".join(group.command)):
-        yield (
-            f"cannot guarantee that no commit is lost with {unsafe[0]}",
-            f"remove it from the command of {name}",
-        )
+def check_project(job: JobSpec, root: Table) -> None:
+    """Record an error for everything that the job's own `max_loss` could not protect."""
+    if job.max_loss_ms > MAX_LOSS_MS_MAX:
+        root.error("max_loss", f"must be at most {format_duration(MAX_LOSS_MS_MAX)}")
+    if job.max_loss_ms and job.type is not JobType.SERVICE:
+        root.error("max_loss", "applies only to service jobs", "set it for each volume instead")
+        return
+    for name, part in parts_of(job).items():
+        group = job.groups[name]
+        is_replicated = part.exemption is Exemption.PEERS and group.is_replicated
+        if (is_replicated or not part.exemption) and (tie := _tie_to_host(job, group)):
+            hint = tie[1]
+            if not group.everywhere and len(part.declared.groups) == 1:
+                disposable = root.spelling.setting("disposable", "true")
+                hint += f"; if {name} needs none of its data, give it {disposable}"
+            root.error("max_loss", f"cannot protect {name}, which {tie[0]}", hint)
+
+
+def _tie_to_host(job: JobSpec, group: GroupSpec) -> tuple[str, str] | None:
+    """Return why another host could not take over from the group's tasks, with a hint."""
+    if job.is_everywhere(group):
+        return "runs on every node, but shares a volume or network", "give it a volume of its own"
+    remote = {plain_path(mount.source) for mount in group.mounts if mount.is_network}
+    for path in (*volumes_of(group), *written_by(group)):
+        if path.startswith("/") and path not in remote:
+            return (
+                f"keeps {path} on its host",
+                "copy the data into a named volume with `cube volume import` and mount that "
+                "instead, or mount it read-only if every host has it",
+            )
+    if any(mount.source.endswith("/docker.sock") for mount in group.mounts):
+        return "controls its host's containers through Docker's socket", "remove that mount"
+    return None
 
 
 def _check_interval(declared: DeclaredSet, errors: Errors) -> None:

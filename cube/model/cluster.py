@@ -54,6 +54,7 @@ from cube.model.storage.bundles import bundles_in
 from cube.model.storage.operations import VolumeSettings
 from cube.model.storage.state import NO_STORAGE, Storage
 from cube.model.storage.stored_values import Stored, refs_in_tasks
+from cube.model.storage.streams import ProjectDatabase
 from cube.model.storage.volumes import Volume, volume_key
 from cube.model.tally import JobTally, tally_of
 from cube.model.task import Task
@@ -352,6 +353,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     scaling: dict[str, tuple[ScaleDecision, ...]] = {}
     one_off: OneOff | None = None  # if set, `parent` and `run` are set as for a cron run
     forgotten: tuple[Forgotten, ...] = ()  # includes the tasks of cron runs
+    databases: dict[str, ProjectDatabase] = {}  # by group, if the job has `max_loss`
 
     @property
     def volumes_id(self) -> JobId:

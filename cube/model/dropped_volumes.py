@@ -19,6 +19,7 @@ from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.job import GroupSpec
 from cube.model.levels import SINCE
 from cube.model.lifecycle import NodeStatus
+from cube.model.projects import asks_for_stream
 from cube.model.storage.anonymous import clean_path, is_scratch, keeps_volume_at
 from cube.model.storage.volumes import Volume, retired_id, shared_by, volumes_of
 from cube.model.task import Task
@@ -97,7 +98,7 @@ def _is_replaced(job: Job, record: Volume) -> bool:
     mounted = set(volumes_of(group)) if group else set[str]()
     if not mounted or record.name in mounted:
         return False
-    if any(options.is_postgres for name, options in job.spec.volumes.items() if name in mounted):
+    if any(asks_for_stream(job, name) for name in mounted):
         return True  # a database can have a standby only if it is alone in its set
     # A rollback needs the volumes of its version on one node, so those keep moving together.
     earlier = filter(None, (entry.spec.groups.get(record.group) for entry in job.versions))

@@ -590,6 +590,12 @@ class JobSpec(msgspec.Struct, frozen=True, weakref=True):
     volumes: dict[str, VolumeOptions] = {}  # by volume name; other volumes have the defaults
     external: tuple[str, ...] = ()  # the secrets and configs that a purge keeps, as KIND/NAME
     confidential: tuple[str, ...] = ()  # see cube.model.security.variables
+    max_loss_ms: int = 0  # protects all of the job's data; see cube.model.projects
+
+    @property
+    def fails_over(self) -> bool:
+        """Return True if any of the job's data may fail over without anybody's consent."""
+        return bool(self.max_loss_ms) or any(one.is_automatic for one in self.volumes.values())
 
     def spelling(self, format_: str) -> Spelling:
         """Return the names that this job's keys have in a file of the given format."""

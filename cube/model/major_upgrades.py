@@ -16,17 +16,17 @@ from msgspec.structs import replace
 
 from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.ids import TaskId, TaskIds
-from cube.model.job import GroupSpec, JobSpec, JobType, MountSpec, MountType, VolumeOptions
+from cube.model.job import GroupSpec, JobSpec, JobType, MountSpec, MountType
 from cube.model.levels import SINCE
 from cube.model.one_offs import one_off_spec
-from cube.model.standby_rules import postgres_major
-from cube.model.storage.anonymous import clean_path, is_within, keeps_volume_at
+from cube.model.projects import asks_for_stream
+from cube.model.standby_rules import is_database_path, postgres_major
+from cube.model.storage.anonymous import clean_path, keeps_volume_at
 from cube.model.storage.copies import copied_volumes
 from cube.model.storage.operations import UPGRADE_KINDS, StartVolumeOperation, VolumeOperation
 from cube.model.storage.volumes import Volume, written_by
 
 UPGRADE_LEVEL = SINCE["OperationKind.UPGRADE"]
-HOME = "/var/lib/postgresql"  # the official image keeps its data below this directory
 _UPGRADES_ITSELF = "autoupgrade"  # as in pgautoupgrade/pgautoupgrade
 
 
@@ -76,7 +76,7 @@ def database_volumes(state: ClusterState, job: Job) -> list[Volume]:
         record
         for _, record in sorted(state.volumes[job.id].items())
         if record.group in groups and not groups[record.group].one_shot
-        if _may_hold_database(job.spec, record)
+        if _may_hold_database(job, record)
     ]
     # An image's VOLUME inside another volume is the one that has the data.
     records.sort(key=lambda record: len(mounted_at(groups[record.group], record)))
@@ -116,16 +116,10 @@ def mounted_at(group: GroupSpec, record: Volume) -> str:
     return record.target if keeps_volume_at(group, record.target) else ""
 
 
-def _may_hold_database(spec: JobSpec, record: Volume) -> bool:
-    group = spec.groups[record.group]
-    if not (path := mounted_at(group, record)):
-        return False
-    if spec.volumes.get(record.name, VolumeOptions()).is_postgres:
-        return True
-    directory = group.env.get("PGDATA")
-    if isinstance(directory, str):
-        return is_within(clean_path(directory), [path])
-    return path in (HOME, f"{HOME}/data") or (is_within(path, [HOME]) and path.endswith("/docker"))
+def _may_hold_database(job: Job, record: Volume) -> bool:
+    group = job.spec.groups[record.group]
+    path = mounted_at(group, record)
+    return bool(path) and (asks_for_stream(job, record.name) or is_database_path(group, path))
 
 
 def upgrade_spec(spec: JobSpec, record: Volume, copy: str, user: str) -> JobSpec:

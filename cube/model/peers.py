@@ -3,19 +3,29 @@
 No key marks a quorum. Services that run the same image, in any version, form a *family*, and those
 in a family that keep data of their own are peers. So are the replicas of one such service. Both the
 conversion of compose files and the scheduler describe their services as candidates, and ask here.
+
+One image may serve several quorums, as with Redis and Sentinel or the shards of MongoDB; `quorums`
+tells them apart by their names. Unrelated services may also share an image, so only
+`evident_quorums` are said to have a majority.
 """
 
 from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
+from cube.model.derived import once_per_object
 from cube.model.images.references import canonical, repository
+from cube.model.job import GroupSpec, JobSpec, JobType
+from cube.model.storage.copies import copied_volumes
+from cube.model.storage.volumes import plain_path, shared_by, written_by
 
 QUORUM_MIN = 3  # fewer members cannot lose one and keep a majority
+REPLICAS_MAX = 64  # a larger group is not a quorum
+_WORD = re.compile(r"[\w-]+")
 _NUMBERING = re.compile(r"(\d+|(?<=[\d_-])[a-z])$")
 
 # For each service, the storage that its tasks have to themselves.
@@ -70,3 +80,82 @@ def numbered_alike(names: Iterable[str]) -> list[list[str]]:
     for name in names:
         by_stem.setdefault(unnumbered(name), []).append(name)
     return list(by_stem.values())
+
+
+class GroupFamily(msgspec.Struct, frozen=True):
+    """The groups that run one image, and those of them that mount storage of their own.
+
+    `seeded` has the group and name of each volume with a project's files, which are data only once
+    they have been changed.
+    """
+
+    names: tuple[str, ...]
+    declared: frozenset[str]
+    seeded: frozenset[tuple[str, str]]
+
+
+@once_per_object
+def families_of(spec: JobSpec) -> dict[str, GroupFamily]:
+    """Return the family of each group, unless its image runs in only one task."""
+    candidates: dict[str, Candidate] = {}
+    for name, group in sorted(spec.groups.items()) if spec.type is JobType.SERVICE else ():
+        is_lasting = not (group.one_shot or group.everywhere or group.disposable)
+        if group.image and is_lasting and 0 < group.count <= REPLICAS_MAX:
+            candidates[name] = _candidate(group)
+    by_group: dict[str, GroupFamily] = {}
+    for own in families(candidates):
+        declared = frozenset(name for name in own if own[name] - copied_volumes(spec.groups[name]))
+        seeded = frozenset((name, volume) for name in own.keys() - declared for volume in own[name])
+        by_group |= dict.fromkeys(own, GroupFamily(tuple(own), declared, seeded))
+    return by_group
+
+
+def _candidate(group: GroupSpec) -> Candidate:
+    on_network = {plain_path(mount.source) for mount in group.mounts if mount.is_network}
+    written = frozenset(written_by(group)) - on_network
+    shared = frozenset(shared_by(group))
+    return Candidate(image=group.image, count=group.count, written=written, shared=shared)
+
+
+def members_of(spec: JobSpec, names: Iterable[str]) -> list[tuple[str, int]]:
+    return [(name, slot) for name in names for slot in range(spec.groups[name].count)]
+
+
+def quorums(spec: JobSpec, names: Iterable[str]) -> list[list[str]]:
+    """Split peers into quorums: those that are numbered alike, if they are enough, and the rest."""
+    alike = numbered_alike(names)
+    large = [series for series in alike if len(members_of(spec, series)) >= QUORUM_MIN]
+    rest = [name for series in alike if series not in large for name in series]
+    return [*large, rest] if rest else large
+
+
+def evident_quorums(spec: JobSpec, names: Iterable[str]) -> list[list[str]]:
+    """Return the sets of peers that are numbered alike, are replicas, or name each other."""
+    found: list[list[str]] = []
+    for quorum in quorums(spec, names):
+        is_alike = len(numbered_alike(quorum)) == 1
+        found += [quorum] if is_alike else _acquainted(spec, quorum)
+    return [one for one in found if len(members_of(spec, one)) >= QUORUM_MIN]
+
+
+def _acquainted(spec: JobSpec, names: Sequence[str]) -> list[list[str]]:
+    """Split groups into sets that are connected by the names in their commands and variables.
+
+    An application's worker and scheduler may both name its web server. A name that is not returned
+    therefore counts only if it comes from several members that are alike, as from a master's copies.
+    """
+    texts: dict[str, list[str]] = {}
+    for name in names:
+        group = spec.groups[name]
+        values = (value for _, value in sorted(group.env.items()) if isinstance(value, str))
+        texts[name] = [*group.entrypoint, *group.command, *values]
+    named = {name: set(_WORD.findall(" ".join(texts[name]))) - {name} for name in names}
+    sets = {name: {name} for name in names}
+    for name in names:
+        alike = [n for n in names if unnumbered(n) == unnumbered(name) or texts[n] == texts[name]]
+        for other in named[name].intersection(names):
+            followers = members_of(spec, (one for one in alike if other in named[one]))
+            if name in named[other] or len(followers) > 1:
+                joined = sets[name] | sets[other]
+                sets |= dict.fromkeys(joined, joined)
+    return [sorted(one) for name, one in sets.items() if name == min(one)]

@@ -8,8 +8,10 @@ from collections.abc import Iterable
 import msgspec
 
 from cube.model.cluster import Node
-from cube.model.job import DriverName, JobSpec, VolumeOptions
+from cube.model.job import DriverName, GroupSpec, JobSpec, JobType, VolumeOptions
 from cube.model.lifecycle import NodeStatus
+from cube.model.storage.anonymous import clean_path, is_within
+from cube.model.storage.standbys import INTERVAL_MS_MIN
 from cube.model.storage.volumes import volumes_of
 
 INTERVAL_MS_MAX = 24 * 3_600_000
@@ -17,8 +19,17 @@ MAX_LOSS_MS_MAX = 7 * 24 * 3_600_000
 FAILOVER_AFTER_MS_MIN = 10_000
 FAILOVER_AFTER_MS_MAX = 24 * 3_600_000
 POSTGRES_FAILOVER_AFTER_MS = 5_000  # the default and the minimum; nothing is lost by failing over
-POSTGRES_NODES_MIN = 3  # the nodes that remain after a failure must be a quorum
+ROUNDS_PER_LOSS = 6  # by default; a few slow or failed rounds then still allow a failover
+PROJECT_LOSS_MS_MIN = 30_000
+HOME = "/var/lib/postgresql"  # the official image keeps its data below this directory
+FAILOVER_NODES_MIN = 3  # the nodes that remain after a failure must be a quorum
 _POSTGRES_TAG = re.compile(r"(?:(?:^|/)(?:postgres|postgis):|[:-]pg)(\d\d)(?![^-.@])[^/]*$")
+# The server is asked for its settings too. This only lets `cube run` refuse the obvious cases.
+_UNSAFE_OPTION = re.compile(
+    r"\b(?:(?:fsync|synchronous[_-]commit)=(?:off|false|no|0|local|remote_write)\b"
+    r"|wal[_-]level=minimal|synchronous[_-]standby[_-]names)",
+    re.IGNORECASE,
+)
 
 
 class DeclaredSet(msgspec.Struct, frozen=True, kw_only=True):
@@ -55,6 +66,47 @@ def postgres_major(image: str) -> str:
     return found[1] if found else ""
 
 
+def is_database_path(group: GroupSpec, path: str) -> bool:
+    """Return True if PostgreSQL's official image would keep its data in a volume at this path."""
+    directory = group.env.get("PGDATA")
+    if isinstance(directory, str):
+        return is_within(clean_path(directory), [path])
+    return path in (HOME, f"{HOME}/data") or (is_within(path, [HOME]) and path.endswith("/docker"))
+
+
+def database_problem(job: JobSpec, declared: DeclaredSet, volume: str) -> tuple[str, str] | None:
+    """Return why PostgreSQL, with its data in `volume`, could not replicate the set, with a hint."""
+    name = declared.groups[0]
+    group = job.groups[declared.groups[0]]
+    if len(declared.groups) > 1:
+        others = ", ".join(declared.groups)
+        return (
+            f"supports only one group, but {others} share volumes or a network",
+            "give each group its own volumes and network",
+        )
+    if others := ", ".join(one for one in declared.volumes if one != volume):
+        hint = "mount the project's files read-only, and keep other data in another service"
+        return f"would not copy {others}, which group {name} also writes to", hint
+    if job.type is not JobType.SERVICE or group.one_shot or group.driver != DriverName.DOCKER:
+        return (
+            f"requires {name} to be a service that runs in a container",
+            "set standby to an interval instead",
+        )
+    if group.docker.network_mode:
+        return f"cannot reach group {name}, which sets network_mode", "remove network_mode"
+    if unsafe := _UNSAFE_OPTION.search(" ".join(group.command)):
+        return (
+            f"cannot guarantee that no commit is lost with {unsafe[0]}",
+            f"remove it from the command of {name}",
+        )
+    return None
+
+
+def interval_for_ms(max_loss_ms: int) -> int:
+    """Return the time between rounds that Cube chooses in a job with its own `max_loss`."""
+    return max(INTERVAL_MS_MIN, min(max_loss_ms // ROUNDS_PER_LOSS, INTERVAL_MS_MAX))
+
+
 def standby_interval_ms(volumes: Iterable[VolumeOptions], default_ms: int) -> int:
     """Return the shortest standby interval of the volumes, or 0 if it is off for all of them.
 
@@ -65,12 +117,14 @@ def standby_interval_ms(volumes: Iterable[VolumeOptions], default_ms: int) -> in
 
 
 def standby_sets(spec: JobSpec) -> list[DeclaredSet]:
-    """Return the job's sets in which a volume has `standby` or `max_loss`.
-
-    Groups are in one set if they mount the same volume or share a network.
-    """
+    """Return the job's sets in which a volume has `standby` or `max_loss`."""
     if not any(one.standby_ms or one.max_loss_ms for one in spec.volumes.values()):
         return []
+    return [one for one in declared_sets(spec) if one.requested]
+
+
+def declared_sets(spec: JobSpec) -> list[DeclaredSet]:
+    """Divide the job into sets of groups that mount the same volume or share a network."""
     linked: list[tuple[set[str], set[str]]] = []
     for name, group in spec.groups.items():
         volumes = set(volumes_of(group))
@@ -80,14 +134,13 @@ def standby_sets(spec: JobSpec) -> list[DeclaredSet]:
             volumes |= other[0]
             groups |= other[1]
         linked.append((volumes, groups))
-    sets = (
+    return [
         DeclaredSet(
             volumes={name: spec.volumes.get(name, VolumeOptions()) for name in sorted(volumes)},
             groups=tuple(sorted(groups & spec.groups.keys())),
         )
         for volumes, groups in linked
-    )
-    return [one for one in sets if one.requested]
+    ]
 
 
 def groups_needing_lease(spec: JobSpec) -> set[str]:
@@ -97,6 +150,7 @@ def groups_needing_lease(spec: JobSpec) -> set[str]:
 
 def unmet_max_loss(spec: JobSpec, default_ms: int) -> tuple[str, int] | None:
     """Return a volume whose standby is off or slower than its `max_loss`, with that interval."""
+    default_ms = INTERVAL_MS_MIN if spec.max_loss_ms else default_ms  # Cube chooses one that fits
     for declared in standby_sets(spec):
         interval_ms = declared.interval_ms(default_ms)
         for name, options in declared.automatic.items():

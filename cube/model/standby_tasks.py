@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from msgspec.structs import replace
 
-from cube.model.cluster import ClusterState, Job
+from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
-from cube.model.job import JobSpec, MountSpec, MountType, VolumeOptions
+from cube.model.job import JobSpec, MountSpec, MountType
 from cube.model.lifecycle import TaskState
 from cube.model.one_offs import one_off_spec
+from cube.model.projects import asks_for_stream
 from cube.model.storage.operations import ADOPTED, SetAsideCopy, VolumeData
 from cube.model.storage.standbys import Standby
 from cube.model.storage.state import Storage
 from cube.model.storage.streams import LAST_ERROR, LOG_PIPE, RUN_DIRECTORY
+from cube.model.storage.volumes import Volume
 from cube.model.task import Task
 from cube.model.volume_contents import anonymous_volumes_of, mounted_by
 from cube.model.volume_sets import VolumeSet, set_of, tasks_of_set
@@ -27,15 +31,16 @@ _MAIN = f"""mkfifo {LOG_PIPE} && while IFS= read -r line; do
 done 0<>{LOG_PIPE}"""
 
 
-def standby_spec(spec: JobSpec, name: str, owner: str) -> JobSpec:
+def standby_spec(spec: JobSpec, name: str, owner: str, anonymous: Iterable[Volume] = ()) -> JobSpec:
     """Return the spec of the task that runs a standby of the group `name`, as `UID:GID`."""
     spec = one_off_spec(spec, name, (), ("sh", "-c", _MAIN))
     group = spec.groups[name]
     run = MountSpec(MountType.TMPFS, RUN_DIRECTORY, size_bytes=RUN_DIRECTORY_BYTES, mode=0o1777)
+    data = (MountSpec(MountType.VOLUME, record.target, record.name) for record in anonymous)
     group = replace(
         group,
         user=owner,
-        mounts=(*group.mounts, run),
+        mounts=(*group.mounts, *data, run),
         docker=replace(group.docker, init=True),
         stop_signal="SIGKILL",  # everything that the standby has confirmed is on its disk
         time_limit_ms=0,
@@ -83,11 +88,6 @@ def is_leaving(state: ClusterState, standby: Standby) -> bool:
     """Return True if the standby is still in sync, but its task is stopping, as after an update."""
     task = state.tasks.get(standby.stream.task_id) if standby.stream else None
     return standby.in_sync and task is not None and not task.live
-
-
-def asks_for_stream(job: Job | None, name: str) -> bool:
-    """Return True if the job sets `standby = "postgres"` for the volume. Others may only mount it."""
-    return job is not None and job.spec.volumes.get(name, VolumeOptions()).is_postgres
 
 
 def mount_point(state: ClusterState, task: Task, name: str) -> str:

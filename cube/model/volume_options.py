@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from cube.model.cluster import ClusterState, Job
 from cube.model.derived import once_per_object
 from cube.model.job import JobSpec, VolumeOptions
+from cube.model.projects import effective_options
 from cube.model.security.apps import NameKind
 from cube.model.standby_rules import standby_interval_ms
 from cube.model.storage.operations import VolumeData
@@ -111,15 +112,17 @@ def _standby_ms(state: ClusterState, jobs: list[Job], volume_set: VolumeSet) -> 
 def _options_in(job: Job, volume_set: VolumeSet) -> list[VolumeOptions]:
     """Return the job's options for each named volume that it mounts from the volume set."""
     mounted = _mounted_by(job.spec)
-    names = [name for name in volume_set.named_volumes if name in mounted]
+    users = [(mounted[name], name) for name in volume_set.named_volumes if name in mounted]
     # Anonymous volumes have no options, and follow those of the declared volumes in their set.
-    names = names or [one.name for one in volume_set.records if one.target and one.job_id == job.id]
-    return [job.spec.volumes.get(name, DEFAULT_OPTIONS) for name in names]
+    own = (one for one in volume_set.records if one.target and one.job_id == job.id)
+    users = users or [(one.group, one.name) for one in own]
+    return [effective_options(job, group, name) for group, name in users]
 
 
 @once_per_object
-def _mounted_by(spec: JobSpec) -> frozenset[str]:
-    return frozenset(name for group in spec.groups.values() for name in volumes_of(group))
+def _mounted_by(spec: JobSpec) -> dict[str, str]:
+    """Map each of the job's volumes to one of the groups that mount it."""
+    return {volume: name for name, group in spec.groups.items() for volume in volumes_of(group)}
 
 
 def _pause_max_ms(of_job: list[VolumeOptions]) -> int:

@@ -10,11 +10,12 @@ from cube.model.cluster import ClusterState, Job
 from cube.model.derived import once_per_change
 from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.lifecycle import TaskState
+from cube.model.projects import is_joined
 from cube.model.security.apps import App, NameKind, owners
 from cube.model.storage.copies import copied_volumes
 from cube.model.storage.operations import OperationKind, VolumeOperation
 from cube.model.storage.standbys import OWNER_STANDBYS_MAX, STANDBYS_MAX, Standby
-from cube.model.storage.volumes import Volume
+from cube.model.storage.volumes import Volume, volumes_of
 from cube.model.task import Task
 from cube.model.volume_contents import mounted_by
 
@@ -25,7 +26,9 @@ class VolumeSet(msgspec.Struct, frozen=True, kw_only=True):
     """Volumes on one node that must be frozen, backed up and moved together.
 
     A volume set contains the volumes of one task slot and of all slots on the node that share a
-    volume or a network with that slot. All fields are sorted. `names` includes host directories
+    volume or a network with that slot, or are joined to it (see cube.model.projects).
+
+    All fields are sorted. `names` includes host directories
     that count as volumes; their names begin with a slash. `records` includes the retired and
     job-wide records of these names.
     """
@@ -85,9 +88,16 @@ def _find_sets(
 ) -> list[VolumeSet]:
     by_name: dict[str, list[Volume]] = {}
     links: dict[str | SlotKey, set[str | SlotKey]] = {}
+    joined: dict[
+        JobId, str
+    ] = {}  # the first volume of each project, to which the others are linked
     for record in records:
         by_name.setdefault(record.name, []).append(record)
         links.setdefault(record.name, set())
+        if (job := jobs.get(record.job_id)) is not None and _is_in_project(job, record):
+            first = joined.setdefault(job.id, record.name)
+            links[first].add(record.name)
+            links[record.name].add(first)
         for slot in _slots_of(jobs, record):
             links[record.name].add(slot)
             links.setdefault(slot, set()).add(record.name)
@@ -112,6 +122,12 @@ def _find_sets(
             )
         )
     return sets
+
+
+def _is_in_project(job: Job, record: Volume) -> bool:
+    if not is_joined(job, record.group):
+        return False
+    return bool(record.target) or record.name in volumes_of(job.spec.groups[record.group])
 
 
 def set_of(state: ClusterState, node_id: NodeId, name: str) -> VolumeSet | None:

@@ -20,7 +20,8 @@ from cube.model.failovers import is_gone
 from cube.model.ids import NodeId
 from cube.model.levels import BESIDE_LEVEL
 from cube.model.lifecycle import NodeStatus
-from cube.model.standby_tasks import asks_for_stream, database_task, mount_point, standby_task
+from cube.model.projects import asks_for_stream, streamed_volume
+from cube.model.standby_tasks import database_task, mount_point, standby_task
 from cube.model.storage.operations import FailureCode, VolumeFailure
 from cube.model.storage.standbys import Standby
 from cube.model.storage.streams import (
@@ -45,6 +46,7 @@ INSPECT_MS = 5_000
 CLEARED_MARGIN_MS = 5_000  # the log's time is that of the release, which precedes the clearing
 STARTING_MS_MAX = 600_000  # after this, a server that has not answered is reported
 FAILURES_MAX = 3  # in a row; fewer may just be a server that is restarting
+FIRST_FAILURES_MAX = 8  # about 45 seconds; see _Watch.is_on_trial
 LAG_STEP_BYTES = 64 << 20  # the replay lag is recorded in these steps, so that it rarely changes
 
 # Keeps the tasks that mount a volume stopped, without needing a leader.
@@ -113,7 +115,8 @@ class HomeLoop:
                 failures += 1
                 if failures <= FAILURES_MAX:
                     _log.info("database_not_watched volume=%s cause=%r", name, str(error))
-                if failures >= FAILURES_MAX or watch.is_preparing:
+                is_early = watch.is_on_trial and failures < FIRST_FAILURES_MAX
+                if (failures >= FAILURES_MAX or watch.is_preparing) and not is_early:
                     await watch.report_refusal(error.failure)
                 if failures >= FAILURES_MAX and error.failure.code is FailureCode.NOT_POSTGRES:
                     is_released = is_released or await watch.release_without_login()
@@ -155,6 +158,15 @@ class _Watch:
     def _is_unsafe(self) -> bool:
         """Return True if the server was refused, and not merely out of reach with its engine."""
         return self._refusal is not None and self._refusal.code is not FailureCode.ENGINE
+
+    @property
+    def is_on_trial(self) -> bool:
+        """Return True if a refusal would make the project copy this database in rounds instead."""
+        job = self._loop.states.state.jobs.get(self._task.job_id)
+        if job is None or not streamed_volume(job, self._task.group) or self.standby_in_sync:
+            return False
+        found = job.databases.get(self._task.group)
+        return found is None or not found.version
 
     @property
     def standby_in_sync(self) -> bool:

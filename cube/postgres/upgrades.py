@@ -14,8 +14,9 @@ from cube.model.errors import VolumeFailed
 from cube.model.ids import TaskId
 from cube.model.job import GroupSpec
 from cube.model.lifecycle import TaskState
-from cube.model.major_upgrades import HOME, upgrade_tasks
+from cube.model.major_upgrades import upgrade_tasks
 from cube.model.sessions import NOT_FOUND
+from cube.model.standby_rules import HOME
 from cube.model.storage.operations import FailureCode, engine_name
 from cube.model.units import whole_number
 from cube.ports.volumes import CopyProgress

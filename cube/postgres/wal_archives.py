@@ -12,8 +12,8 @@ from cube.model.cluster import ClusterState, Job
 from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId
 from cube.model.levels import SINCE
+from cube.model.projects import asks_for_stream
 from cube.model.sessions import one_line
-from cube.model.standby_tasks import asks_for_stream
 from cube.model.storage.operations import (
     DETAIL_CHARS_MAX,
     BackupRecord,

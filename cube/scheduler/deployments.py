@@ -13,8 +13,9 @@ from cube.model.images.references import pinned
 from cube.model.job import GroupSpec, OnCheckFailure, OnUpdateFailure
 from cube.model.lifecycle import PARTITIONED, Desired, Health, TaskState
 from cube.model.next_images import failed_pull
+from cube.model.projects import asks_for_stream
 from cube.model.reasons import StopReason, is_planned
-from cube.model.standby_tasks import asks_for_stream, database_task, is_checked
+from cube.model.standby_tasks import database_task, is_checked
 from cube.model.task import Task
 from cube.model.units import format_duration
 from cube.model.volume_sets import set_or_alone

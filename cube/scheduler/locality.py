@@ -184,7 +184,7 @@ def _pinned(
         draft.waiting.append(Waiting(request.group, tuple(lost), WaitCause.VOLUME_LOST))
     found = []
     if pinned:
-        found.append(_pin_request(request, pinned))
+        found.append(pin_request(request, pinned))
     if free:
         found.append(msgspec.structs.replace(request, slots=tuple(free)))
     return found
@@ -196,7 +196,7 @@ def pin_to_containers(draft: WorkDraft, by_group: Mapping[str, Sequence[Task]]) 
     for request in draft.requests:
         homes = _container_homes(draft, request, by_group)
         if homes:
-            requests.append(_pin_request(request, list(homes.items())))
+            requests.append(pin_request(request, list(homes.items())))
             others = tuple(slot for slot in request.slots if slot not in homes)
             request = msgspec.structs.replace(request, slots=others)
         if request.slots:
@@ -251,7 +251,7 @@ def _container_home(
     return task.node_id if has_image and is_updated else None
 
 
-def _pin_request(request: PlacementRequest, at: Sequence[tuple[int, NodeId]]) -> PlacementRequest:
+def pin_request(request: PlacementRequest, at: Sequence[tuple[int, NodeId]]) -> PlacementRequest:
     """Return a copy of the request in which each of the given slots is pinned to its node."""
     return msgspec.structs.replace(
         request,
@@ -350,4 +350,4 @@ def _pin_to_partner(
             draft.waiting.append(Waiting(request.group, (slot,), WaitCause.VOLUME, 0, detail))
         else:
             at.append((slot, other.node_id))
-    return [_pin_request(request, at)] if at else []
+    return [pin_request(request, at)] if at else []

@@ -98,15 +98,10 @@ def best_target(
         for job, name, group in slots:
             points += score.SAME_GROUP_POINTS * _count_on(state, node.id, job.id, name)
             points -= sum(one.weight for one in affinities_of(group) if satisfies(node, one))
-        used = _reserved(state, volume_set, node.id).expected
-        capacity = node.facts.capacity
-        utilisation = max(
-            score.share(used.cpu_milli, capacity.cpu_milli),
-            score.share(used.memory_bytes, capacity.memory_bytes),
-        )
+        used = utilisation(node, _reserved(state, volume_set, node.id))
         lacks_copy = node.id != has_data
         crowd = [one[node.id] for one in crowds]
-        return avoid.count(node.id), crowd, lacks_copy, points, utilisation, node.name
+        return avoid.count(node.id), crowd, lacks_copy, points, used, node.name
 
     others = [
         node
@@ -115,6 +110,16 @@ def best_target(
     ]
     others.sort(key=cost)
     return next((n for n in others if not move_obstacles(state, volume_set, n, now_ms)), None)
+
+
+def utilisation(node: Node, reserved: Resources) -> float:
+    """Return the share of the node's scarcest resource that its tasks are expected to use."""
+    used = reserved.expected
+    capacity = node.facts.capacity
+    return max(
+        score.share(used.cpu_milli, capacity.cpu_milli),
+        score.share(used.memory_bytes, capacity.memory_bytes),
+    )
 
 
 _RESOURCE_FILTERS = (filters.cpu, filters.memory, filters.disk)

@@ -12,6 +12,7 @@ import msgspec
 
 from cube.model.cluster import ClusterState, Job
 from cube.model.lifecycle import TaskState
+from cube.model.peers import evident_quorums, members_of
 from cube.model.reasons import StopReason
 from cube.model.storage.operations import OperationKind, OperationStep, VolumeOperation
 from cube.model.task import Task
@@ -60,12 +61,12 @@ def _turns(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> Iterator[
         ahead = peers.moved_by(state, job, _moves_ahead(state, volume_set))
         up = {key for key, one in newest.items() if one.live and one.serving} - ahead
         leaving = {(one.group, one.slot) for one in own if one.job_id == job.id}
-        for quorum in peers.evident_quorums(job.spec, names):
-            members = set(peers.members_of(job.spec, quorum))
+        for quorum in evident_quorums(job.spec, names):
+            members = set(members_of(job.spec, quorum))
             is_lost = 2 * len(members & up - leaving) <= len(members) < 2 * len(members & up)
             if task.group in quorum and is_lost and (down := members - up):
                 yield Turn(task, _name(job, min(down)), costs_majority=True)
-        for member in peers.members_of(job.spec, names):
+        for member in members_of(job.spec, names):
             other = newest.get(member)
             is_busy = member in ahead or (other is not None and _is_in_transit(job, other, now_ms))
             if is_busy and member not in leaving:

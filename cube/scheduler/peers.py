@@ -1,9 +1,5 @@
 """Keep peers (see cube.model.peers) on different nodes, and replace them in turn.
 
-One image may serve several quorums, as with Redis and Sentinel or the shards of MongoDB; `quorums`
-tells them apart by their names. Unrelated services may also share an image, so only
-`evident_quorums` are said to have a majority.
-
 An image's VOLUME is known only once a task has written to it, and it then ties the task to its
 node. Groups with the same image are therefore spread even without data, but only where no affinity
 or policy says otherwise.
@@ -11,22 +7,20 @@ or policy says otherwise.
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 import msgspec
 
 from cube.model.cluster import ClusterState, Job
-from cube.model.derived import once_per_change, once_per_object
+from cube.model.derived import once_per_change
 from cube.model.ids import NodeId
-from cube.model.job import GroupSpec, JobSpec, JobType, PlacementPolicy
+from cube.model.job import JobSpec, PlacementPolicy
 from cube.model.lifecycle import TaskState
-from cube.model.peers import QUORUM_MIN, Candidate, families, numbered_alike, unnumbered
+from cube.model.peers import GroupFamily, families_of, members_of, quorums
 from cube.model.reasons import StopReason
-from cube.model.storage.copies import copied_volumes
 from cube.model.storage.operations import OperationKind, OperationStep, VolumeOperation
-from cube.model.storage.volumes import Volume, plain_path, shared_by, written_by
+from cube.model.storage.volumes import Volume
 from cube.model.task import Task
 from cube.model.volume_sets import set_or_alone
 from cube.scheduler import filters
@@ -35,54 +29,13 @@ from cube.scheduler.restart import up_to_date
 from cube.scheduler.rollout import settled_at_ms
 from cube.scheduler.work import Member, Peers, WaitCause, Waiting, WorkDraft
 
-REPLICAS_MAX = 64  # a larger group is not a quorum
-_WORD = re.compile(r"[\w-]+")
 _DENSE = (PlacementPolicy.BINPACK, PlacementPolicy.GREEDY)
 _Crowds = tuple[Counter[NodeId], Counter[NodeId]]
 
 
-class _Family(msgspec.Struct, frozen=True):
-    """The groups that run one image, and those of them that mount storage of their own.
-
-    `seeded` has the group and name of each volume with a project's files, which are data only once
-    they have been changed.
-    """
-
-    names: tuple[str, ...]
-    declared: frozenset[str]
-    seeded: frozenset[tuple[str, str]]
-
-
-@once_per_object
-def _families(spec: JobSpec) -> dict[str, _Family]:
-    """Return the family of each group, unless its image runs in only one task."""
-    candidates: dict[str, Candidate] = {}
-    for name, group in sorted(spec.groups.items()) if spec.type is JobType.SERVICE else ():
-        is_lasting = not (group.one_shot or group.everywhere or group.disposable)
-        if group.image and is_lasting and 0 < group.count <= REPLICAS_MAX:
-            candidates[name] = _candidate(group)
-    by_group: dict[str, _Family] = {}
-    for own in families(candidates):
-        declared = frozenset(name for name in own if own[name] - copied_volumes(spec.groups[name]))
-        seeded = frozenset((name, volume) for name in own.keys() - declared for volume in own[name])
-        by_group |= dict.fromkeys(own, _Family(tuple(own), declared, seeded))
-    return by_group
-
-
-def _candidate(group: GroupSpec) -> Candidate:
-    on_network = {plain_path(mount.source) for mount in group.mounts if mount.is_network}
-    written = frozenset(written_by(group)) - on_network
-    shared = frozenset(shared_by(group))
-    return Candidate(image=group.image, count=group.count, written=written, shared=shared)
-
-
-def members_of(spec: JobSpec, names: Iterable[str]) -> list[Member]:
-    return [(name, slot) for name in names for slot in range(spec.groups[name].count)]
-
-
 def peers_of(state: ClusterState, job: Job, name: str) -> list[str]:
     """Return the group's peers and the group itself, or [] if it has neither peers nor replicas."""
-    family = _families(job.spec).get(name)
+    family = families_of(job.spec).get(name)
     if family is None:
         return []
     records = state.volumes.get(job.volumes_id, {}).values()
@@ -103,50 +56,10 @@ def _is_changed(state: ClusterState, record: Volume) -> bool:
 def peer_sets(state: ClusterState, job: Job) -> list[list[str]]:
     """Return each of the job's sets of peers."""
     found: list[list[str]] = []
-    for name in _families(job.spec):
+    for name in families_of(job.spec):
         if not any(name in names for names in found) and (names := peers_of(state, job, name)):
             found.append(names)
     return found
-
-
-def quorums(spec: JobSpec, names: Iterable[str]) -> list[list[str]]:
-    """Split peers into quorums: those that are numbered alike, if they are enough, and the rest."""
-    alike = numbered_alike(names)
-    large = [series for series in alike if len(members_of(spec, series)) >= QUORUM_MIN]
-    rest = [name for series in alike if series not in large for name in series]
-    return [*large, rest] if rest else large
-
-
-def evident_quorums(spec: JobSpec, names: Iterable[str]) -> list[list[str]]:
-    """Return the sets of peers that are numbered alike, are replicas, or name each other."""
-    found: list[list[str]] = []
-    for quorum in quorums(spec, names):
-        is_alike = len(numbered_alike(quorum)) == 1
-        found += [quorum] if is_alike else _acquainted(spec, quorum)
-    return [one for one in found if len(members_of(spec, one)) >= QUORUM_MIN]
-
-
-def _acquainted(spec: JobSpec, names: Sequence[str]) -> list[list[str]]:
-    """Split groups into sets that are connected by the names in their commands and variables.
-
-    An application's worker and scheduler may both name its web server. A name that is not returned
-    therefore counts only if it comes from several members that are alike, as from a master's copies.
-    """
-    texts: dict[str, list[str]] = {}
-    for name in names:
-        group = spec.groups[name]
-        values = (value for _, value in sorted(group.env.items()) if isinstance(value, str))
-        texts[name] = [*group.entrypoint, *group.command, *values]
-    named = {name: set(_WORD.findall(" ".join(texts[name]))) - {name} for name in names}
-    sets = {name: {name} for name in names}
-    for name in names:
-        alike = [n for n in names if unnumbered(n) == unnumbered(name) or texts[n] == texts[name]]
-        for other in named[name].intersection(names):
-            followers = members_of(spec, (one for one in alike if other in named[one]))
-            if name in named[other] or len(followers) > 1:
-                joined = sets[name] | sets[other]
-                sets |= dict.fromkeys(joined, joined)
-    return [sorted(one) for name, one in sets.items() if name == min(one)]
 
 
 def _quorum_of(spec: JobSpec, names: Iterable[str], name: str) -> list[str]:
@@ -181,8 +94,8 @@ def spread(draft: WorkDraft) -> None:
     """Tell each of the draft's requests where the other groups with its image are."""
     state = draft.state
     job = draft.job
-    families = _families(job.spec)
-    known: dict[_Family, dict[Member, NodeId]] = {}
+    families = families_of(job.spec)
+    known: dict[GroupFamily, dict[Member, NodeId]] = {}
     for at, request in enumerate(draft.requests):
         name = request.group
         family = families.get(request.group)

@@ -22,6 +22,7 @@ from cube.scheduler.failures import last_resorts
 from cube.scheduler.group_pass import NEW, GroupPass, Vacancy, count_by_node, placed_reason
 from cube.scheduler.locality import pin_to_containers, pin_to_partners, pin_to_volumes
 from cube.scheduler.one_offs import reconcile_one_off
+from cube.scheduler.projects import pin_to_project
 from cube.scheduler.pulls import wait_for_images
 from cube.scheduler.slots import Slot, reap_surplus, reap_unwanted_slot, slots_of
 from cube.scheduler.volume_drains import spare_moving_tasks
@@ -83,6 +84,7 @@ def reconcile(
     spare_moving_tasks(draft)
     pin_to_volumes(draft)
     pin_to_containers(draft, by_group)
+    pin_to_project(draft)
     pin_to_partners(draft, groups, by_group)
     peers.spread(draft)
     removed_groups.free_capacity(draft)

@@ -24,7 +24,7 @@ def warnings(state: ClusterState, spec: JobSpec, spelling: Spelling) -> list[str
     for declared in standby_sets(spec):
         path = spelling.volume(declared.requested[0], "standby")
         messages += [f"{path}: {line}" for line in _about_standby(state, spec, declared)]
-        if declared.databases and (others := _left_behind(spec)):
+        if declared.databases and not spec.max_loss_ms and (others := _left_behind(spec)):
             names = listed(others, NAMES_SHOWN_MAX)
             messages.append(
                 f"{path}: only the database fails over automatically, not {names}; to "

@@ -22,9 +22,9 @@ from cube.model.ids import NodeId, TaskId
 from cube.model.job import CheckType, JobType
 from cube.model.launch import Observation, lease_expired
 from cube.model.listening import awaited_ports
+from cube.model.projects import asks_for_stream
 from cube.model.restarts import SHUTDOWN_HOLD, Shutdown
 from cube.model.security.apps import NameKind, owner_of
-from cube.model.standby_tasks import asks_for_stream
 from cube.model.storage.operations import OperationStep
 from cube.model.storage.state import Storage
 from cube.model.storage.volumes import volumes_of

@@ -247,7 +247,7 @@ async def risks_of(
         or spec.type is JobType.BATCH
     ):
         return ()
-    if len(state.nodes) == 1 and not any(one.is_automatic for one in spec.volumes.values()):
+    if len(state.nodes) == 1 and not spec.fails_over:
         return ()
     facts = await surroundings(call, state)
     async with call.api.plan_queue.turn(call.actor):

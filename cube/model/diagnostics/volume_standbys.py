@@ -84,7 +84,10 @@ class WatchedSet(msgspec.Struct, frozen=True, kw_only=True):
 
 def watched_sets(state: ClusterState, now_ms: int) -> list[WatchedSet]:
     """Return the volume sets that have a standby or should have one, sorted by node id and name."""
-    asked = (one.standby_ms for job in state.jobs.values() for one in job.spec.volumes.values())
+    asked = (
+        job.spec.max_loss_ms or any(one.standby_ms for one in job.spec.volumes.values())
+        for job in state.jobs.values()
+    )
     if not (state.storage.standbys or state.settings.volumes.standby_ms or any(asked)):
         return []
     nodes = {record.node_id for of_job in state.volumes.values() for record in of_job.values()}
@@ -198,6 +201,19 @@ def stream_cause(state: ClusterState, standby: Standby) -> tuple[str, str]:
     if standby.has_own_copy:
         return f"{target} is catching up", hint
     return f"seeding {target}, {stream.percent}% done", hint
+
+
+def describe_unsuitable(state: ClusterState, volume_set: VolumeSet) -> str:
+    """Say why a project's database is copied in rounds instead of streamed, or return ""."""
+    for job in jobs_of_set(state, volume_set):
+        for group, found in sorted(job.databases.items()):
+            if found.refusal and found.volume in volume_set.names:
+                why, hint = describe_round_failure(found.refusal, found.volume, "")
+                return (
+                    f"PostgreSQL in {group} may lose commits like the project's other data, because "
+                    f"{why}; {hint}, and then run: cube restart {job.name}/{group}"
+                )
+    return ""
 
 
 def describe_exposure(state: ClusterState, watched: WatchedSet) -> str:

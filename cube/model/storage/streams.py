@@ -36,6 +36,19 @@ class Database(msgspec.Struct, frozen=True, kw_only=True):
     beside: str = ""
 
 
+class ProjectDatabase(msgspec.Struct, frozen=True, kw_only=True):
+    """A data directory that was found in a volume of a job with `max_loss`.
+
+    `version` is 0 until the home has checked the server, and then that server's job version. With a
+    `refusal`, the volume is copied in rounds, together with the project's other data.
+    """
+
+    volume: str
+    is_anonymous: bool = False
+    version: int = 0
+    refusal: VolumeFailure | None = None
+
+
 class ServerFault(enum.StrEnum):
     """Why a database cannot serve its clients although its node is up."""
 

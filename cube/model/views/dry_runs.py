@@ -106,6 +106,16 @@ class JobPlanView(msgspec.Struct, frozen=True, kw_only=True):
     risks: tuple[HostForecastView, ...] = ()
 
 
+class NeededMove(msgspec.Struct, frozen=True, kw_only=True):
+    """A move that restarts `tasks`. `reference` names its volumes in the request to start it."""
+
+    reference: str
+    volumes: tuple[str, ...]
+    source: str
+    target: str
+    tasks: tuple[str, ...]
+
+
 class PreparedJob(msgspec.Struct, frozen=True, kw_only=True):
     """The facts that a client needs before it submits a job. `job` is the one it would replace."""
 
@@ -117,6 +127,8 @@ class PreparedJob(msgspec.Struct, frozen=True, kw_only=True):
     # maps each site that the job may not have to the reason
     refused_sites: dict[str, str] = {}
     takeover: TakeoverView = TakeoverView()
+    # the moves that bring the job's data to one host, if it gains `max_loss` and the caller may move it
+    moves: tuple[NeededMove, ...] = ()
 
 
 class VolumeSetView(msgspec.Struct, frozen=True, kw_only=True):

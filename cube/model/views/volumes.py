@@ -45,6 +45,7 @@ class StandbyView(msgspec.Struct, frozen=True, kw_only=True):
     `in_sync`, it has every acknowledged commit, and has yet to replay `lag_bytes` of them. Otherwise,
     the database has been unprotected since `unprotected_since`, for the `reason` given. `checked` is
     true once Cube has accepted or `refused` the server, and `in_sync` reflects its last update.
+    Any other standby has a `reason` only if it includes a database that could not be streamed.
     """
 
     status: str

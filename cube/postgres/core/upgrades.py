@@ -14,7 +14,8 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from cube.model.job import GroupSpec
-from cube.model.major_upgrades import HOME, server_options
+from cube.model.major_upgrades import server_options
+from cube.model.standby_rules import HOME
 from cube.model.storage.anonymous import clean_path, is_within
 from cube.model.storage.copies import MANIFEST
 from cube.model.storage.volumes import volumes_of

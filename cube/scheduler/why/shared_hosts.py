@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from cube.model.cluster import ClusterState, Job
 from cube.model.diagnostics.explain import Explanation, ExplanationKind
 from cube.model.ids import NodeId
-from cube.model.peers import QUORUM_MIN
+from cube.model.peers import QUORUM_MIN, evident_quorums, members_of
 from cube.model.storage.volumes import shared_with
 from cube.model.units import listed
 from cube.model.views.forecast import SharedHostView
@@ -25,11 +25,11 @@ def shared_hosts(
 ) -> Iterator[tuple[str, SharedHostView]]:
     """Yield each node that peers share, or `only` that one, with the name of one of their groups."""
     for names in peers.peer_sets(state, job) if len(state.nodes) > 1 else ():
-        evident = peers.evident_quorums(job.spec, names)
+        evident = evident_quorums(job.spec, names)
         for quorum in _sets(names, evident):
             homes = peers.homes_of(state, job, quorum)
             counts = Counter(homes.values())
-            size = len(peers.members_of(job.spec, quorum))
+            size = len(members_of(job.spec, quorum))
             for node_id, count in sorted(counts.items()):
                 if count < 2 or only not in (None, node_id) or node_id not in state.nodes:
                     continue
@@ -60,11 +60,11 @@ def _sets(names: Sequence[str], evident: list[list[str]]) -> list[list[str]]:
 def shared_after(state: ClusterState, job: Job, moves: Mapping[Member, str]) -> Iterator[str]:
     """Yield a warning for each node that peers will share once members have moved to these nodes."""
     for names in peers.peer_sets(state, job):
-        evident = peers.evident_quorums(job.spec, names)
+        evident = evident_quorums(job.spec, names)
         for quorum in _sets(names, evident):
             homes = peers.homes_of(state, job, quorum)
             nodes = {one: moves.get(one, state.name_of_node(at)) for one, at in homes.items()}
-            size = len(peers.members_of(job.spec, quorum))
+            size = len(members_of(job.spec, quorum))
             for node in sorted({moves[one] for one in nodes if one in moves}):
                 here = _labels(job, sorted(one for one, at in nodes.items() if at == node))
                 if len(here) > 1:

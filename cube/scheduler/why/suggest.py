@@ -413,9 +413,7 @@ class _Search:
             spec = job.spec.groups.get(group)
             if spec is None or job.deleted or job.spec.type is not JobType.SERVICE:
                 continue
-            is_protected = spec.mounts and any(
-                one.is_automatic for one in job.spec.volumes.values()
-            )
+            is_protected = spec.mounts and job.spec.fails_over
             if spec.everywhere or spec.autoscale or is_protected:
                 continue
             fewer = self._slots_to_remove(job, group, crowded)

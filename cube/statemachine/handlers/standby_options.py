@@ -9,7 +9,7 @@ from cube.model.major_upgrades import UPGRADE_LEVEL
 from cube.model.outcome import Rejected, RejectReason
 from cube.model.spelling import Spelling
 from cube.model.standby_rules import (
-    POSTGRES_NODES_MIN,
+    FAILOVER_NODES_MIN,
     groups_needing_lease,
     has_two_hosts,
     postgres_major,
@@ -50,10 +50,10 @@ def job_refusal(
     nodes = (
         sum(node.status is not NodeStatus.LEFT for node in draft.every_node()) if databases else 0
     )
-    if databases and nodes < POSTGRES_NODES_MIN:
+    if databases and nodes < FAILOVER_NODES_MIN:
         return Rejected(
             RejectReason.REFUSED,
-            f"{spelling.volume(min(databases), 'standby')}: postgres needs {POSTGRES_NODES_MIN} "
+            f"{spelling.volume(min(databases), 'standby')}: postgres needs {FAILOVER_NODES_MIN} "
             f"nodes, so that a quorum survives the loss of one, but the cluster has {nodes}; "
             "add a host with `cube host add`",
         )

@@ -11,8 +11,9 @@ from msgspec.structs import replace
 from cube.model import commands as c
 from cube.model.lifecycle import Desired, NodeStatus
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
+from cube.model.projects import asks_for_stream, streamed_volume
 from cube.model.reasons import StopReason
-from cube.model.standby_tasks import asks_for_stream, standby_spec
+from cube.model.standby_tasks import standby_spec
 from cube.model.storage.operations import DETAIL_CHARS_MAX, FailureCode, VolumeFailure, engine_name
 from cube.model.storage.standbys import Standby, StandbyCopy
 from cube.model.storage.streams import (
@@ -29,7 +30,7 @@ from cube.model.storage.streams import (
 from cube.model.volume_sets import set_of
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
-from cube.statemachine.handlers import one_offs, removals
+from cube.statemachine.handlers import one_offs, projects, removals
 from cube.statemachine.handlers.standbys import out_of_sync, replace_standby, take_old_copy
 from cube.statemachine.handlers.tasks import set_desired
 from cube.statemachine.handlers.volume_copies import put_data
@@ -54,6 +55,8 @@ def change(draft: Draft, body: StreamCommand) -> Outcome:
     if after is None:
         return _OUTDATED
     _put(draft, standby, after)
+    if after.stream and body.step in (StreamStep.PREPARED, StreamStep.REFUSED):
+        projects.note_verdict(draft, after, after.stream)
     return Done()
 
 
@@ -185,7 +188,10 @@ def _start_task(draft: Draft, standby: Standby, stream: Stream, body: StartStand
     place = c.StartOneOff(
         job=job.name, group=group, slot=slot, node_id=node.id, task_id=body.task_id
     )
-    spec = standby_spec(entry.spec, group, database.owner)
+    anonymous = [
+        one for one in volume_set.records if one.target and one.name == streamed_volume(job, group)
+    ]
+    spec = standby_spec(entry.spec, group, database.owner, anonymous)
     volume = engine_name(standby.names[0], stream.copy_id)
     one_offs.start_standby(draft, place, job, entry, spec, volume)
     _put(draft, standby, replace(standby, stream=replace(stream, task_id=body.task_id)))

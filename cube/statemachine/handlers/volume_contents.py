@@ -21,10 +21,10 @@ from cube.model.job import ANONYMOUS_VOLUMES_MAX, GroupSpec
 from cube.model.levels import NAMES_LEVEL
 from cube.model.lifecycle import Desired, TaskState
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
+from cube.model.projects import asks_for_stream
 from cube.model.reasons import StopReason
 from cube.model.security.app_names import names_in
 from cube.model.security.apps import NameKind, owner_of
-from cube.model.standby_tasks import asks_for_stream
 from cube.model.storage.anonymous import (
     ANONYMOUS_NAME,
     TARGET_CHARS_MAX,
@@ -54,7 +54,7 @@ from cube.model.volume_contents import (
 from cube.model.volume_sets import set_of, set_or_alone, tasks_of_set
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
-from cube.statemachine.handlers import apps, standbys, volumes
+from cube.statemachine.handlers import apps, projects, standbys, volumes
 from cube.statemachine.handlers.tasks import set_desired
 from cube.statemachine.handlers.volume_copies import (
     keep_moved_copies,
@@ -121,6 +121,9 @@ def _note_contents(draft: Draft, node_id: NodeId, seen: SeenVolume) -> None:
         put_data(draft, after)
     if not set(before.databases) <= set(after.databases):
         _note_conversion(draft, node_id, seen.name)
+    if before.databases != after.databases:
+        for record in set_or_alone(state, node_id, seen.name).records:
+            projects.find_databases(draft, record.job_id)
     if before.missing_since_ms != after.missing_since_ms:
         kind = "volume_missing" if after.missing_since_ms else "volume_found"
         announce(draft, kind, seen.name, f"on {draft.base.name_of_node(node_id)}")

@@ -37,6 +37,7 @@ from cube.model.volume_sets import VolumeSet, set_or_alone, tasks_of_set
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import failover_records, standbys, volume_copies
+from cube.statemachine.handlers.projects import find_databases
 from cube.statemachine.handlers.tasks import set_desired
 
 # maximum number of records kept for volumes that no job uses any more
@@ -116,6 +117,7 @@ def follow_spec(draft: Draft, job: Job) -> None:
     _inherit(draft, job)
     _inherit_anonymous(draft, job)
     mark_external(draft, job)
+    find_databases(draft, job.id)
     runs = () if job.cron is None else [draft.job(run.job_id) for run in job.cron.runs]
     specs = [
         version.spec for owner in (job, *runs) if owner is not None for version in owner.versions

@@ -56,7 +56,7 @@ from cube.model.views.why import WhyView
 from cube.model.volume_claims import volume_names_of
 from cube.network.core import service_address
 from cube.ports.cluster import Proposed
-from cube.scheduler import dependencies, ports, standby_warnings
+from cube.scheduler import dependencies, ports, project_plans, standby_warnings
 from cube.sites.core import proxy_job, record_status
 from cube.sites.core.proxy_config import owners as site_owners
 
@@ -345,12 +345,15 @@ def _job_of(call: Call, kind: str, data: bytes, state: ClusterState) -> _ReadJob
         if edited is not None:
             format_ = edited.versions[-1].format
     spelling = spec.spelling(format_)
+    if obstacle := project_plans.obstacle(state, spec, spelling):
+        raise Problem("refused", obstacle[0], hint=obstacle[1])
     notes += (
         *exposure.bypasses(spec, spelling),
         *protection.stale_proxies(state, spec, spelling),
         *warnings(spec, spelling),
         *dependencies.warnings(state, spec, spelling),
         *ports.warnings(state, spec, spelling),
+        *project_plans.warnings(state, spec, spelling),
         *standby_warnings.warnings(state, spec, spelling),
         *proxy_job.warnings(state, spec, spelling),
         *record_status.warnings(state, spec, spelling),

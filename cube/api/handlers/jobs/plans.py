@@ -34,6 +34,7 @@ from cube.model.images.references import digest_in, pinned
 from cube.model.job import GROUPS_MAX, MOUNTS_MAX, SPECS_BYTES_MAX, JobSpec
 from cube.model.major_upgrades import image_changes
 from cube.model.outcome import JobAccepted, Rejected
+from cube.model.proxy_trust import is_operator
 from cube.model.security.apps import App, NameKind
 from cube.model.spelling import Spelling
 from cube.model.storage.stored_values import Stored, StoredVersion, parse_key, refs_of
@@ -50,6 +51,7 @@ from cube.model.views.dry_runs import (
 )
 from cube.model.views.volumes import TakeoverView
 from cube.model.volume_claims import all_volumes
+from cube.scheduler.project_plans import is_newly_protected, needed_moves
 from cube.statemachine.handlers.apps import free_names, not_granted, not_owned
 
 ACTIONS = ("drain", "lose")
@@ -130,6 +132,8 @@ async def prepare_job(call: Call) -> Reply[PreparedJob]:
     sites = await asyncio.to_thread(refused_sites, call, read.spec)
     spec = hidden_spec(read.spec) if call.is_viewer else read.spec
     found = _replacement(call, spec, read.spelling, read.checkout)
+    if is_newly_protected(call.state, spec) and is_operator(call.whole_state.trust, call.actor):
+        found = msgspec.structs.replace(found, moves=needed_moves(call.state, spec))
     return call.json(msgspec.structs.replace(found, refused_sites=sites, takeover=takeover))
 
 

@@ -65,13 +65,13 @@ def _old_copy(client: Client, upgrade: OperationView) -> str:
 
 
 def check_databases(client: Client, job: JobView) -> list[str]:
-    """Return a line for each volume with `standby: postgres`. Seeding is not waited for.
+    """Return a line for each protected database. Seeding is not waited for.
 
     Raise CommandError if a home has refused its server.
     """
     volumes = job.spec.get("volumes")
     options = volumes.values() if isinstance(volumes, dict) else ()
-    if not any(one.get("standby") == POSTGRES for one in options):
+    if not (job.spec.get("max_loss") or any(one.get("standby") == POSTGRES for one in options)):
         return []
     began = time.monotonic()
     try:
@@ -82,24 +82,27 @@ def check_databases(client: Client, job: JobView) -> list[str]:
     except ClientError:
         return []
     for name, standby in standbys.items():
-        if standby.refused:
+        if standby.refused and standby.streaming:
             what = f"{job.name} is running, but volume {name} cannot have a standby"
             raise CommandError(FAILED, what, standby.reason, f"cube status {job.name}")
-    return [clean(_describe(name, standby)) for name, standby in standbys.items()]
+    return list(dict.fromkeys(clean(_describe(*item)) for item in standbys.items()))
 
 
 def _standbys(client: Client, job: str) -> dict[str, StandbyView]:
     own = (one for one in client.volumes() if one.job == job and one.tasks)
-    return {one.name: one.standby for one in own if one.standby and one.standby.streaming}
+    found = ((one.name, one.standby) for one in own)
+    return {name: one for name, one in found if one and (one.streaming or one.reason)}
 
 
 def _wait_s(standby: StandbyView) -> float:
-    if standby.checked:
+    if standby.checked or not standby.streaming:
         return 0
     return CHECK_WAIT_S if standby.node else NODE_WAIT_S
 
 
 def _describe(name: str, standby: StandbyView) -> str:
+    if not standby.streaming:
+        return f"warning: {standby.reason}"
     if standby.problem:
         return f"warning: the standby of volume {name} has a problem: {standby.problem}"
     if standby.in_sync:

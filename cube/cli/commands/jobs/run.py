@@ -20,6 +20,7 @@ from cube.cli.commands.jobs.run_submission import (
     Submission,
     ask,
     ask_about_mistyped,
+    ask_about_moves,
     ask_for_compose_data,
     offer_upgrade,
     submission_of,
@@ -147,9 +148,10 @@ def _prepare(
     *,
     yes: bool,
 ) -> tuple[str, ...]:
-    """Give the cluster a job's images, and return the volumes to take over from Docker Compose."""
+    """Send a job's images, gather its data, and return the volumes to take over from Compose."""
     ask_about_mistyped(found, again, yes=yes)
     adopt = ask_for_compose_data(settings.client, new, found, again, yes=yes) if new.project else ()
+    moves = ask_about_moves(settings.client, new, again, yes=yes)
     if read.builds or new.is_built:
         from cube.cli.images.build import ensure_images
 
@@ -158,6 +160,11 @@ def _prepare(
         from cube.cli.images.bundles import send_bundles
 
         send_bundles(settings.client, read.to_send)
+    for move in moves:
+        from cube.cli.commands.volumes.progress import wait_for
+
+        note(f"moving {', '.join(move.volumes)} from {move.source} to {move.target}")
+        wait_for(settings, settings.client.move_volume(move.reference, move.target), move.tasks)
     return adopt
 
 

@@ -26,6 +26,7 @@ from cube.model.views.volumes import TakeoverView
 if TYPE_CHECKING:
     from cube.compose.preparation import BundleToSend, ValueToStore
     from cube.model.job import JobSpec
+    from cube.model.views.dry_runs import NeededMove
 
 GROUPS_SHOWN = 3  # maximum number of groups for which `cube update` is suggested
 # maximum number of attempts if the job keeps changing between the read and the write
@@ -190,6 +191,24 @@ def ask_about_mistyped(found: TakeoverView | None, again: str, *, yes: bool) -> 
         action = f"start with empty volumes: {', '.join(found.mistyped)}"
         hint = f"{again}    if that data is not for this job"
         confirm(action, list(found.mistyped.values()), yes=yes, hint=hint)
+
+
+def ask_about_moves(
+    client: Client, new: Submission, again: str, *, yes: bool
+) -> tuple[NeededMove, ...]:
+    """Return the moves that the job's new `max_loss` needs, once the user has agreed to them."""
+    if not _tree(new).get("max_loss"):
+        return ()
+    moves = client.prepare_job(new.data, new.content_type, project=new.project).moves
+    lines = [
+        f"{', '.join(move.volumes)} will move from {move.source} to {move.target}"
+        + (f", which restarts {', '.join(move.tasks)}" if move.tasks else "")
+        for move in moves
+    ]
+    if any(move.tasks for move in moves):
+        why = "max_loss copies the project's data at one instant, so it must be on one host"
+        confirm(f"move the data to {moves[0].target}", [why, *lines], yes=yes, hint=again)
+    return moves
 
 
 def ask_for_compose_data(
