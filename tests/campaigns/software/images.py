@@ -36,7 +36,7 @@ _START_WORDPRESS = """
 [ -e index.php ] || { cp -rn /usr/src/wordpress/. .; chown -R www-data: .; }
 exec php-fpm8.2 -F
 """
-_START_MARIADB = """
+START_MARIADB = """
 mkdir -p /run/mysqld; chown -R mysql: /var/lib/mysql /run/mysqld; : >/tmp/first.sql
 if [ ! -d /var/lib/mysql/mysql ]; then
   mariadb-install-db --no-defaults --user=mysql --datadir=/var/lib/mysql --skip-test-db --force
@@ -44,7 +44,7 @@ if [ ! -d /var/lib/mysql/mysql ]; then
     grant all on $MYSQL_DATABASE.* to $MYSQL_USER identified by '$MYSQL_PASSWORD';" >/tmp/first.sql
 fi
 exec gosu mysql mariadbd --no-defaults --datadir=/var/lib/mysql --skip-name-resolve \
-  --init-file=/tmp/first.sql
+  --init-file=/tmp/first.sql "$@"
 """
 _START_REDIS = """
 if [ "$1" = redis-server ]; then chown -R redis .; exec gosu redis "$@" --protected-mode no; fi
@@ -59,7 +59,7 @@ exec /usr/lib/jvm/default-java/bin/java -Xmx128m -XX:TieredStopAtLevel=1 \
 """
 
 
-def _image(packages: str, volume: str = "", setup: str = "", **config: Any) -> BaseImage:
+def image_with(packages: str, volume: str = "", setup: str = "", **config: Any) -> BaseImage:
     """Describe an image that has the packages and busybox's commands."""
     setup += """
     for name in $(bin/busybox --list); do
@@ -72,50 +72,52 @@ def _image(packages: str, volume: str = "", setup: str = "", **config: Any) -> B
     return BaseImage(("busybox-static", "bash", "netbase", *packages.split()), config, setup)
 
 
-def _entrypoint(script: str) -> list[str]:
+def entrypoint(script: str) -> list[str]:
     return ["bash", "-ec", script, "entrypoint"]
 
 
 IMAGES = base_images.IMAGES | {
-    "real/python:latest": _image(
+    "real/python:latest": image_with(
         "python3-celery python3-redis python3-pymongo python3-kazoo python3-psycopg2"
     ),
-    "real/etcd:latest": _image("etcd-server etcd-client"),
-    "real/haproxy:latest": _image("haproxy"),
-    "real/mariadb:latest": _image(
-        "mariadb-server gosu sed grep", "/var/lib/mysql", Entrypoint=_entrypoint(_START_MARIADB)
+    "real/etcd:latest": image_with("etcd-server etcd-client"),
+    "real/haproxy:latest": image_with("haproxy"),
+    "real/mariadb:latest": image_with(
+        "mariadb-server gosu sed grep", "/var/lib/mysql", Entrypoint=entrypoint(START_MARIADB)
     ),
-    "real/mongo:latest": _image("", "/data/db", _MONGODB, Entrypoint=["/opt/mongo/bin/mongod"]),
-    "real/nats:latest": _image("nats-server", Entrypoint=["nats-server"]),
-    "real/node-exporter:latest": _image(
+    "real/mongo:latest": image_with("", "/data/db", _MONGODB, Entrypoint=["/opt/mongo/bin/mongod"]),
+    "real/nats:latest": image_with("nats-server", Entrypoint=["nats-server"]),
+    "real/node-exporter:latest": image_with(
         "prometheus-node-exporter", Entrypoint=["prometheus-node-exporter"]
     ),
-    "real/prometheus:latest": _image(
+    "real/prometheus:latest": image_with(
         "prometheus",
         "/prometheus",
         User="65534",
         Entrypoint=["prometheus"],
         Cmd=["--config.file=/etc/prometheus/prometheus.yml", "--storage.tsdb.path=/prometheus"],
     ),
-    "real/rabbitmq:latest": _image(
+    "real/rabbitmq:latest": image_with(
         "rabbitmq-server sed grep hostname",
         "/var/lib/rabbitmq",
         Env=[*ENVIRONMENT, "HOME=/var/lib/rabbitmq", "RABBITMQ_LOGS=-"],
         Cmd=["/usr/lib/rabbitmq/bin/rabbitmq-server"],
     ),
-    "real/redis:latest": _image(
+    "real/redis:latest": image_with(
         "redis-server redis-sentinel gosu",
         "/data",
         WorkingDir="/data",
-        Entrypoint=_entrypoint(_START_REDIS),
+        Entrypoint=entrypoint(_START_REDIS),
     ),
-    "real/wordpress:latest": _image(
+    "real/wordpress:latest": image_with(
         "php8.2-fpm php8.2-mysql php8.2-xml wordpress wordpress-theme-twentytwentythree",
         "/var/www/html",
         _WORDPRESS,
         WorkingDir="/var/www/html",
         StopSignal="SIGQUIT",
-        Entrypoint=_entrypoint(_START_WORDPRESS),
+        Entrypoint=entrypoint(_START_WORDPRESS),
     ),
-    "real/zookeeper:latest": _image("zookeeper", "/data", Entrypoint=_entrypoint(_START_ZOOKEEPER)),
+    "real/zookeeper:latest": image_with(
+        "zookeeper", "/data", Entrypoint=entrypoint(_START_ZOOKEEPER)
+    ),
 }

@@ -1,0 +1,1 @@
+"""Real products, with clients that find lost writes and rows whose files are gone."""
