@@ -33,6 +33,7 @@ from cube.jobfile.keys import GROUP, NAME, NAME_ACCEPTED
 from cube.jobfile.read import parse_tree
 from cube.jobfile.volumes import VOLUME
 from cube.model.checkouts import Checkout
+from cube.model.data_names import written_name
 from cube.model.errors import BadConfig, ConfigError
 from cube.model.job import (
     GROUPS_MAX,
@@ -46,7 +47,7 @@ from cube.model.job import (
 from cube.model.parsing.tree_reader import ERRORS_MAX, join, kind, shown
 from cube.model.parsing.tree_text import FILE
 from cube.model.security.variables import embedded_values, may_be_password
-from cube.model.spelling import COMPOSE_FILE
+from cube.model.spelling import COMPOSE, COMPOSE_FILE, Spelling
 from cube.model.storage.stored_values import NAMES_MAX, STORE_BYTES_MAX, StoredKind
 
 FILES_MAX = 64  # maximum number of files that a project may read, besides those on the command line
@@ -81,7 +82,7 @@ class Composed(msgspec.Struct, frozen=True):
     assumed: dict[str, str] = {}
     to_send: tuple[BundleToSend, ...] = ()
     has_own_copies: bool = False  # peers get separate copies of a path; see own_copies.py
-    checkout: Checkout = Checkout()  # has only the variables, because files need Git
+    checkout: Checkout = Checkout()  # says nothing about files, because that needs Git
     volume_paths: dict[str, str] = {}  # maps volumes to the local paths that they stand for
 
     @property
@@ -189,15 +190,22 @@ def parse_project(
         uses.assumed | reading.uses.assumed,
         tuple(reading.to_send.values()),
         bool(reading.copied_for_each),
-        _checkout(uses, reading.uses),
+        _checkout(uses, reading),
         reading.volumes,
     )
 
 
-def _checkout(in_dotenv: VariableUses, in_files: VariableUses) -> Checkout:
+def _checkout(in_dotenv: VariableUses, reading: Reading) -> Checkout:
+    in_files = reading.uses
+    spelling = Spelling(COMPOSE, reading.project)
     return Checkout(
         variables=tuple(sorted(in_dotenv.with_value | in_files.with_value)),
         unset=tuple(sorted(in_dotenv.unset | in_files.unset)),
+        paths={
+            volume: path
+            for volume, path in sorted(reading.volumes.items())
+            if written_name(spelling, volume).removeprefix("./") != path
+        },
     )
 
 

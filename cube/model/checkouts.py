@@ -35,6 +35,7 @@ class Checkout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, weakref=
       repository.
     - `deleted`, `kept`: what to do with the previous version's files that this one lacks. This
       overrides the volume's manifest, which is only as recent as the last start of a task.
+    - `paths`: the local path of each volume whose name does not show it, for messages.
     """
 
     variables: tuple[str, ...] = ()
@@ -42,6 +43,7 @@ class Checkout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, weakref=
     untracked: Roots = {}
     deleted: Roots = {}
     kept: Roots = {}
+    paths: dict[str, str] = {}
 
     def without_files(self) -> Checkout:
         return Checkout(self.variables, self.unset)

@@ -381,7 +381,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def spelling(self) -> Spelling:
-        return self.spec.spelling(self.versions[-1].format)
+        newest = self.versions[-1]
+        return self.spec.spelling(newest.format, newest.checkout.paths if newest.checkout else {})
 
     @property
     def deployment(self) -> Deployment | None:

@@ -597,10 +597,10 @@ class JobSpec(msgspec.Struct, frozen=True, weakref=True):
         """Return True if any of the job's data may fail over without anybody's consent."""
         return bool(self.max_loss_ms) or any(one.is_automatic for one in self.volumes.values())
 
-    def spelling(self, format_: str) -> Spelling:
+    def spelling(self, format_: str, paths: dict[str, str] | None = None) -> Spelling:
         """Return the names that this job's keys have in a file of the given format."""
         aliases = {name: group.aliases for name, group in self.groups.items()}
-        return Spelling(format_, self.name, aliases)
+        return Spelling(format_, self.name, aliases, paths or {})
 
     def is_everywhere(self, group: GroupSpec) -> bool:
         """Return True if the group runs one task per suitable node instead of `count` tasks."""

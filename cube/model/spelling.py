@@ -74,12 +74,13 @@ class Spelling(msgspec.Struct, frozen=True):
     """The names that a job's keys have in its file.
 
     `job` is the job's name, and `aliases` holds each group's aliases. They reveal what a compose
-    file calls its volumes and services.
+    file calls its volumes and services. For `paths`, see Checkout.
     """
 
     format: str = ""
     job: str = ""
     aliases: Mapping[str, Sequence[str]] = {}
+    paths: Mapping[str, str] = {}
 
     @property
     def is_compose(self) -> bool:
@@ -117,9 +118,13 @@ class Spelling(msgspec.Struct, frozen=True):
         """Return the full path of a volume's key."""
         if not self.is_compose:
             return f'volumes."{name}".{key}' if "." in name else f"volumes.{name}.{key}"
-        if name.replace("_", "-").startswith(f"{self.job}-") and name[len(self.job)] == "_":
-            name = name[len(self.job) + 1 :]  # the volume `data` of a file is called PROJECT_data
+        name = self.volume_key(name)
         return f"volumes.{name}.{key}" if key == "external" else f"volumes.{name}.x-cube.{key}"
+
+    def volume_key(self, name: str) -> str:
+        """Return a named volume's key in the file. A compose file's `data` is PROJECT_data."""
+        is_own = name.replace("_", "-").startswith(f"{self.job}-") and name[len(self.job)] == "_"
+        return name[len(self.job) + 1 :] or name if is_own and self.is_compose else name
 
     def path(self, path: str) -> str:
         """Spell any full path, such as that of a change in a plan."""

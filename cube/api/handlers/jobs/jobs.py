@@ -344,7 +344,7 @@ def _job_of(call: Call, kind: str, data: bytes, state: ClusterState) -> _ReadJob
         format_ = COMPOSE if project else ""
         if edited is not None:
             format_ = edited.versions[-1].format
-    spelling = spec.spelling(format_)
+    spelling = spec.spelling(format_, checkout.paths)
     if obstacle := project_plans.obstacle(state, spec, spelling):
         raise Problem("refused", obstacle[0], hint=obstacle[1])
     notes += (

@@ -1,0 +1,39 @@
+"""Name a project's data as its file does. Commands still take the volumes' own names."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from cube.model.cluster import ClusterState, Job
+from cube.model.spelling import Spelling
+from cube.model.storage.copies import FILE_VOLUME_SUFFIX
+from cube.model.units import listed
+from cube.model.volume_claims import NAMES_SHOWN_MAX, records_named
+
+
+def is_project_path(spelling: Spelling, volume: str) -> bool:
+    """Return True if the volume stands for a path such as `./data`, which cannot have options."""
+    return spelling.is_compose and f"{volume}.".startswith(f"{spelling.job}.")
+
+
+def written_name(spelling: Spelling, volume: str) -> str:
+    """Return `images` for the volume `wiki_images`, and `./data` for `wiki.data`."""
+    if not is_project_path(spelling, volume):
+        return spelling.volume_key(volume)
+    stem = volume.removesuffix(FILE_VOLUME_SUFFIX)[len(spelling.job) + 1 :]
+    path = spelling.paths.get(volume, stem or ".")
+    return path if path.partition("/")[0] in (".", "..") else f"./{path}"
+
+
+def data_names(state: ClusterState, job: Job, volumes: Iterable[str]) -> str:
+    """List some of the job's volumes, as in `images, ./data, /data of redis`."""
+    spelling = job.spelling
+
+    def name_of(volume: str) -> str:
+        for record in records_named(state, volume):
+            if record.target and record.job == job.name:
+                return f"{record.target} of {record.group}"
+        return written_name(spelling, volume)
+
+    names = sorted(set(map(name_of, volumes)), key=lambda name: (name[0] in "./", name))
+    return listed(names, NAMES_SHOWN_MAX)
