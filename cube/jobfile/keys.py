@@ -232,7 +232,8 @@ GROUP = Section(
         "on_partition",
         type=Choice(OnPartition),
         help="What a node does with the task when it loses contact with the leader: `keep` it "
-        "running, or `stop` it after `lost_after`.",
+        "running, or `stop` it after `lost_after`. The job's own `max_loss` always stops the tasks "
+        "whose data it copies in rounds.",
         default_note="`keep`, or `stop` if `at_most_one` or a volume's `max_loss` is set",
     ),
     Key(

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from cube.model.job import GroupSpec, JobSpec, JobType, MountType, OnPartition
 from cube.model.parsing.tree_reader import Errors, Table, join
 from cube.model.projects import Exemption, parts_of
+from cube.model.spelling import COMPOSE_FILE
 from cube.model.standby_rules import MAX_LOSS_MS_MAX, DeclaredSet, database_problem, standby_sets
 from cube.model.storage.standbys import INTERVAL_MS_MIN
 from cube.model.storage.volumes import plain_path, volumes_of, written_by
@@ -33,11 +34,29 @@ def with_leases(job: JobSpec, tables: Mapping[str, Table], errors: Errors) -> Jo
             errors.add(_path(declared.databases[0], "standby"), *why)
         for name in declared.groups if declared.automatic else ():
             groups[name] = _leased(groups[name], tables[name], declared)
+    for name, part in parts_of(job).items():
+        if not part.exemption:
+            groups[name] = _in_project(groups[name], tables[name])
     for name, table in tables.items():
         if table.has("lost_after") and not groups[name].is_leased and table.ok("on_partition"):
             stop = errors.spelling.setting("on_partition", '"stop"')
             table.error("lost_after", f"requires {stop}", "set on_partition, or remove lost_after")
     return replace(job, groups=groups)
+
+
+def _in_project(group: GroupSpec, table: Table) -> GroupSpec:
+    """Apply the explicit keys of a group that the job's own `max_loss` covers."""
+    if not table.has("on_partition"):
+        return replace(group, on_partition=OnPartition.STOP) if table.has("lost_after") else group
+    # Any other tree may come from render(), which writes the default out.
+    if table.spelling is COMPOSE_FILE and table.ok("on_partition") and not group.is_leased:
+        table.error(
+            "on_partition",
+            "conflicts with the project's max_loss, which must stop the services with data on an "
+            "unreachable node before another node takes over",
+            "remove it; services without data keep running anyway",
+        )
+    return group
 
 
 def _leased(group: GroupSpec, table: Table, declared: DeclaredSet) -> GroupSpec:

@@ -17,6 +17,7 @@ from cube.model.diagnostics.volume_standbys import postgres_hint, stream_cause
 from cube.model.failovers import usable_copy
 from cube.model.images.references import split_registry
 from cube.model.job import JobType
+from cube.model.leases import lost_after_ms
 from cube.model.storage.copies import copied_volumes
 from cube.model.storage.volumes import Volume, shared_by, volumes_of
 from cube.model.units import format_duration, listed
@@ -103,6 +104,8 @@ def without_quorum(
     group = job.spec.groups[group_name]
     partner = job.spec.groups.get(group.partner)
     leases_ms = [spec.lost_after_ms for spec in (group, partner) if spec and spec.is_leased]
+    tasks = (task for task in after.serving_tasks(job.id) if task.group == group_name)
+    leases_ms += filter(None, (lost_after_ms(after.state, task) for task in tasks))
     if job.cron is not None:
         reason = "no run can start without a quorum"
     elif is_interrupted:
@@ -306,6 +309,8 @@ def _of_standby(
         case Blocker.UNACKNOWLEDGED:
             reason = f"an earlier failover of {subject} has not been acknowledged"
             return Cause(reason, f"cube volume ack {reference}")
+        case Blocker.NO_LEASE if job.spec.max_loss_ms:
+            return Cause(f"a task that uses {subject} has no lease yet", "wait a few seconds")
         case Blocker.NO_LEASE:
             reason = f"a task that uses {subject} was started without a lease"
             return Cause(reason, f"cube restart {job.name}")

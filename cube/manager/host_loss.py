@@ -21,6 +21,7 @@ from cube.model.failovers import is_gone
 from cube.model.ids import JobId, NodeId
 from cube.model.images.references import digest_in
 from cube.model.job import GroupSpec
+from cube.model.leases import needing_project_lease
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.outcome import Done, Outcome
 from cube.model.storage.operations import (
@@ -90,6 +91,7 @@ class HostLoss(Simulation):
     def roll_out(self, job_id: JobId) -> None:
         """Finish the job's rollout, and give its volumes their standbys, each with a fresh copy."""
         self.run([job_id], to_completion=True)
+        self._report_leases(job_id)
         records = self.state.volumes.get(job_id, {}).values()
         for node_id in sorted({record.node_id for record in records}):
             while change := next_change(self.state, node_id, self.now_ms, f"{self.state.index}"):
@@ -113,6 +115,16 @@ class HostLoss(Simulation):
                     node_id=standby.target, copy_id=standby.spare_id, at_ms=self.now_ms
                 )
                 self.do(RecordStandbyRound(id=standby.id, round=standby.round + 1, copy=copy))
+
+    def _report_leases(self, job_id: JobId) -> None:
+        """Make the nodes report that the running tasks have gained or lost their project leases."""
+        jobs = (job for job in self.state.jobs.values() if job.volumes_id == job_id)
+        tasks = [task for job in jobs for task in self.state.tasks_of_job(job.id)]
+        leased = needing_project_lease(self.state, tasks)
+        for task in tasks:
+            if not task.ended and task.has_project_lease != (task.id in leased):
+                leases = {task.id: task.id in leased}
+                self.do(c.ReportTasks(task.node_id, (), leases, self.state.index))
 
     def _bring_into_sync(self, standby: Standby, fills: int) -> None:
         """Take a streaming standby's remaining steps. The last fails if its server was refused."""

@@ -56,6 +56,7 @@ class LaunchLease(msgspec.Struct, frozen=True):
 
     from_ms: int
     lost_after_ms: int
+    stop_timeout_ms: int
 
 
 class LeasedAttempt(msgspec.Struct, frozen=True):
@@ -201,7 +202,7 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
         lease = self.lease
         if lease is None:
             return False
-        return now_ms >= lease.from_ms + lease.lost_after_ms + self.stop_timeout_ms
+        return now_ms >= lease.from_ms + lease.lost_after_ms + lease.stop_timeout_ms
 
     def __repr__(self) -> str:
         return f"Launch({self.task_name} attempt {self.attempt}, {self.task_id})"

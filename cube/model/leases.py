@@ -2,18 +2,27 @@
 
 See cube/scheduler/singleton.py. The state machine uses these constants too, so changing them
 requires a new feature level (levels.py).
+
+A lease comes from the task's group, or is a *project lease*, which a job's own `max_loss` gives to
+the tasks that use its joined data. A running task may gain or lose one. The leader relies only on
+Task.has_project_lease, and the node enforces the lease whenever that flag may be set: it is set when
+the task is placed or after its guard has started, and the guard ends after it has been cleared.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
+
+from msgspec.structs import replace
 
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.cluster_warnings import WarningText
-from cube.model.ids import JobId, NodeId
-from cube.model.job import GroupSpec
+from cube.model.ids import JobId, NodeId, TaskId
+from cube.model.job import GroupSpec, JobSpec, OnPartition
+from cube.model.projects import is_joined, parts_of
 from cube.model.task import Task
 from cube.model.units import format_duration
+from cube.model.volume_sets import sets_of_task
 
 # Maximum relative clock drift, in parts per thousand. Quartz drifts by at most 0.1, and NTP slews
 # by up to 0.5 on each side.
@@ -21,6 +30,75 @@ CLOCK_DRIFT_PER_MILLE = 10
 # Allowance for the delay in killing a task: late timers on a busy node, the supervisor's 250 ms
 # poll interval, and several rounds of signals.
 LATENESS_MS = 2_000
+# A project lease is as long as it can be without delaying a failover (projects.FAILOVER_AFTER_MS).
+PROJECT_LOST_AFTER_MS = 22_000
+PROJECT_STOP_TIMEOUT_MS_MAX = 5_000
+
+
+def with_project_lease(group: GroupSpec) -> GroupSpec:
+    """Return the group with the terms of a project lease. Other stops keep their own timeout."""
+    return replace(
+        group,
+        on_partition=OnPartition.STOP,
+        lost_after_ms=group.lost_after_ms if group.is_leased else PROJECT_LOST_AFTER_MS,
+        stop_timeout_ms=min(group.stop_timeout_ms, PROJECT_STOP_TIMEOUT_MS_MAX),
+    )
+
+
+def stores_joined_data(state: ClusterState, job: Job, group: str) -> bool:
+    """Return True if the group, or one whose network it shares, is known to have joined data."""
+    if not is_joined(job, group):
+        return False
+    declared = parts_of(job.spec)[group].declared
+    records = state.volumes.get(job.id, {}).values()
+    return bool(declared.volumes) or any(
+        record.target and record.group in declared.groups for record in records
+    )
+
+
+def needing_project_lease(state: ClusterState, tasks: Sequence[Task]) -> frozenset[TaskId]:
+    """Return the ids of those tasks that should have a project lease."""
+    return frozenset(
+        task.id
+        for task in tasks
+        if not (task.released or task.is_standby)
+        if (job := owner_of_volumes(state, task)) is not None and job.spec.max_loss_ms
+        if stores_joined_data(state, job, task.group) or _is_in_joined_set(state, job, task)
+    )
+
+
+def owner_of_volumes(state: ClusterState, task: Task) -> Job | None:
+    """Return the task's job, or the parent of a one-off or a cron run."""
+    job = state.jobs.get(task.job_id)
+    return job and state.jobs.get(job.volumes_id)
+
+
+def _is_in_joined_set(state: ClusterState, job: Job, task: Task) -> bool:
+    """Return True if the task is in a set with joined data, perhaps from an earlier version."""
+    return any(
+        job_id == job.id and stores_joined_data(state, job, group)
+        for volume_set in sets_of_task(state, task)
+        for job_id, group, _ in volume_set.slots
+    )
+
+
+def project_loss_ms(spec: JobSpec) -> tuple[int, int]:
+    """Return the most that a project loses if its host dies, and if it is only cut off.
+
+    A host that is cut off accepts its visitors' writes until its leases end. That figure is rounded
+    up to a second, and counts every group that may turn out to have joined data.
+    """
+    groups = (spec.groups[name] for name, part in parts_of(spec).items() if not part.exemption)
+    lease_ms = max((stopped_within_ms(with_project_lease(group)) for group in groups), default=0)
+    return spec.max_loss_ms, -(-(spec.max_loss_ms + lease_ms) // 1000) * 1000
+
+
+def lost_after_ms(state: ClusterState, task: Task) -> int | None:
+    """Return how long the task runs without a leader, or None if it has no lease."""
+    group = state.group_of(task)
+    if group is None or not (group.is_leased or task.has_project_lease):
+        return None
+    return with_project_lease(group).lost_after_ms
 
 
 def wait_ms(job: Job, task: Task) -> int | None:
@@ -30,12 +108,13 @@ def wait_ms(job: Job, task: Task) -> int | None:
     node may not have seen the newest version.
     """
     task_group = job.group_of(task)
-    if task_group is None or not task_group.is_leased:
+    if task_group is None or not (task_group.is_leased or task.has_project_lease):
         return None
     return max(
-        stopped_within_ms(group)
+        stopped_within_ms(with_project_lease(group) if task.has_project_lease else group)
         for version in job.versions
-        if (group := version.spec.groups.get(task.group)) is not None and group.is_leased
+        if (group := version.spec.groups.get(task.group)) is not None
+        if group.is_leased == task_group.is_leased
     )
 
 
@@ -48,16 +127,16 @@ def stopped_within_ms(group: GroupSpec) -> int:
 def leaderless_warning(state: ClusterState, node_id: NodeId) -> WarningText | None:
     """Return what a node without a leader does to its leased tasks, or None if it has none."""
     leased = [
-        (task.name, group.lost_after_ms)
+        (task.name, lease_ms)
         for task in state.tasks_of_node(node_id)
-        if task.live and (group := state.group_of(task)) is not None and group.is_leased
+        if task.live and (lease_ms := lost_after_ms(state, task))
     ]
     if not leased:
         return None
-    name, lost_after_ms = min(leased)
+    name, first_ms = min(leased)
     more = f" and {len(leased) - 1} more" if len(leased) > 1 else ""
     return WarningText(
-        f"{name}{more} will stop after {format_duration(lost_after_ms)} without a leader, when the "
+        f"{name}{more} will stop after {format_duration(first_ms)} without a leader, when the "
         "lease expires",
         "the states shown here are out of date until a leader is back",
     )

@@ -210,6 +210,14 @@ def _tasks_by_use(state: ClusterState, node_id: NodeId) -> dict[str | SlotKey, l
     return by_use
 
 
+def sets_of_task(state: ClusterState, task: Task) -> list[VolumeSet]:
+    """Return the sets that have the task's slot or one of its volumes. Its job must exist."""
+    by_use = _set_index(state.volumes, state.jobs).by_use(task.node_id)
+    slot = state.jobs[task.job_id].volumes_id, task.group, task.slot
+    uses: list[str | SlotKey] = [slot, *mounted_by(state, task)]
+    return list({found.names[0]: found for use in uses if (found := by_use.get(use))}.values())
+
+
 def jobs_of_set(state: ClusterState, volume_set: VolumeSet) -> list[Job]:
     """Return the existing jobs that have a task slot in the volume set, sorted by id."""
     ids = sorted({job_id for job_id, _, _ in volume_set.slots})
@@ -302,12 +310,9 @@ def may_freeze(state: ClusterState, task: Task) -> bool:
     }
     if job is None or not (backed_up or storage.standbys):
         return False
-    index = _set_index(state.volumes, state.jobs)
-    uses: list[str | SlotKey] = [(job.volumes_id, task.group, task.slot), *mounted_by(state, task)]
-    sets = {found.names[0]: found for use in uses if (found := index.by_use(task.node_id).get(use))}
     return any(
         name in backed_up or ((one := storage.standby_of(task.node_id, name)) and not one.stream)
-        for volume_set in sets.values()
+        for volume_set in sets_of_task(state, task)
         for name in volume_set.names
     )
 

@@ -21,3 +21,7 @@ class LeaseEnforcer(Protocol):
         attempts that an earlier release started, and terms that were changed without a restart.
         """
         ...
+
+    def is_lease_enforced(self, task_id: TaskId, attempt: LeasedAttempt) -> bool:
+        """Return True once these terms have taken effect, and no longer depend on the agent."""
+        ...

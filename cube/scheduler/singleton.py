@@ -1,6 +1,6 @@
 """Decide when a slot may be refilled even though its old task's exit was never confirmed.
 
-This module does no I/O. A leased task (on_partition = "stop", at_most_one) runs while a leader
+This module does no I/O. A leased task (see cube.model.leases) runs while a leader
 acknowledges its node's heartbeats, and for `lost_after` beyond that. The node measures this time on
 its own clock, starting when it *sent* the last acknowledged heartbeat. It then stops the task
 regardless of connectivity, and sends SIGKILL after `stop_timeout`. The leader therefore needs no
@@ -31,6 +31,7 @@ from cube.model.ids import NodeId
 from cube.model.job import GroupSpec
 from cube.model.leases import silence_ms, wait_ms
 from cube.model.lifecycle import NodeStatus, TaskState
+from cube.model.reasons import StopReason
 from cube.model.storage.operations import OperationKind
 from cube.model.task import Task
 from cube.model.volume_claims import records_named
@@ -67,7 +68,12 @@ def leased_slots(
     """
     waits: dict[int, LeaseWait] = {}
     if not group.is_leased:
-        return waits
+        tasks = [
+            task
+            for task in tasks
+            # A failover has waited already, and the next leader must not wait again.
+            if task.has_project_lease and task.stop_reason is not StopReason.VOLUME_FAILED_OVER
+        ]
     for task in tasks:
         if task.released or not (group.at_most_one or task.state is TaskState.LOST):
             continue

@@ -20,7 +20,7 @@ from cube.model.derived import are_same
 from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId, TaskId
 from cube.model.job import CheckType, JobType
-from cube.model.launch import Observation, lease_expired
+from cube.model.launch import LeasedAttempt, Observation, lease_expired
 from cube.model.listening import awaited_ports
 from cube.model.projects import asks_for_stream
 from cube.model.restarts import SHUTDOWN_HOLD, Shutdown
@@ -46,8 +46,10 @@ from cube.worker.core.endings import why_stopping
 from cube.worker.core.health import may_await_ports
 from cube.worker.core.holds import CUT_OFF_HOLD
 from cube.worker.core.launch import with_app_limits
-from cube.worker.core.lease import leased_attempts
+from cube.worker.core.lease import lease_changes, leased_attempts
+from cube.worker.core.local_task import LocalTask
 from cube.worker.core.machine import Worker
+from cube.worker.core.projects import Projects, projects_of
 from cube.worker.core.reports import is_reflected
 from cube.worker.core.site_ports import site_address
 from cube.worker.drains import drain, is_last
@@ -161,6 +163,9 @@ class WorkerLoop:
         # (sent_ms, index) of a pending lease, which takes effect when the state reaches that index
         self._lease: tuple[int, int] | None = None
         self._last_queued: tuple[list[Task], bool, Storage, Shutdown | None, int] | None = None
+        self._projects = Projects()
+        self._seen_index = 0  # of the newest state that the assignments were compared with
+        self._lease_report: asyncio.Task[None] | None = None
         self._settled_holds: frozenset[str] = frozenset()
         self._holds_changed = asyncio.Event()
         self._cut_off: tuple[str, ...] = ()  # see hold()
@@ -287,8 +292,11 @@ class WorkerLoop:
         node = state.nodes.get(self._node_id)
         last_queued = self._last_queued
         shutdown = None if node is None else node.shutdown
+        last_projects, self._projects = self._projects, projects_of(state, tasks)
+        self._seen_index = state.index
         if (
             last_queued is None
+            or self._projects != last_projects
             or is_caught_up != last_queued[1]
             or not state.storage.differs_only_in_standbys(last_queued[2])
             or (shutdown, state.level) != last_queued[3:]
@@ -333,6 +341,20 @@ class WorkerLoop:
         for name, driver in self._enforcers.items():
             attempts = leased_attempts(self._worker.tasks.values(), name)
             driver.enforce_leases(self._worker.leased_from_ms, attempts)
+        # Every renewal causes a step, so a change that is not recorded now is reported again.
+        is_idle = self._lease_report is None or self._lease_report.done()
+        may_report = self.wants_lease and is_idle and self._newest is None
+        if may_report and (leases := lease_changes(self._worker.tasks.values(), self._is_enforced)):
+            body = ReportTasks(self._node_id, (), leases, self._seen_index)
+            self._lease_report = self._spawn(self._report_leases(body))
+
+    def _is_enforced(self, local: LocalTask, attempt: LeasedAttempt) -> bool:
+        driver = self._enforcers.get(local.driver)
+        return driver is not None and driver.is_lease_enforced(local.id, attempt)
+
+    async def _report_leases(self, body: ReportTasks) -> None:
+        with contextlib.suppress(Unavailable, OutcomeUnknown):
+            await self._propose(body)
 
     # Moves of volumes
 
@@ -703,6 +725,7 @@ def assignments_of(
         complete=is_caught_up,
         node_name="" if node is None else node.name,
         holds=holds,
+        projects=projects_of(state, tasks),
     )
 
 

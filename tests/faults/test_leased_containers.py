@@ -1,4 +1,4 @@
-"""Tests that an at_most_one container is gone before its replacement starts, without its agent.
+"""Tests that a leased container is gone before its replacement starts, without its agent.
 
 All hosts share one kernel, so the start and exit of their containers can be compared directly.
 """
@@ -14,13 +14,14 @@ from collections.abc import Iterator
 import docker
 import pytest
 
-from tests.e2e.harness import Json
+from tests.e2e.harness import Json, wait_for
 from tests.faults.cluster import Agent
 from tests.faults.networked import Networked, networked
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker]
 
 NODES = 3
+TIMEOUT_S = 180
 
 
 @pytest.fixture(scope="module")
@@ -104,4 +105,45 @@ def test_container_keeps_running_when_its_agent_restarts_within_the_lease(
     assert [one["handle"] for one in cluster.tasks("kept")] == [task["handle"]]
     cluster.leader().call("DELETE", "/v1/jobs/kept")
     cluster.wait_for("its guard is released", lambda: not record.exists())
+    cluster.check_logs()
+
+
+PROJECT = """
+name: wiki
+services:
+  files:
+    image: busybox
+    command: [sh, -c, "trap '' TERM; touch /data/page; while :; do sleep 1; done"]
+    stop_grace_period: 1h
+    volumes: [/data]
+"""
+
+
+def test_running_container_gets_the_lease_of_its_project(cluster: Networked) -> None:
+    file = cluster.directory / "wiki.yaml"
+    file.write_text(PROJECT)
+    cluster.cube("run", "--detach", str(file))
+    [task] = cluster.wait_for("it runs", lambda: cluster.tasks("files"))
+    node = next(agent for agent in cluster.agents if agent.name == task["node_name"])
+    other = next(agent for agent in cluster.agents if agent is not node)
+
+    def volumes() -> list[Json]:
+        return list((other.try_get("/v1/volumes") or {"items": []})["items"])
+
+    def is_protected() -> bool:
+        standbys = filter(None, (volume["standby"] for volume in volumes()))
+        return any(standby["status"] == "ok" and standby["automatic"] for standby in standbys)
+
+    with exit_of(cluster, node, task) as exited:
+        file.write_text(PROJECT + "x-cube: {max_loss: 1m}")
+        cluster.cube("run", "--detach", str(file))
+        wait_for("it is protected", is_protected, TIMEOUT_S)
+        assert not select.select([exited], [], [], 0)[0], "the container was restarted"
+        node.kill()
+        try:
+            wait_for("it fails over", lambda: any(one["failover"] for one in volumes()), TIMEOUT_S)
+            assert select.select([exited], [], [], 0)[0], "the old container still runs"
+        finally:
+            cluster.start(node)
+    cluster.wait_for("all are ready again", lambda: cluster.all_ready(NODES))
     cluster.check_logs()

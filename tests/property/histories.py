@@ -703,7 +703,9 @@ def likely(draw: st.DrawFn, state: ClusterState) -> c.Body | None:
         attempt = draw(st.sampled_from([task.attempt, task.attempt, task.attempt + 1]))
         to = draw(st.sampled_from(TaskState))
         released = draw(st.booleans())
-        return c.ReportTasks(task.node_id, (c.TaskReport(task.id, attempt, to, released=released),))
+        report = c.TaskReport(task.id, attempt, to, released=released)
+        leases = {task.id: not task.has_project_lease}
+        return c.ReportTasks(task.node_id, (report,), leases, state.index)
     if kind == "down":
         status = draw(st.sampled_from([NodeStatus.DOWN, NodeStatus.READY]))
         return c.SetNodeStatus(1, draw(NODES), status)

@@ -186,6 +186,6 @@ def _lease_watch(launch: Launch, lease: LaunchLease) -> LeaseWatch:
     terms = {
         "leased_from_ms": lease.from_ms,
         "lost_after_ms": lease.lost_after_ms,
-        "stop_timeout_ms": launch.stop_timeout_ms,
+        "stop_timeout_ms": lease.stop_timeout_ms,
     }
     return LeaseWatch({key: [str(value).encode()] for key, value in terms.items()})

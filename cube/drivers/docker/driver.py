@@ -135,6 +135,7 @@ class DockerDriver:
         self._events: EventStream | None = None
         self._guards = Guards(settings.data_dir)
         self.enforce_leases = self._guards.enforce  # see cube.ports.leases.LeaseEnforcer
+        self.is_lease_enforced = self._guards.is_enforced
         self._ends = ExitTracker(lambda: self._engine, clock.now_ms, self._guards.has_stopped)
         self._stops = ContainerStopper(
             lambda: self._engine, self._labels, self._ends, self.inspect, clock

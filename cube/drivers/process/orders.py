@@ -110,7 +110,7 @@ def order_fields(
             ("leased_from_ms", str(launch.lease.from_ms).encode()),
             ("lost_after_ms", str(launch.lease.lost_after_ms).encode()),
             ("stop_signal", str(stop_signal).encode()),
-            ("stop_timeout_ms", str(launch.stop_timeout_ms).encode()),
+            ("stop_timeout_ms", str(launch.lease.stop_timeout_ms).encode()),
         ]
     fields += [("argv", os.fsencode(argument)) for argument in launch.entrypoint + launch.command]
     env = environment(launch, user)

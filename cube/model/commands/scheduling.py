@@ -169,8 +169,11 @@ class ReportTasks(msgspec.Struct, frozen=True, tag="report"):
     """A batch of task reports from the node that runs the tasks.
 
     A report is ignored if its task is unknown or belongs to another node, or if the state
-    transition is invalid.
+    transition is invalid. `leases` holds new values for Task.has_project_lease, which the node
+    chose from the state at `seen_index`.
     """
 
     node_id: NodeId
     reports: tuple[TaskReport, ...]
+    leases: dict[TaskId, bool] = {}
+    seen_index: int = 0

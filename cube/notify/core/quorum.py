@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from cube.model.cluster import ClusterState, Node
 from cube.model.findings import Finding, NoQuorum
 from cube.model.ids import NodeId
+from cube.model.leases import stores_joined_data
 from cube.model.notifications import NO_NOTIFICATIONS, NOTICES_MAX, Notice, Notifications
 from cube.model.units import listed
 from cube.notify.core.damping import Damper
@@ -45,7 +46,11 @@ def lost_quorum(
     leased = sorted(
         job.name
         for job in state.jobs.values()
-        if job.listed and not job.stopped and any(g.is_leased for g in job.spec.groups.values())
+        if job.listed and not job.stopped
+        if any(
+            group.is_leased or stores_joined_data(state, job, name)
+            for name, group in job.spec.groups.items()
+        )
     )
     parts = [
         status.fault and f"{own_name} cannot write its log: {status.fault}",

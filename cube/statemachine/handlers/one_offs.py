@@ -9,6 +9,7 @@ import msgspec
 from cube.model import commands as c
 from cube.model.cluster import Job, JobVersion, Node, OneOff
 from cube.model.job import GroupSpec, JobSpec
+from cube.model.leases import stores_joined_data
 from cube.model.lifecycle import Desired, NodeStatus, TaskState
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.one_offs import (
@@ -169,6 +170,9 @@ def _place(draft: Draft, child: Job, node: Node, body: c.StartOneOff) -> None:
         is_standby=bool(child.one_off and child.one_off.standby_volume),
         is_upgrade=len(child.versions) > 1,
     )
+    parent = draft.job(child.parent)
+    if parent and not task.is_standby and stores_joined_data(draft.base, parent, body.group):
+        task = msgspec.structs.replace(task, has_project_lease=True)
     draft.hold(task, draft.reserved(node.id))
     draft.add_tasks(child.id, [task])
 

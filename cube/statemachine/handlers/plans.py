@@ -9,6 +9,7 @@ from cube.model.cluster import Job, Node, in_mesh, port_key
 from cube.model.exposure import loopback_ports, newest_group
 from cube.model.ids import NodeId, TaskId, TaskIds
 from cube.model.job import GroupSpec
+from cube.model.leases import stores_joined_data
 from cube.model.levels import SINCE
 from cube.model.lifecycle import PARTITIONED, Desired, Health, TaskState
 from cube.model.outcome import (
@@ -230,6 +231,7 @@ class _GroupPlacer:
             placed_reason=placement.reason,
             health=Health.UNKNOWN if group.checks else Health.NONE,
             history=(HistoryEntry(TaskState.SCHEDULED, draft.now_ms, 1, "", placement.reason),),
+            has_project_lease=stores_joined_data(draft.base, job, placement.group),
         )
 
     def _place(

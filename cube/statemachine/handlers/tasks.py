@@ -14,6 +14,7 @@ from cube.model.cluster import MESSAGE_CHARS_MAX
 from cube.model.events import ExecEvent
 from cube.model.ids import NodeId
 from cube.model.images.references import is_digest
+from cube.model.leases import needing_project_lease, owner_of_volumes
 from cube.model.lifecycle import ENDED, Desired, Health, NodeStatus, TaskState, further, may_move
 from cube.model.listening import port_names
 from cube.model.next_images import Pull, wanted_pull
@@ -237,7 +238,23 @@ def report(draft: Draft, body: c.ReportTasks) -> Outcome:
         task = draft.task(item.task_id)
         if task is not None and task.node_id == body.node_id and not task.released:
             changed = _apply_report(draft, task, item) or changed
+    for task_id in sorted(body.leases):
+        task = draft.task(task_id)
+        if task is not None and task.node_id == body.node_id and not task.released:
+            changed = _note_lease(draft, task, body) or changed
     return Done(changed=changed)
+
+
+def _note_lease(draft: Draft, task: Task, body: c.ReportTasks) -> bool:
+    """Set Task.has_project_lease, unless the node may have changed its mind since the report."""
+    has_lease = body.leases[task.id]
+    job = owner_of_volumes(draft.base, task)
+    if job is None or job.modified_index > body.seen_index or has_lease == task.has_project_lease:
+        return False
+    if has_lease != bool(needing_project_lease(draft.base, [task])):
+        return False
+    draft.note_task(msgspec.structs.replace(task, has_project_lease=has_lease))
+    return True
 
 
 def _revive(draft: Draft, node_id: NodeId) -> None:

@@ -145,11 +145,14 @@ def _was_to_be_stopped(local: LocalTask, task: Task, step: StepContext) -> bool:
     """Return True if an earlier agent may have stopped this service, only to start it again.
 
     Its clean exit would otherwise count as the end of its work. The state does not show whether a
-    database was stopped because its node was cut off, so that is assumed.
+    database or a project was stopped because its node was cut off, so that is assumed.
     """
     is_service = local.job_type in (JobType.SERVICE, JobType.SYSTEM) and not local.group.one_shot
     return is_service and (
-        task.restart_after >= local.attempt or is_on_hold(local, step) or local.is_database
+        task.restart_after >= local.attempt
+        or is_on_hold(local, step)
+        or local.is_database
+        or task.has_project_lease
     )
 
 

@@ -70,7 +70,7 @@ def _advance_once(local: LocalTask, step: StepContext) -> bool:
         stop_on_request(local, step)
         return True
     if step.lease.must_stop(local, step.now_ms):
-        lose_lease(local)
+        lose_lease(local, step)
         return True
     if local.phase is Phase.WITHDRAWING and (
         not may_drain(local) or is_on_hold(local, step) or step.lease.is_over(local, step.now_ms)
@@ -138,6 +138,8 @@ def _run_phase(local: LocalTask, step: StepContext) -> bool:
         case Phase.WAITING | Phase.PREPARING | Phase.STARTING if is_on_hold(local, step):
             if local.view.reason != HOLD.reason:
                 local.set_status(reason=HOLD.reason, message=hold_cause(local, step).message)
+        case Phase.WAITING if _awaits_project_lease(local, step):
+            pass  # preparing may need the network, and its failure would count against the task
         case Phase.WAITING:
             local.prepared = None
             local.enter(Phase.PREPARING)
@@ -177,6 +179,11 @@ def _run_phase(local: LocalTask, step: StepContext) -> bool:
     return False
 
 
+def _awaits_project_lease(local: LocalTask, step: StepContext) -> bool:
+    is_restart = local.has_project_lease and local.attempt > 1
+    return is_restart and not step.lease.may_start(local, step.now_ms)
+
+
 def _awaits_engine(local: LocalTask, step: StepContext) -> bool:
     """Return True if the task must not start yet, because of an outage (see outages.py)."""
     assert local.task is not None, "only wanted tasks are launched"
@@ -186,7 +193,7 @@ def _awaits_engine(local: LocalTask, step: StepContext) -> bool:
     if local.attempt <= local.promised:
         return True
     # Without a leader, a task that may run twice is better off running.
-    is_exclusive = local.group.is_leased or bool(local.copies or volumes_of(local.group))
+    is_exclusive = local.is_leased or bool(local.copies or volumes_of(local.group))
     return is_exclusive and local.task.attempt <= local.promised
 
 
@@ -268,7 +275,7 @@ def _launch(local: LocalTask, step: StepContext) -> bool:
         local.group,
         local.attempt,
         step.node,
-        step.lease.from_ms,
+        step.lease.for_launch(local),
         local.uses,
         digest=("" if is_substitute else local.digest) or local.prepared or "",
         partner=local.partner,

@@ -237,7 +237,7 @@ def _will_be_given_up(local: LocalTask, failure: InstructionFailed) -> bool:
 
     A leased task can move only once it has certainly stopped, so it must fail if the engine responds.
     """
-    is_movable = failure.code == ENGINE_DOWN or not local.group.is_leased
+    is_movable = failure.code == ENGINE_DOWN or not local.is_leased
     return local.attempt > 1 and failure.code in ENGINE_FAULTS and is_movable
 
 

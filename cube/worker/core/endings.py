@@ -90,22 +90,23 @@ def withdraw(local: LocalTask) -> None:
         local.set_status(TaskState.STOPPING, reason=reason)
 
 
-def lose_lease(local: LocalTask) -> None:
+def lose_lease(local: LocalTask, step: StepContext) -> None:
     """Stop a task whose lease has expired, and mark it as failed once it has exited.
 
     The node's heartbeats have gone unacknowledged for so long that the leader may soon replace the
-    task.
+    task. Only a failover replaces a task with a project lease, so that one is merely interrupted,
+    and restarts in its container with the next lease.
     """
+    silence = format_duration(local.lease_terms.lost_after_ms)
+    message = f"its node had no contact with a leader for {silence}"
+    if local.has_project_lease:
+        fail_attempt(local, Cause(INTERRUPTED, f"interrupted: {message}"), step, kill=False)
+        return
     local.end = TaskState.FAILED
     local.cause = None
     local.is_hinted = local.kill = False
     local.enter(Phase.STOPPING)
-    silence = format_duration(local.group.lost_after_ms)
-    local.set_status(
-        TaskState.STOPPING,
-        reason=PARTITIONED,
-        message=f"its node had no contact with a leader for {silence}",
-    )
+    local.set_status(TaskState.STOPPING, reason=PARTITIONED, message=message)
 
 
 def restart(local: LocalTask, step: StepContext) -> None:

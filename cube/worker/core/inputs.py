@@ -9,6 +9,7 @@ from cube.model.ids import TaskId
 from cube.model.job import GroupSpec, JobType
 from cube.model.launch import LaunchCopy, Observation
 from cube.model.task import Task
+from cube.worker.core.projects import Projects
 
 
 class AssignedTask(msgspec.Struct, frozen=True):
@@ -48,6 +49,7 @@ class Assignments(msgspec.Struct, frozen=True, kw_only=True):
     complete: bool
     node_name: str = ""
     holds: dict[str, tuple[str, ...]] = {}
+    projects: Projects = msgspec.field(default_factory=Projects)
 
 
 class Recovered(msgspec.Struct, frozen=True):

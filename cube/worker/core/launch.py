@@ -63,7 +63,7 @@ def build_launch(
     group: GroupSpec,
     attempt: int,
     node: LocalNode,
-    leased_from_ms: int | None = None,
+    lease: LaunchLease | None = None,
     uses: Mapping[str, int] = MappingProxyType({}),
     *,
     digest: str = "",
@@ -113,7 +113,7 @@ def build_launch(
         working_dir=group.working_dir,
         stop_signal=group.stop_signal,
         stop_timeout_ms=group.stop_timeout_ms,
-        lease=_lease(group, leased_from_ms),
+        lease=lease,
         cpu_milli=group.resources.expected.cpu_milli,
         cpu_max_milli=group.cpu_max_milli,
         memory_bytes=group.resources.expected.memory_bytes,
@@ -221,12 +221,6 @@ def _docker(group: GroupSpec, hostname: str) -> DockerOptions:
     """Return the group's Docker options with the task's host name and the group-level ulimits."""
     ulimits = group.docker.ulimits + group.ulimits
     return msgspec.structs.replace(group.docker, ulimits=ulimits, hostname=hostname)
-
-
-def _lease(group: GroupSpec, leased_from_ms: int | None) -> LaunchLease | None:
-    if not group.is_leased or leased_from_ms is None:
-        return None
-    return LaunchLease(leased_from_ms, group.lost_after_ms)
 
 
 def launch_network(task: Task, group: GroupSpec) -> LaunchNetwork | None:

@@ -1,6 +1,6 @@
-"""The lease that limits how long this node may run tasks with on_partition = "stop".
+"""The lease that limits how long this node may run its leased tasks.
 
-This includes at_most_one groups. The node measures the lease on its own clock, starting when it
+See cube.model.leases. The node measures the lease on its own clock, starting when it
 sent the last acknowledged heartbeat. The leader starts counting when it received that heartbeat,
 and waits longer (see scheduler/singleton.py). When the lease expires, the task gets its stop
 signal, and SIGKILL follows after `stop_timeout`. The task must have exited by that deadline, so a
@@ -9,12 +9,13 @@ stop that begins late gets a shorter timeout.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from cube.model.ids import TaskId
-from cube.model.launch import LeasedAttempt
+from cube.model.launch import LaunchLease, LeasedAttempt
 from cube.worker.core.local_task import LocalTask, Phase
 
+FRESH_MS = 5_000  # a running task is put only on a lease that was renewed this recently
 _MAY_BE_RUNNING = frozenset({Phase.STARTING, Phase.RUNNING})
 _STARTED = frozenset({Phase.RUNNING, Phase.WITHDRAWING, Phase.FAILING, Phase.STOPPING})
 
@@ -22,15 +23,36 @@ _STARTED = frozenset({Phase.RUNNING, Phase.WITHDRAWING, Phase.FAILING, Phase.STO
 def leased_attempts(tasks: Iterable[LocalTask], driver: str) -> dict[TaskId, LeasedAttempt | None]:
     """Return the terms of a driver's running attempts. See cube.ports.leases.LeaseEnforcer."""
     return {
-        local.id: _terms(local) if local.group.is_leased else None
+        local.id: _terms(local) if local.is_leased else None
         for local in tasks
         if local.driver == driver and local.phase in _STARTED
         if local.may_run and local.has_template and local.view.handle
+        # An earlier agent may have reported the lease that this one has yet to take.
+        if local.has_project_lease or not local.needs_project_lease
+    }
+
+
+def lease_changes(
+    tasks: Iterable[LocalTask], is_enforced: Callable[[LocalTask, LeasedAttempt], bool]
+) -> dict[TaskId, bool]:
+    """Return the new values of Task.has_project_lease that the node can report now."""
+
+    def is_certain(local: LocalTask) -> bool:
+        if not local.has_project_lease or local.leftovers or local.phase is Phase.HELD:
+            return False
+        return not local.may_run or (local.phase in _STARTED and is_enforced(local, _terms(local)))
+
+    return {
+        local.id: local.needs_project_lease
+        for local in tasks
+        if local.task is not None and not local.task.released
+        if local.needs_project_lease != local.task.has_project_lease
+        if not local.needs_project_lease or is_certain(local)
     }
 
 
 def _terms(local: LocalTask) -> LeasedAttempt:
-    group = local.group
+    group = local.lease_terms
     return LeasedAttempt(
         local.view.handle,
         group.lost_after_ms,
@@ -62,9 +84,27 @@ class Lease:
         assert from_ms is not None
         return from_ms
 
+    def follow(self, local: LocalTask, now_ms: int) -> None:
+        """Give the task its project lease, or take it away once the leader cannot rely on it."""
+        if local.task is None:
+            return
+        if local.task.has_project_lease or not local.needs_project_lease:
+            local.has_project_lease = local.task.has_project_lease
+            return
+        # A node renews its lease only while a task wants it, and an old one would stop this task.
+        is_fresh = self.from_ms is not None and now_ms - self.from_ms < FRESH_MS
+        is_idle = not local.may_run and local.phase is not Phase.HELD
+        local.has_project_lease |= is_fresh or is_idle
+
+    def for_launch(self, local: LocalTask) -> LaunchLease | None:
+        if not local.is_leased or self.from_ms is None:
+            return None
+        terms = local.lease_terms
+        return LaunchLease(self.from_ms, terms.lost_after_ms, terms.stop_timeout_ms)
+
     def end_ms(self, local: LocalTask) -> int | None:
         """Return when the task's lease expires, or None if it needs no lease."""
-        return self.start_ms + local.group.lost_after_ms if local.group.is_leased else None
+        return self.start_ms + local.lease_terms.lost_after_ms if local.is_leased else None
 
     def may_start(self, local: LocalTask, now_ms: int) -> bool:
         end_ms = self.end_ms(local)
@@ -84,12 +124,11 @@ class Lease:
         return self.is_over(local, now_ms)
 
     def stop_timeout_ms(self, local: LocalTask, now_ms: int) -> int:
-        """Return the remaining part of the group's stop_timeout, so that SIGKILL is sent in time."""
-        timeout_ms = local.group.stop_timeout_ms
+        """Return the time until SIGKILL. If the lease expires meanwhile, the guard shortens it."""
         end_ms = self.end_ms(local)
-        return (
-            timeout_ms if end_ms is None else max(0, min(timeout_ms, end_ms + timeout_ms - now_ms))
-        )
+        if end_ms is None or now_ms < end_ms:
+            return local.group.stop_timeout_ms
+        return max(0, end_ms + local.lease_terms.stop_timeout_ms - now_ms)
 
     def due_ms(self, local: LocalTask) -> int | None:
         """Return when the task must next be checked because of its lease, or None."""

@@ -11,6 +11,7 @@ from cube.model.commands import TaskReport
 from cube.model.ids import TaskId
 from cube.model.job import GroupSpec, JobType
 from cube.model.launch import LaunchCopy
+from cube.model.leases import with_project_lease
 from cube.model.lifecycle import Desired, Health, TaskState
 from cube.model.reasons import IMAGE_CHECK
 from cube.model.task import Task
@@ -97,6 +98,8 @@ class LocalTask:
     awaits_ports: bool = False  # see AssignedTask.awaits_ports
     is_database: bool = False  # see AssignedTask.is_database
     is_updating: bool = False  # see AssignedTask.is_updating
+    needs_project_lease: bool = False  # see Projects.leased
+    has_project_lease: bool = False  # whether this worker enforces one; see Lease.follow
     has_served: bool = False  # whether an earlier attempt was seen to serve
     site_address: str = ""  # see AssignedTask.site_address
     kill: bool = False  # whether to kill the task without sending its stop signal first
@@ -143,6 +146,19 @@ class LocalTask:
     @property
     def report(self) -> TaskReport:
         return self.override or self.view
+
+    @property
+    def is_leased(self) -> bool:
+        return self.has_project_lease or self.group.is_leased
+
+    @property
+    def wants_lease(self) -> bool:
+        return (self.is_leased or self.needs_project_lease) and self.phase is not Phase.DONE
+
+    @property
+    def lease_terms(self) -> GroupSpec:
+        """Return the group, with the `lost_after_ms` and `stop_timeout_ms` of the task's lease."""
+        return with_project_lease(self.group) if self.has_project_lease else self.group
 
     @property
     def is_wanted(self) -> bool:

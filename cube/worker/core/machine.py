@@ -20,7 +20,7 @@ from cube.model.backoff import doubling_ms
 from cube.model.diagnostics.failures import Failure
 from cube.model.diagnostics.refusals import ENGINE_DOWN
 from cube.model.ids import ClusterId, NodeId, TaskId
-from cube.model.job import DriverName
+from cube.model.job import RESTARTS_UNLIMITED, DriverName
 from cube.model.launch import Observation, RunState
 from cube.model.lifecycle import TaskState
 from cube.model.reasons import TaskReason
@@ -45,6 +45,7 @@ from cube.worker.core.launch import LocalNode
 from cube.worker.core.local_task import LocalTask, Phase
 from cube.worker.core.outages import Outage, review
 from cube.worker.core.partners import is_partner, partner_now
+from cube.worker.core.projects import Projects
 from cube.worker.core.reports import ReportQueue
 from cube.worker.core.settings import WorkerSettings
 from cube.worker.core.step import StepContext
@@ -96,6 +97,7 @@ class Worker:
         # log index of the newest complete Assignments input, or -1 if there is none
         self._index = -1
         self._leader_now_ms = 0
+        self._projects = Projects()
         self._wake_at_ms: int | None = None
 
     def step(self, inputs: Iterable[i.Input], now_ms: int) -> list[Instruction]:
@@ -139,10 +141,7 @@ class Worker:
     @property
     def wants_lease(self) -> bool:
         """Return True if any task on this node needs a lease from the leader in order to run."""
-        return any(
-            local.group.is_leased and local.phase is not Phase.DONE
-            for local in self._tasks.values()
-        )
+        return any(local.wants_lease for local in self._tasks.values())
 
     @property
     def silent_drivers(self) -> frozenset[str]:
@@ -219,7 +218,9 @@ class Worker:
         is_first = lease.from_ms is None
         lease.extend(sent_ms)
         for local in self._tasks.values():
-            if local.group.is_leased and (is_first or local.phase is Phase.STARTING):
+            is_due = local.needs_project_lease and not local.has_project_lease
+            is_starting = local.phase in (Phase.WAITING, Phase.STARTING)
+            if is_due or (local.is_leased and (is_first or is_starting)):
                 self._touch(local.id)  # the task may be waiting for the lease
 
     # Inputs from the cluster state
@@ -251,6 +252,24 @@ class Worker:
             if task_id not in seen and local.task is not None:
                 local.task = None
                 self._touch(task_id)
+        if wanted.projects != self._projects:
+            self._on_projects(wanted.projects)
+
+    def _on_projects(self, projects: Projects) -> None:
+        before, self._projects = self._projects, projects
+        recovered = {
+            job_id
+            for job_id, at_ms in projects.data_up_at_ms.items()
+            if at_ms > before.data_up_at_ms.get(job_id, at_ms)
+        }
+        for local in self._tasks.values():
+            local.needs_project_lease = local.id in projects.leased
+            is_unlimited = local.group.restart.attempts == RESTARTS_UNLIMITED
+            if is_unlimited and local.task is not None and local.task.job_id in recovered:
+                local.quick_restarts = 0
+                if local.phase is Phase.WAITING:
+                    local.due_ms = None
+            self._touch(local.id)
 
     def _on_new(self, item: i.AssignedTask) -> None:
         local = local_of(item)
@@ -504,6 +523,7 @@ class Worker:
             before, local.partner = local.partner, self._partner_of(local)
             # A restarted partner keeps its container, so only the driver can tell its networks apart.
             local.is_hinted |= local.may_run and local.partner not in ("", before)
+        self._context.lease.follow(local, self._context.now_ms)
         advance(local, self._context)
         review(local, self._context)
         for follower in map(self._tasks.__getitem__, self._followers):

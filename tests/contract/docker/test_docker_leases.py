@@ -77,11 +77,12 @@ async def wait(rig: DockerRig, condition: Callable[[], object]) -> None:
 
 
 def leased(rig: DockerRig, script: str, from_ms: int, lost_after_ms: int = HOUR_MS) -> Launch:
+    stop_timeout_ms = 3_000 if script == OBEYS else 200
     return msgspec.structs.replace(
         shell(rig.launch(new_task_id()), script),
-        lease=LaunchLease(from_ms, lost_after_ms),
+        lease=LaunchLease(from_ms, lost_after_ms, stop_timeout_ms),
         stop_signal="SIGUSR1",
-        stop_timeout_ms=3_000 if script == OBEYS else 200,
+        stop_timeout_ms=stop_timeout_ms,
     )
 
 

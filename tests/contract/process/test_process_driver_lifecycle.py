@@ -112,7 +112,7 @@ def monotonic_ms() -> int:
 
 
 def leased(rig: ProcessRig, launch: Launch, lost_after_ms: int = LOST_AFTER_MS) -> Launch:
-    lease = LaunchLease(monotonic_ms(), lost_after_ms)
+    lease = LaunchLease(monotonic_ms(), lost_after_ms, STOP_TIMEOUT_MS)
     return msgspec.structs.replace(launch, lease=lease, stop_timeout_ms=STOP_TIMEOUT_MS)
 
 

@@ -36,6 +36,7 @@ _RENEWALS = "/proc/self/fd/3"  # the path at which a guard finds Guards._renewal
 class _Watched:
     attempt: LeasedAttempt
     process: ProcessWatch | None = None  # None if this agent has no guard with the current terms
+    is_ready: bool = False  # whether a guard with these terms has answered
 
     @property
     def needs_guard(self) -> bool:
@@ -107,6 +108,15 @@ class Guards:
                 self._watched[task_id] = _Watched(attempt)
                 self._has_work.set()
 
+    def is_enforced(self, task_id: TaskId, attempt: LeasedAttempt) -> bool:
+        """Return True if a guard watches the attempt. See cube.ports.leases.LeaseEnforcer."""
+        watched = self._watched.get(task_id)
+        if watched is None or watched.attempt != attempt or watched.needs_guard:
+            return False
+        # A guard that was too slow to answer still writes its record.
+        terms = msgspec.json.encode(attempt).decode()
+        return watched.is_ready or first(self._record_of(task_id), "terms") == terms
+
     def _renew(self, from_ms: int) -> None:
         if self._from_ms is None or from_ms > self._from_ms:
             with contextlib.suppress(OSError):  # the guards also read the lease file
@@ -129,7 +139,7 @@ class Guards:
             container_id,
             launch.lease.lost_after_ms,
             launch.stop_signal,
-            launch.stop_timeout_ms,
+            launch.lease.stop_timeout_ms,
             bool(launch.docker.pre_stop),
         )
         async with self._spawning:
@@ -205,6 +215,7 @@ class Guards:
                     await read_pipe(reader, answer, len(guard.TOO_LATE))
         except (OSError, DriverFailed) as error:
             log.error("lease_guard_failed task=%s cause=%r", task_id, error)
+        watched.is_ready = bool(answer)
         if task_id not in self._watched:  # it was released in the meantime
             self._watched[task_id] = watched
             self.release(task_id)

@@ -20,7 +20,7 @@ from cube.model import commands as c
 from cube.model.lifecycle import NodeStatus
 from tests.fakes.clock import FakeTime
 from tests.fakes.served import Served, served
-from tests.support.builders import TERM, World, job_spec, node_facts
+from tests.support.builders import TERM, World, job, job_spec, node_facts
 from tests.support.command_line import cube
 
 T = TypeVar("T")
@@ -71,9 +71,11 @@ async def test_reboot_names_the_tasks_that_have_no_stand_in() -> None:
 async def test_upgrade_names_the_groups_that_a_slow_restart_would_stop() -> None:
     world = three_nodes()
     world.running(job_spec("shop", web={}, ledger={"at_most_one": True}), "n1")
+    world.running(job("wiki", max_loss_ms=60_000), "n1")
     async with served(world) as api:
         lines = list(upgrading.interruptions(await ask(api, Client.jobs)))
     assert lines[1].endswith("longer than their lost_after: shop/ledger")
+    assert lines[2].endswith("longer than 22s: wiki")
 
 
 async def test_node_that_is_down_is_taken_first_and_the_leader_last() -> None:

@@ -58,7 +58,7 @@ def test_task_that_needs_a_lease_starts_only_after_a_leader_acknowledges_the_nod
         await world.until_state(task, TaskState.RUNNING)
         assert world.loop.wants_lease
         lease = attempt_of(world, task).launch.lease
-        assert lease == LaunchLease(world.leased_from_ms or 0, LOST_AFTER_MS)
+        assert lease == LaunchLease(world.leased_from_ms or 0, LOST_AFTER_MS, STOP_TIMEOUT_MS)
 
     in_world(scenario)
 

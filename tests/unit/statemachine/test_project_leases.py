@@ -1,0 +1,167 @@
+"""Tests of which tasks get a lease from their job's `max_loss`, and when the leader relies on it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from cube.compose.project import Composed, parse_compose
+from cube.compose.surroundings import ProjectInputs
+from cube.jobfile.read import parse_tree
+from cube.jobfile.render import render
+from cube.manager.forecast import forecast_job
+from cube.model import commands as c
+from cube.model.commands.storage import ReportVolumes, WrittenVolume
+from cube.model.diagnostics.forecast import Surroundings
+from cube.model.errors import BadConfig
+from cube.model.failovers import SetLeases, leases_of_set
+from cube.model.ids import JobId, TaskId
+from cube.model.job import DockerOptions, DriverName, GroupSpec, JobSpec, MountSpec, MountType
+from cube.model.leases import leaderless_warning, needing_project_lease, project_loss_ms
+from cube.model.outcome import Done, Rejected
+from cube.model.task import Task
+from cube.scheduler.failovers import next_step
+from tests.fakes.scheduler_cluster import Cluster
+from tests.support.builders import group, job
+from tests.support.failovers import StandbyCluster
+from tests.support.volume_operations import complete, volumes
+
+LEASE_MS = 29_270  # 22 s and 5 s, plus 1 % for clock drift and 2 s for late timers
+
+
+def service(image: str, **changes: Any) -> GroupSpec:
+    return group(driver=DriverName.DOCKER, image=image, stop_timeout_ms=60_000, **changes)
+
+
+def wiki(max_loss_ms: int = 60_000, **more: GroupSpec) -> JobSpec:
+    groups = {"g": service("wiki", mounts=volumes("data", shared=True))}
+    return job("wiki", groups | more, max_loss_ms=max_loss_ms)
+
+
+def needing(cluster: Cluster) -> set[str]:
+    state = cluster.state
+    ids = needing_project_lease(state, list(state.tasks.values()))
+    return {state.tasks[id_].group for id_ in ids}
+
+
+def report(cluster: Cluster, task: Task, has_lease: bool) -> c.ReportTasks:
+    return c.ReportTasks(task.node_id, (), {task.id: has_lease}, cluster.state.index)
+
+
+def test_only_the_users_of_joined_data_are_placed_with_a_lease() -> None:
+    database = MountSpec(MountType.VOLUME, "/var/lib/postgresql/data", "rows")
+    spec = wiki(
+        web=service("web"),
+        db=service("postgres", mounts=(database,)),
+        cache=service("cache", mounts=volumes("cache"), disposable=True),
+        vpn=service("vpn", docker=DockerOptions(network_mode="group:g")),
+        setup=service("setup", mounts=volumes("keys"), one_shot=True),
+    )
+    cluster = Cluster("a", "b", "c")
+    tasks = cluster.running(spec, "a")
+    assert {task.group for task in tasks if task.has_project_lease} == {"g", "vpn", "setup"}
+    assert needing(cluster) == {"g", "vpn", "setup"}
+    assert "after 22s" in str(leaderless_warning(cluster.state, cluster.node("a")))
+
+
+def test_first_write_to_an_anonymous_volume_asks_for_a_lease() -> None:
+    exporter = service("exporter", docker=DockerOptions(network_mode="group:redis"))
+    cluster = StandbyCluster(wiki(redis=service("redis"), exporter=exporter))
+    assert needing(cluster) == {"g"}
+    task = cluster.live("wiki", "redis")[0]
+    cluster.do(ReportVolumes(task.node_id, (WrittenVolume(task.id, "/data", "a" * 64),)))
+    assert needing(cluster) == {"g", "redis", "exporter"}
+    for name in ("exporter", "redis"):
+        assert leases_of_set(cluster.state, cluster.volume_set()).unleased == f"wiki.{name}.0"
+        cluster.do(report(cluster, cluster.live("wiki", name)[0], True))
+    assert leases_of_set(cluster.state, cluster.volume_set()) == SetLeases(LEASE_MS)
+
+
+def test_task_of_a_removed_group_needs_a_lease_while_it_mounts_the_data() -> None:
+    cluster = Cluster("a", "b", "c")
+    cluster.running(wiki(0, old=service("old", mounts=volumes("data", shared=True))), "a")
+    cluster.submit(wiki())
+    assert needing(cluster) == {"g", "old"}
+
+
+def test_one_off_that_was_placed_on_a_dead_host_does_not_delay_the_failover() -> None:
+    cluster = StandbyCluster(wiki())
+    home = cluster.node("a")
+    one_off = c.StartOneOff(job="wiki", group="g", slot=0, node_id=home, task_id=TaskId("0" * 12))
+    assert not isinstance(cluster.do(one_off), Rejected)
+    cluster.down("a")
+    steps = [
+        next_step(cluster.state, cluster.now_ms + silent_ms, cluster.term, "s", {home: silent_ms})
+        for silent_ms in (29_999, 30_000)
+    ]
+    assert [step is not None for step in steps] == [False, True]
+
+
+def test_outdated_reports_are_ignored() -> None:
+    cluster = Cluster("a", "b", "c")
+    [task] = cluster.running(wiki(0), "a")
+    cluster.submit(wiki())
+    late = report(cluster, task, True)
+    cluster.submit(wiki(0))  # the node may end the guard, and see nothing after this
+    cluster.submit(wiki())
+    assert cluster.do(late) == Done(changed=False)
+    assert cluster.do(report(cluster, task, True)) == Done()
+    assert cluster.do(report(cluster, task, False)) == Done(changed=False)
+
+
+def test_new_leader_does_not_wait_for_the_lease_again_after_a_failover() -> None:
+    cluster = StandbyCluster(wiki())
+    cluster.down("a")
+    cluster.fail_over()
+    cluster.silent_ms = {cluster.node("a"): 0}
+    cluster.settle()
+    assert cluster.where("wiki") == {0: "b"}
+
+
+def test_task_that_is_restored_elsewhere_waits_for_the_old_lease() -> None:
+    cluster = StandbyCluster(wiki())
+    cluster.down("a")
+    complete(cluster, "restore", "a", "b")
+    for silent_ms, expected in ((LEASE_MS - 1, {}), (LEASE_MS, {0: "b"})):
+        cluster.silent_ms = {cluster.node("a"): silent_ms}
+        cluster.change_leader()
+        cluster.settle()
+        assert cluster.where("wiki") == expected
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+def test_forecast_of_a_planned_job_assumes_the_leases(is_running: bool) -> None:
+    cluster = Cluster("a", "b", "c")
+    if is_running:
+        cluster.running(wiki(0), "a")
+    voters = frozenset(node.facts.member for node in cluster.state.nodes.values())
+    submit = c.SubmitJob(wiki(), JobId("new"))
+    hosts = forecast_job(cluster.state, cluster.now_ms, Surroundings(voters=voters), "wiki", submit)
+    assert {found.outcome for host in hosts for found in host.jobs} - {"stays_up"} == {"fails_over"}
+
+
+def composed(keys: str) -> JobSpec:
+    text = f"""
+        name: wiki
+        x-cube: {{max_loss: 1m}}
+        services:
+          web: {{image: wiki, stop_grace_period: 5m, volumes: [/data], x-cube: {{{keys}}}}}
+    """
+    found = parse_compose(text.encode(), ProjectInputs(project=""))
+    assert isinstance(found, Composed)
+    return found.spec
+
+
+@pytest.mark.parametrize(
+    ("keys", "cut_off_s"), [("", 90), ("at_most_one: true", 98), ("lost_after: 2m", 189)]
+)
+def test_loss_of_a_host_that_is_cut_off_includes_the_lease(keys: str, cut_off_s: int) -> None:
+    spec = composed(keys)
+    assert project_loss_ms(spec) == (60_000, cut_off_s * 1000)
+    assert parse_tree(render(spec), spec.spelling("compose")) == spec
+
+
+def test_service_cannot_ask_to_keep_running() -> None:
+    with pytest.raises(BadConfig, match="conflicts with the project's max_loss"):
+        composed("on_partition: keep")
