@@ -37,7 +37,7 @@ DOCKERFILE = f"""FROM {DJANGO}
 COPY app.py .
 CMD ["python3", "-m", "gunicorn", "--bind", ":8000", "--threads", "8", "app"]
 """
-# POST /KEY stores a note, and responds after the commit. GET / lists the notes.
+# POST /KEY stores a file and then a note. GET / lists the notes.
 APPLICATION = """
 import os
 from psycopg_pool import ConnectionPool
@@ -47,6 +47,8 @@ pool = ConnectionPool(os.environ["DATABASE_URL"], timeout=5, check=ConnectionPoo
 def application(request, respond):
     with pool.connection() as db:
         if request["REQUEST_METHOD"] == "POST":
+            with open("/uploads" + request["PATH_INFO"], "w") as upload:
+                upload.write("attachment")
             db.execute("insert into notes values (%s)", [request["PATH_INFO"][1:]])
             keys = []
         else:

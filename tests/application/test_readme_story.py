@@ -44,6 +44,7 @@ BACK_WITHIN_S = 60.0
 PAUSE_S = 0.2  # between a visitor's writes
 STEADY_WRITES = 10  # this many in a row show that the site is back
 PLAN, TASKS = "cube plan lose", "cube ps notes"
+SALVAGE = "cube volume salvage notes"
 RECORDING = os.environ.get("CUBE_TEST_RECORDING")
 
 
@@ -96,11 +97,12 @@ def test_application_moves_to_three_hosts_and_loses_no_write_when_each_loses_pow
     with new_reader(tmp_path) as reader:
         ledger = fill_under_compose(reader)
         for line, step in STEPS.items():
-            reader.follow(step)
+            if line != SALVAGE:
+                reader.follow(step)
             if line.startswith("cube host add"):
                 load_public_images(reader)
         wait_for("the site has a trusted certificate", lambda: reader.visitor().try_get(), WAIT_S)
-        assert stored_notes(reader) == ledger
+        assert stored_notes(reader) == stored_files(reader) == ledger
 
         failovers = []
         for number, host in enumerate(reader.bed.hosts, 1):
@@ -111,6 +113,9 @@ def test_application_moves_to_three_hosts_and_loses_no_write_when_each_loses_pow
             if re.search(rf"(?m)^notes\.db\.0 +{host.name} +running", tasks):
                 failovers.append(timeline)
             restore_power(reader, number, ledger)
+            if re.search(rf"(?m)^notes\.web\.0 +{host.name} +running", tasks):
+                reader.follow(STEPS[SALVAGE])
+            assert ledger <= stored_files(reader)
         assert ledger <= stored_notes(reader)
     assert failovers
     if RECORDING:
@@ -139,6 +144,10 @@ def stored_notes(reader: Reader) -> set[str]:
     answer = wait_for("the site answers", reader.visitor().try_get)
     assert answer is not None
     return set(answer.body.split())
+
+
+def stored_files(reader: Reader) -> set[str]:
+    return set(reader.run("cube exec notes.web.1 -- ls -1 /uploads").split())
 
 
 def cut_power(reader: Reader, number: int, ledger: set[str], timeline: Timeline) -> None:
