@@ -41,7 +41,6 @@ from cube.model.notifications import failing_targets
 from cube.model.security.audit import AuditNote
 from cube.model.security.join_tokens import endless_token_warnings, enrolment_warnings
 from cube.model.units import listed
-from cube.model.views.forecast import HostForecastView
 from cube.model.volume_claims import lost_volume_warnings
 from cube.network.core.egress import without_egress
 from cube.ports.cluster import AppliedEvents, LocalTasks, MemberView, Proposed, failing
@@ -420,7 +419,7 @@ class ClusterView:
 
     async def forecast_job(
         self, state: ClusterState, surroundings: Surroundings, name: str, submit: SubmitJob | None
-    ) -> tuple[HostForecastView, ...]:
+    ) -> Forecast:
         now_ms = self.node.leader_clock.now_ms()
         return await asyncio.to_thread(forecast_job, state, now_ms, surroundings, name, submit)
 

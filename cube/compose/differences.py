@@ -152,7 +152,7 @@ def _note_overlapping_directories(reading: Reading, spec: JobSpec) -> None:
 
 
 def _note_separate_volumes(reading: Reading, spec: JobSpec) -> None:
-    """Warn about named volumes that several containers would share under Docker Compose."""
+    """Warn about the volumes that a global service would share under Docker Compose."""
     mounts = [
         (at, group, mount)
         for at, group, mount in _mounts(reading, spec)
@@ -160,10 +160,7 @@ def _note_separate_volumes(reading: Reading, spec: JobSpec) -> None:
     ]
     users = Counter(source for _, source in {(id(g), mount.source) for _, g, mount in mounts})
     for at, group, mount in mounts:
-        if spec.is_everywhere(group):
-            is_split = users[mount.source] > 1
-        else:
-            is_split = not mount.shared and (group.count > 1 or group.autoscale is not None)
+        is_split = spec.is_everywhere(group) and users[mount.source] > 1
         is_pinned = any(
             one.attribute in ("node.name", "node.id") and one.operator == "=="
             for one in group.placement.constraints

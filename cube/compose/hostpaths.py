@@ -170,7 +170,8 @@ def _own_mounts(
     """Return the mounts for a path, apart from the `inner` names that have their own volumes."""
     mounted = reading.inputs.mounted[path]
     is_shared = _is_written(reading, path) and path not in reading.copied_for_each
-    is_read_only = mount.get("read_only") is True and not is_shared
+    is_script = path in reading.init_scripts
+    is_read_only = is_script or (mount.get("read_only") is True and not is_shared)
     # Older runtimes cannot create mount points in a read-only tmpfs, so only its mode protects it.
     cover: Mounts = [{"type": "tmpfs", "target": str(mount["target"]).rstrip("/"), "mode": "0755"}]
     if mounted is None:
@@ -207,9 +208,10 @@ def _own_mounts(
         )
     if not files and not mounted.trouble and not mounted.is_large:
         if is_read_only:
-            return cover if inner else _volume(reading, at, mount, path)
+            return cover if inner or is_script else _volume(reading, at, mount, path)
         return _volume(reading, at, mount | _ownership(mounted), path)
-    if is_read_only and any(_is_below(path, top) for top in reading.writable_paths):
+    is_inside = any(_is_below(path, top) for top in reading.writable_paths)
+    if is_read_only and is_inside and not is_script:
         reading.note(
             at,
             f"{shown(path)} is mounted as a copy, so it does not reflect what containers write to "

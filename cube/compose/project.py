@@ -15,6 +15,7 @@ from cube.compose.differences import note_differences
 from cube.compose.discovery import note_discovery
 from cube.compose.dotenv import read_dotenv
 from cube.compose.hooks import add_pre_start_groups
+from cube.compose.init_scripts import find_init_scripts
 from cube.compose.interpolate import VariableUses
 from cube.compose.mounts import collect_local_paths, sources_by_user
 from cube.compose.network import Name, put_names, read_top_networks
@@ -81,7 +82,7 @@ class Composed(msgspec.Struct, frozen=True):
     # maps each variable that the files use, but that has no value, to the consequence
     assumed: dict[str, str] = {}
     to_send: tuple[BundleToSend, ...] = ()
-    has_own_copies: bool = False  # peers get separate copies of a path; see own_copies.py
+    depends_on_volumes: bool = False  # ProjectInputs.volumes could change how a path is mounted
     checkout: Checkout = Checkout()  # says nothing about files, because that needs Git
     volume_paths: dict[str, str] = {}  # maps volumes to the local paths that they stand for
 
@@ -189,7 +190,7 @@ def parse_project(
         project,
         uses.assumed | reading.uses.assumed,
         tuple(reading.to_send.values()),
-        bool(reading.copied_for_each),
+        bool(reading.copied_for_each or reading.init_scripts),
         _checkout(uses, reading),
         reading.volumes,
     )
@@ -330,6 +331,7 @@ def _read(reading: Reading, tree: dict[str, object], chosen_name: str) -> str:
     )
     # Include inactive services, so that enabling a profile does not change how a path is stored.
     collect_local_paths(reading)
+    find_init_scripts(reading)
     choose_own_copies(reading)
     reading.put(("type",), type_, "x-cube.type")
     names: list[Name] = []

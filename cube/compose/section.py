@@ -77,6 +77,7 @@ class Reading:
         self.writable_paths: set[str] = set()  # local paths that any service mounts read-write
         self.local_paths: set[str] = set()  # local paths that any service mounts
         self.copied_for_each: set[str] = set()  # writable paths that services do not share
+        self.init_scripts: set[str] = set()  # paths that are read-only even without :ro
         # maps the key of each volume with `driver_opts` to the mount that they describe
         self.driver_mounts: dict[str, dict[str, object]] = {}
         # maps each volume name to the name that older releases used

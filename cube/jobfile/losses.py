@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 
 from cube.jobfile.update import reverted_edits
 from cube.model.job import JobSpec
@@ -53,11 +53,13 @@ def prepare(
     anonymous: Iterable[tuple[str, str, str]] = (),
     *,
     inputs_changed: bool = False,
+    unchanged: Container[str] = (),
 ) -> PreparedJob:
     """Return the reasons to ask before `new` replaces the job, whose spec is `old`.
 
     `anonymous` holds the group, the path and the name of each of the job's anonymous volumes.
-    `inputs_changed` is True if the job's secrets, configs or images change too.
+    `inputs_changed` is True if the job's secrets, configs or images change too. `unchanged` names the
+    volumes that hold only the project's files.
     """
     is_harmless = (old == new and not inputs_changed) or is_finished(job)
     return PreparedJob(
@@ -68,7 +70,7 @@ def prepare(
         losses=(
             *removals(old, new, spelling, only_whole=True),
             *reverted_edits(job.edits, old, new, spelling),
-            *storage_changes(old, new),
+            *storage_changes(old, new, unchanged),
             *abandoned_data(old, new, anonymous),
         ),
     )

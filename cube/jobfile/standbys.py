@@ -90,7 +90,8 @@ def _check_coverage(job: JobSpec, declared: DeclaredSet, errors: Errors) -> None
                 problem = (
                     f"cannot protect {mount.source}, which group {group_name} stores on its host"
                 )
-                errors.add(path, problem, "use a named volume instead")
+                hint = "copy it into a named volume with `cube volume import`, and mount that"
+                errors.add(path, problem, hint)
 
 
 def check_project(job: JobSpec, root: Table) -> None:

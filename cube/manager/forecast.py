@@ -7,6 +7,7 @@ module is pure.
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
@@ -14,6 +15,7 @@ import msgspec
 from cube.manager import forecast_causes as causes
 from cube.manager.dry_run import NEW_JOB, effects
 from cube.manager.host_loss import HostLoss
+from cube.manager.project_verdicts import verdict
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.commands import SubmitJob
 from cube.model.diagnostics.forecast import Forecast, Surroundings, host_paths
@@ -32,6 +34,7 @@ from cube.model.views.forecast import (
     GroupForecastView,
     HostForecastView,
     JobForecastView,
+    ProjectView,
 )
 from cube.scheduler import filters
 from cube.scheduler.failures import FAILED_STATES
@@ -44,6 +47,7 @@ JOB_WORK = 30  # for listing a job under a host; this also limits the size of th
 CHANGED_JOB_WORK = 1_000
 CHANGED_TASK_WORK = 50  # for each task of such a job
 JOB_HOSTS_MAX = 5
+PROJECTS_MAX = 500  # each verdict takes a few milliseconds
 START_MS = 2_000  # the assumed time to start a task, unless the present task's is known
 START_MS_MAX = 120_000  # a longer time since its creation is probably not that of a start
 
@@ -77,13 +81,14 @@ def forecast(
             work = WORK_MAX + 1
             continue
         hosts.append(_host(before, after, node, usual, sites))
-        failovers |= {(node.id, name) for one in _failovers(before, after) for name in one.names}
+        failovers |= _failed_over(before, after)
         work += len(state.tasks) + len(state.nodes) + JOB_WORK * len(state.jobs)
         work += sum(
             CHANGED_JOB_WORK + CHANGED_TASK_WORK * len(state.ids_of_job(id_))
             for id_ in after.serving
         )
-    return Forecast(tuple(hosts), tuple(unchecked), frozenset(failovers))
+    projects = _projects(before, hosts, failovers)
+    return Forecast(tuple(hosts), tuple(unchecked), frozenset(failovers), projects=projects)
 
 
 def forecast_job(
@@ -92,35 +97,57 @@ def forecast_job(
     surroundings: Surroundings,
     name: str,
     submit: SubmitJob | None,
-) -> tuple[HostForecastView, ...]:
+) -> Forecast:
     """Return one job's fate, once it is rolled out and its standbys are filled, for `cube run`.
 
     `submit` is applied first. Only the loss of a few hosts is considered: those that the quorum
-    depends on, and then those that run the job.
+    depends on, then those that have its data, and then those that run it.
     """
     before = HostLoss(state, now_ms, surroundings)
     if submit is not None:
         before.do(msgspec.structs.replace(submit, new_id=NEW_JOB))
     if (job := before.state.job_named(name)) is None:
-        return ()
+        return Forecast(())
     before.roll_out(job.id)
     job = before.state.jobs[job.id]
     view = _job_before(before.state, before, job)
     if before.cut or view is None or view.outcome == STAYS_DOWN:
-        return ()  # a job that cannot start has a more urgent problem
+        return Forecast(())  # a job that cannot start has a more urgent problem
     own = {task.node_id for task in before.state.tasks_under(job) if task.live}
-    own |= {volume.node_id for volume in before.state.volumes.get(job.id, {}).values()}
+    homes = {volume.node_id for volume in before.state.volumes.get(job.id, {}).values()}
     ranked = sorted(
-        (keeps, node.name, node)
+        (keeps, node.id not in homes, node.name, node)
         for node in state.nodes.values()
         if not is_gone(state, node.id)
-        if not (keeps := surroundings.keeps_quorum(node.facts.member)) or node.id in own
+        if not (keeps := surroundings.keeps_quorum(node.facts.member)) or node.id in own | homes
     )
-    return tuple(
-        _host(before, after, node, {job.id: view}, {})
-        for _, _, node in ranked[:JOB_HOSTS_MAX]
-        if not (after := before.without(node.id)).cut
+    hosts = []
+    failovers: set[tuple[NodeId, str]] = set()
+    for *_, node in ranked[:JOB_HOSTS_MAX]:
+        if not (after := before.without(node.id)).cut:
+            hosts.append(_host(before, after, node, {job.id: view}, {}))
+            failovers |= _failed_over(before, after)
+    return Forecast(tuple(hosts), projects=_projects(before, hosts, failovers))
+
+
+def _projects(
+    before: HostLoss, hosts: Sequence[HostForecastView], failovers: set[tuple[NodeId, str]]
+) -> tuple[ProjectView, ...]:
+    state = before.state
+    fates: dict[str, dict[str, JobForecastView]] = {}
+    for host in hosts:
+        for view in host.jobs:
+            fates.setdefault(view.job, {})[host.node] = view
+    verdicts = (
+        verdict(before.real, state, job, before.adviser, by_host, failovers)
+        for name, by_host in fates.items()
+        if (job := state.job_named(name)) is not None
     )
+    return tuple(itertools.islice(filter(None, verdicts), PROJECTS_MAX))
+
+
+def _failed_over(before: HostLoss, after: HostLoss) -> set[tuple[NodeId, str]]:
+    return {(one.source, name) for one in _failovers(before, after) for name in one.names}
 
 
 def _job_before(real: ClusterState, before: HostLoss, job: Job) -> JobForecastView | None:

@@ -12,13 +12,13 @@ import msgspec
 
 from cube.manager.host_loss import HostLoss, Lack, MissingPath
 from cube.model.cluster import Job
+from cube.model.data_names import data_names, is_project_path
 from cube.model.diagnostics.explain import Obstacle
-from cube.model.diagnostics.volume_standbys import postgres_hint, stream_cause
+from cube.model.diagnostics.volume_standbys import stream_cause
 from cube.model.failovers import usable_copy
 from cube.model.images.references import split_registry
 from cube.model.job import JobType
 from cube.model.leases import lost_after_ms
-from cube.model.storage.copies import copied_volumes
 from cube.model.storage.volumes import Volume, shared_by, volumes_of
 from cube.model.units import format_duration, listed
 from cube.model.views.forecast import STAYS_DOWN, GroupForecastView
@@ -29,6 +29,7 @@ from cube.scheduler import filters
 from cube.scheduler.failovers import Blocker, failover_outlook
 from cube.scheduler.locality import local_volumes
 from cube.scheduler.move_targets import move_obstacles
+from cube.scheduler.peers import peers_of
 from cube.scheduler.why.empty_slots import tally
 from cube.scheduler.why.explain import explain_job
 from cube.scheduler.why.standbys import describe_other_image, reopening_commands
@@ -62,13 +63,24 @@ class Cause(msgspec.Struct, frozen=True):
         return GroupForecastView(group=group, outcome=STAYS_DOWN, reason=self.reason, fix=self.fix)
 
 
-def _set_options(job: Job, volume: str, **options: str) -> str:
-    """Say how to set a volume's options in the file that the job came from."""
-    if job.spelling.is_compose:
-        pairs = ", ".join(f"{key}: {value}" for key, value in options.items())
-        return f"add x-cube: {{{pairs}}} to the volume in the compose file"
-    pairs = " and ".join(f'{key} = "{value}"' for key, value in options.items())
-    return f"set {pairs} in [volumes.{volume}]"
+def _subject(after: HostLoss, job: Job, volume: str) -> str:
+    name = data_names(after.state, job, [volume])
+    return name if name.startswith((".", "/")) else f"volume {name}"
+
+
+def _protection_fix(after: HostLoss, job: Job, group_name: str, volume: Volume) -> str:
+    """Say how the volume could fail over automatically, or return "" if it should not or cannot."""
+    advice = after.adviser.of(job)
+    if group_name in advice.groups:
+        return advice.fix
+    spelling = job.spelling
+    is_named = not (volume.target or is_project_path(spelling, volume.name))
+    if not is_named or peers_of(after.state, job, group_name):
+        return ""
+    # The project's max_loss does not cover the group, but a volume's own options do.
+    keys = (("standby", '"10s"'), ("max_loss", '"1m"'))
+    pairs = (spelling.pair(spelling.volume(volume.name, key), value) for key, value in keys)
+    return f"set {' and '.join(pairs)}"
 
 
 def already_down(job: Job, group_name: str) -> GroupForecastView:
@@ -81,9 +93,13 @@ def replica_fix(job: Job, group_name: str) -> str:
     group = job.spec.groups[group_name]
     if job.spec.type is not JobType.SERVICE or group.at_most_one or group.partner:
         return ""
+    if volumes_of(group):
+        return ""
     if group.count > 1:
         return "to avoid downtime, spread its tasks over several nodes with cube rebalance"
-    return f"to avoid downtime, set {job.spelling.group(group_name, 'count')} to 2"
+    # A second cache, queue or scheduler would be independent of the first, so only sites qualify.
+    count = job.spelling.group(group_name, "count")
+    return f"if it keeps no state, set {count} to 2 to avoid downtime" if group.ingress else ""
 
 
 def quorum_fix(after: HostLoss) -> str:
@@ -248,11 +264,11 @@ def _of_sharing(after: HostLoss, job: Job, group_name: str, volume: Volume) -> C
     partners = [
         other for other in groups if other != group_name and link in shared_by(groups[other])
     ]
+    if not partners:  # only its own replicas share the volume
+        return None
     cause = _of_volume(after, job, users[0], volume)
-    reason = f"it shares volume {link} with {listed(partners, NAMES_SHOWN_MAX)}, and {cause.reason}"
-    if job.spelling.is_compose and link in copied_volumes(groups[group_name]):
-        return Cause(reason, f"add :ro wherever those files are mounted, or {cause.fix}")
-    return Cause(reason, cause.fix)
+    sharing = f"it shares {_subject(after, job, link)} with {listed(partners, NAMES_SHOWN_MAX)}"
+    return Cause(f"{sharing}, and {cause.reason}", cause.fix)
 
 
 def _of_volume(after: HostLoss, job: Job, group_name: str, volume: Volume) -> Cause:
@@ -260,25 +276,15 @@ def _of_volume(after: HostLoss, job: Job, group_name: str, volume: Volume) -> Ca
     state = after.state
     home = state.name_of_node(volume.node_id)
     volume_set = set_or_alone(state, volume.node_id, volume.name)
-    mounts = job.spelling.group(group_name, "mounts")
-    if volume_set.names != volume_set.named_volumes:
-        reason = f"it needs a host directory on {home}, which cannot have a standby"
-        return Cause(reason, f"use named volumes in {mounts}, and give them a standby")
     if options_of_set(state, volume_set).standby_ms:
         return _of_standby(after, job, group_name, volume, volume_set)
-    if volume.target:
-        reason = f"its data in {volume.target} is in an anonymous volume on {home}"
-        return Cause(reason, f"mount a named volume there in {mounts}, and give it a standby")
-    if job.spelling.is_compose and volume.name.startswith(f"{job.name}."):
-        # A project's path has no entry under `volumes` that could ask for a standby.
-        fix = f"use a named volume in {mounts}, and give it a standby"
-        if any(volume.name in copied_volumes(group) for group in job.spec.groups.values()):
-            fix = f"add :ro wherever those files are mounted, or {fix}"
-    elif postgres_hint(state, volume.node_id, volume.name):
-        fix = _set_options(job, volume.name, standby="postgres")
-    else:
-        fix = _set_options(job, volume.name, standby="1m", max_loss="5m")
-    return Cause(f"volume {volume.name} is only on {home}", fix)
+    if volume_set.names != volume_set.named_volumes:
+        reason = f"it needs a host directory on {home}, which cannot have a standby"
+        advice = after.adviser.of(job)
+        fix = "copy it into a named volume with cube volume import, and mount that instead"
+        return Cause(reason, advice.fix if group_name in advice.groups else fix)
+    reason = f"{_subject(after, job, volume.name)} is only on {home}"
+    return Cause(reason, _protection_fix(after, job, group_name, volume))
 
 
 def _of_standby(
@@ -286,14 +292,14 @@ def _of_standby(
 ) -> Cause:
     """Return why a volume that asks for a standby does not fail over."""
     state = after.state
-    subject = f"volume {volume.name}"
+    subject = _subject(after, job, volume.name)
     reference = volume_reference(state, volume.node_id, volume.name)
     silent_ms = after.now_ms - after.died_at_ms
     copy = usable_copy(state, volume_set)
     standby = state.storage.standby_of(volume_set.node_id, volume.name)
     match failover_outlook(state, volume_set, after.now_ms, silent_ms).blocker:
         case Blocker.NO_MAX_LOSS:
-            fix = _set_options(job, volume.name, max_loss="5m")
+            fix = _protection_fix(after, job, group_name, volume)
             return Cause(f"{subject} fails over only with cube volume failover {reference}", fix)
         case Blocker.NO_COPY if standby is None:
             return _of_no_standby(after, job, group_name, subject, volume_set)

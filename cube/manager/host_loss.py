@@ -6,6 +6,7 @@ from collections.abc import Mapping
 
 import msgspec
 
+from cube.manager.project_verdicts import Adviser
 from cube.manager.simulation import Simulation
 from cube.model import commands as c
 from cube.model.cluster import ClusterState, Job
@@ -72,6 +73,7 @@ class HostLoss(Simulation):
         super().__init__(state, now_ms)
         self.surroundings = surroundings
         self.real = state
+        self.adviser = Adviser(state)
         self._begin(None)
 
     def _begin(self, lost: NodeId | None) -> None:

@@ -107,8 +107,8 @@ class Simulation:
     ) -> None:
         """Simulate until the jobs have settled, `until` is true or a limit is reached (see `cut`).
 
-        With `to_completion`, canaries are promoted automatically, and batch groups run to
-        completion if other groups depend on them.
+        With `to_completion`, canaries are promoted automatically, one-shot groups run to completion,
+        and so do batch groups if other groups depend on them.
         """
         job_ids = sorted(jobs)
         steps = STEPS_MAX if steps is None else steps
@@ -126,6 +126,8 @@ class Simulation:
             if self._simulate_reports() or moved or self._move_volumes():
                 continue
             if self._simulate_pulls(job_ids):
+                continue
+            if to_completion and self._complete_one_shots(job_ids):
                 continue
             wake_at_ms = self._next_wake_ms(job_ids)
             if wake_at_ms is None:
@@ -298,6 +300,19 @@ class Simulation:
             ):
                 return True
         return False
+
+    def _complete_one_shots(self, job_ids: list[JobId]) -> bool:
+        """Complete the running migrations and hooks. Return True if there were any."""
+        running = [
+            task
+            for job_id in job_ids
+            for task in self.state.tasks_of_job(job_id)
+            if task.live and task.state is TaskState.RUNNING
+            if (group := self.state.group_of(task)) is not None and group.one_shot
+        ]
+        for task in running:
+            self.do(c.ReportTasks(task.node_id, (_final_report(task, TaskState.COMPLETED, 0),)))
+        return bool(running)
 
     def _complete_batch(self, job_ids: list[JobId]) -> bool:
         reports: list[tuple[NodeId, c.TaskReport]] = []

@@ -486,6 +486,7 @@ class GroupSpec(msgspec.Struct, frozen=True):
     endpoint_mode: EndpointMode = EndpointMode.AUTO
     ingress_h2c: bool = False  # sites connect to the tasks over HTTP/2 without TLS
     ingress_sticky_cookie: str = ""  # the name of the cookie that keeps a visitor on one task
+    shares_volumes: bool = False  # all mounts count as `shared`; see cube.model.replica_volumes
 
     @property
     def request_wait_ms(self) -> int:
@@ -648,6 +649,7 @@ IN_PLACE_FIELDS = frozenset(
         "endpoint_mode",
         "one_shot",
         "everywhere",
+        "shares_volumes",
     }
 )
 

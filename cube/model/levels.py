@@ -48,6 +48,7 @@ SINCE: dict[str, int] = {
     "FailureCode.TASK_FAILED": 6,
     "FindingCode.ROLLOUT_PAUSED": 6,
     "FindingCode.SITE_FAILING": 6,
+    "GroupSpec.shares_volumes": 6,
     "HistoryEntry.cause": 6,
     "Job.databases": 6,
     "JobAccepted.operation_id": 6,

@@ -100,7 +100,8 @@ def families_of(spec: JobSpec) -> dict[str, GroupFamily]:
     candidates: dict[str, Candidate] = {}
     for name, group in sorted(spec.groups.items()) if spec.type is JobType.SERVICE else ():
         is_lasting = not (group.one_shot or group.everywhere or group.disposable)
-        if group.image and is_lasting and 0 < group.count <= REPLICAS_MAX:
+        is_apart = not group.shares_volumes
+        if group.image and is_lasting and is_apart and 0 < group.count <= REPLICAS_MAX:
             candidates[name] = _candidate(group)
     by_group: dict[str, GroupFamily] = {}
     for own in families(candidates):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 import msgspec
 
@@ -74,7 +74,9 @@ def is_database_path(group: GroupSpec, path: str) -> bool:
     return path in (HOME, f"{HOME}/data") or (is_within(path, [HOME]) and path.endswith("/docker"))
 
 
-def database_problem(job: JobSpec, declared: DeclaredSet, volume: str) -> tuple[str, str] | None:
+def database_problem(
+    job: JobSpec, declared: DeclaredSet, volume: str, name_of: Callable[[str], str] = str
+) -> tuple[str, str] | None:
     """Return why PostgreSQL, with its data in `volume`, could not replicate the set, with a hint."""
     name = declared.groups[0]
     group = job.groups[declared.groups[0]]
@@ -84,8 +86,8 @@ def database_problem(job: JobSpec, declared: DeclaredSet, volume: str) -> tuple[
             f"supports only one group, but {others} share volumes or a network",
             "give each group its own volumes and network",
         )
-    if others := ", ".join(one for one in declared.volumes if one != volume):
-        hint = "mount the project's files read-only, and keep other data in another service"
+    if others := ", ".join(name_of(one) for one in declared.volumes if one != volume):
+        hint = "mount the project's files read-only (:ro), and keep other data in another service"
         return f"would not copy {others}, which group {name} also writes to", hint
     if job.type is not JobType.SERVICE or group.one_shot or group.driver != DriverName.DOCKER:
         return (
@@ -161,9 +163,10 @@ def unmet_max_loss(spec: JobSpec, default_ms: int) -> tuple[str, int] | None:
 
 def has_two_hosts(nodes: Iterable[Node]) -> bool:
     """Return True if at least two of the nodes' hosts run Docker. Hosts that are down count."""
-    hosts = {
+    hosts = (
         node.facts.advertise
         for node in nodes
         if DriverName.DOCKER in node.facts.drivers and node.status is not NodeStatus.LEFT
-    }
-    return len(hosts) > 1
+    )
+    first = next(hosts, None)
+    return any(host != first for host in hosts)

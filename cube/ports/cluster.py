@@ -35,7 +35,6 @@ from cube.model.security.audit import AuditNote
 from cube.model.security.trust import ApiToken, JoinToken
 from cube.model.sessions import ExecCaller, ExecOrder
 from cube.model.task import Task
-from cube.model.views.forecast import HostForecastView
 from cube.ports.failures import LocalFailures
 from cube.ports.log import LogPosition, LogStatus, Progress
 from cube.ports.node_gc import NodeGc
@@ -263,7 +262,7 @@ class Cluster(Protocol):
 
     async def forecast_job(
         self, state: ClusterState, surroundings: Surroundings, name: str, submit: SubmitJob | None
-    ) -> tuple[HostForecastView, ...]:
+    ) -> Forecast:
         """Predict one job's fate after its rollout, if one of the hosts that it needs is lost."""
         ...
 

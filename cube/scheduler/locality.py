@@ -45,6 +45,9 @@ def local_volumes(
         group
     ):
         return ()
+    if not group.shares_volumes and job.spec.groups.get(name, group).shares_volumes:
+        # Until a rollout is promoted, new slots get the previous version.
+        group = msgspec.structs.replace(group, shares_volumes=True)
     if own := _own_volumes(state, job, name, group, slot):
         return own
     # A new shared volume is created on the same node as the volumes mounted alongside it.
@@ -107,7 +110,10 @@ def _existing(state: ClusterState, job: Job, group: str, slot: int, name: str) -
     nodes = [data.node_id for data in known if data.node_id in state.nodes]
     if not nodes:
         return None
-    at = nodes[slot % len(nodes)]
+    is_shared = group in job.spec.groups and name in shared_by(job.spec.groups[group])
+    if is_shared and state.volume(job.volumes_id, "", 0, name):
+        return None
+    at = nodes[0 if is_shared else slot % len(nodes)]
     return Volume(
         name=name, node_id=at, job_id=job.volumes_id, job=job.name, group=group, slot=slot
     )

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 
 import immutables
 from msgspec.structs import replace
 
 from cube.model.cluster import ClusterState, Job, JobVersion
+from cube.model.data_names import data_names, is_project_path, written_name
 from cube.model.ids import JobId
 from cube.model.job import JobSpec
 from cube.model.lifecycle import NodeStatus
@@ -79,7 +81,7 @@ def obstacle(state: ClusterState, spec: JobSpec, spelling: Spelling) -> tuple[st
 
 def _opt_out(spec: JobSpec, group: str, spelling: Spelling) -> str:
     declared = parts_of(spec)[group].declared
-    named = [name for name in declared.volumes if not name.startswith(f"{spec.name}.")]
+    named = [name for name in declared.volumes if not is_project_path(spelling, name)]
     if named and len(named) == len(declared.volumes):
         keys = [spelling.pair(spelling.volume(name, "standby"), '"off"') for name in named]
     else:  # a project's paths and anonymous volumes have no options
@@ -97,7 +99,7 @@ def needed_moves(state: ClusterState, spec: JobSpec) -> tuple[NeededMove, ...]:
     return tuple(
         NeededMove(
             reference=volume_reference(state, one.node_id, one.names[-1]),
-            volumes=one.named_volumes,
+            data=data_names(state, job, one.named_volumes),
             source=state.name_of_node(one.node_id),
             target=host.name,
             tasks=tuple(sorted(task.name for task in tasks_of_set(state, one) if task.live)),
@@ -107,6 +109,17 @@ def needed_moves(state: ClusterState, spec: JobSpec) -> tuple[NeededMove, ...]:
     )
 
 
+def gathering_fix(state: ClusterState, spec: JobSpec) -> str:
+    """Say how to bring the project's data to one host, or return "" if it is there."""
+    if moves := needed_moves(state, spec):
+        commands = " && ".join(f"cube volume move {one.reference} {one.target}" for one in moves)
+        return f"to gather it, which restarts its services, run: {commands}"
+    job = _as_submitted(state, spec)
+    if len({one.node_id for one in joined_sets(state, job)}) < 2:
+        return ""
+    return f"make room for {listed(storing_groups(state, job), NAMES_SHOWN_MAX)} on one of them"
+
+
 def warnings(state: ClusterState, spec: JobSpec, spelling: Spelling) -> list[str]:
     """Return `path: message` lines about the data for which the promise does not hold."""
     if not spec.max_loss_ms:
@@ -114,12 +127,6 @@ def warnings(state: ClusterState, spec: JobSpec, spelling: Spelling) -> list[str
     job = _as_submitted(state, spec)
     lines = [line for part in distinct_parts(spec) for line in _about_part(job, part, spelling)]
     sets = joined_sets(state, job)
-    if moves := needed_moves(state, spec):
-        commands = " && ".join(f"cube volume move {one.reference} {one.target}" for one in moves)
-        lines.append(f"{_APART}; to gather it, which restarts its services, run: {commands}")
-    elif len({one.node_id for one in sets}) > 1:
-        groups = listed(storing_groups(state, job), NAMES_SHOWN_MAX)
-        lines.append(f"{_APART}; make room for {groups} on one of them")
     others = {other.name: other for one in sets for other in jobs_of_set(state, one)}
     lines += [
         f"job {name} shares a volume but has no max_loss, so the project needs a manual failover"
@@ -127,9 +134,6 @@ def warnings(state: ClusterState, spec: JobSpec, spelling: Spelling) -> list[str
         if name != spec.name and not other.spec.fails_over
     ]
     return [f"{spelling.path('max_loss')}: {line}" for line in lines]
-
-
-_APART = "the project's data is on several hosts, so it is not copied at one instant"
 
 
 def _about_part(job: Job, part: Part, spelling: Spelling) -> Iterator[str]:
@@ -150,10 +154,12 @@ def _about_part(job: Job, part: Part, spelling: Spelling) -> Iterator[str]:
     if part.exemption:
         return
     if off := [name for name, options in declared.volumes.items() if options.standby_ms == 0]:
-        yield f"also copies {off[0]}, because all volumes of {groups} are copied together"
+        name = written_name(spelling, off[0])
+        yield f"also copies {name}, because all volumes of {groups} are copied together"
     found = (job.databases[name].volume for name in declared.groups if name in job.databases)
     database = next(found, part.database)
-    if database and not declared.requested and (why := database_problem(spec, declared, database)):
+    why = database_problem(spec, declared, database, partial(written_name, spelling))
+    if database and why and not declared.requested:
         yield (
             "PostgreSQL may lose commits like the project's other data, because a streaming standby "
             f"{why[0]}; {why[1]}"

@@ -10,8 +10,6 @@ from cube.model.job import JobSpec
 from cube.model.leases import stopped_within_ms
 from cube.model.spelling import Spelling
 from cube.model.standby_rules import DeclaredSet, has_two_hosts, standby_sets
-from cube.model.storage.copies import copied_volumes
-from cube.model.storage.volumes import volumes_of
 from cube.model.units import exact_duration, listed
 from cube.model.volume_claims import NAMES_SHOWN_MAX, records_named
 from cube.model.volume_options import borrowed_volumes
@@ -24,27 +22,11 @@ def warnings(state: ClusterState, spec: JobSpec, spelling: Spelling) -> list[str
     for declared in standby_sets(spec):
         path = spelling.volume(declared.requested[0], "standby")
         messages += [f"{path}: {line}" for line in _about_standby(state, spec, declared)]
-        if declared.databases and not spec.max_loss_ms and (others := _left_behind(spec)):
-            names = listed(others, NAMES_SHOWN_MAX)
-            messages.append(
-                f"{path}: only the database fails over automatically, not {names}; to "
-                "change that, set standby and max_loss for the job's other volumes"
-            )
         if automatic := declared.automatic:
             strictest = min(automatic, key=lambda name: automatic[name].max_loss_ms)
             path = spelling.volume(strictest, "max_loss")
             messages += [f"{path}: {line}" for line in _about_loss(state, spec, declared)]
     return messages
-
-
-def _left_behind(spec: JobSpec) -> list[str]:
-    """Return the job's named volumes that never fail over automatically."""
-    sets = (one for one in standby_sets(spec) if one.automatic or one.databases)
-    covered = {name for one in sets for name in one.volumes}
-    groups = [group for group in spec.groups.values() if not spec.is_everywhere(group)]
-    # Any node can get the project's files again.
-    covered |= {name for group in groups for name in copied_volumes(group)}
-    return sorted({name for group in groups for name in volumes_of(group)} - covered)
 
 
 def _about_standby(state: ClusterState, spec: JobSpec, declared: DeclaredSet) -> Iterator[str]:

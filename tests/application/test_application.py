@@ -52,7 +52,7 @@ def test_application_loses_no_writes_during_rollout_rollback_or_deployment_to_st
 ) -> None:
     start_the_unchanged_file(team)
     output = team.cube("run", *FILES)
-    assert "both tasks run on the node that has the shared volume notes_media" in output
+    assert "both tasks run on the node that has the shared volume media" in output
     with team.load() as report:
         roll_out_a_new_image(team)
         roll_back_a_failing_migration(team)

@@ -135,7 +135,7 @@ class Probes:
     def lost(self, containers: Sequence[Container], markers: Sequence[Marker]) -> list[str]:
         """Check that each service finds every marker in the sources that it mounts.
 
-        One replica is enough, because replicas on different nodes have separate volumes.
+        One replica is enough, because replicas may have separate copies of a project's files.
         """
         problems = []
         for mount in self._mounts:

@@ -170,6 +170,7 @@ async def test_user_can_fail_over_and_acknowledge_from_the_dashboard(tmp_path: P
         volumes = page.locator("section", has=page.locator("#volumes"))
         failovers = page.locator("section", has=page.locator("#failovers"))
         await expect(volumes).to_contain_text("Cube asks first")
+        await expect(page.locator(".verdict")).to_contain_text("is not protected")
 
         world.do(c.SetNodeStatus(world.term, standby.source, NodeStatus.DOWN))
         await expect(failovers).to_contain_text(f"off-1 has a copy that is current as of {second}")

@@ -29,7 +29,6 @@ from cube.model.network.egress import Refused
 from cube.model.security.audit import AuditNote
 from cube.model.sessions import ExecCaller, ExecOrder
 from cube.model.task import Task
-from cube.model.views.forecast import HostForecastView
 from cube.ports.cluster import (
     AppliedEvents,
     BootstrapView,
@@ -258,7 +257,7 @@ class FakeCluster:
 
     async def forecast_job(
         self, state: ClusterState, surroundings: Surroundings, name: str, submit: c.SubmitJob | None
-    ) -> tuple[HostForecastView, ...]:
+    ) -> Forecast:
         return forecast_job(state, state.now_ms, surroundings, name, submit)
 
 

@@ -99,6 +99,7 @@ def _view(state: ClusterState, found: Forecast, is_app: bool, is_brief: bool) ->
         verdict=_verdict(hosts, found.unchecked, has_jobs=bool(state.job_names)),
         hosts=() if is_brief else tuple(hosts),
         unchecked=found.unchecked,
+        projects=tuple(one for one in found.projects if one.job in state.job_names),
         index=state.index,
     )
 
@@ -233,12 +234,12 @@ async def standby_views(
 async def show_job_forecast(call: Call) -> Reply[JobRisksView]:
     """List the hosts whose loss would leave a job down after its rollout has finished."""
     job = find_job(call.state, call.path("job"))
-    return call.json(JobRisksView(await risks_of(call, call.api.cluster.state(), job.spec)))
+    return call.json(await risks_of(call, call.api.cluster.state(), job.spec))
 
 
 async def risks_of(
     call: Call, state: ClusterState, spec: JobSpec, submit: SubmitJob | None = None
-) -> tuple[HostForecastView, ...]:
+) -> JobRisksView:
     """Return the hosts whose loss would leave the job down, unless that is obvious or slow to tell."""
     count = sum(group.count for group in spec.groups.values())
     if (
@@ -246,13 +247,14 @@ async def risks_of(
         or count > DEPLOY_COUNT_MAX
         or spec.type is JobType.BATCH
     ):
-        return ()
+        return JobRisksView(())
     if len(state.nodes) == 1 and not spec.fails_over:
-        return ()
+        return JobRisksView(())
     facts = await surroundings(call, state)
     async with call.api.plan_queue.turn(call.actor):
-        hosts = await call.api.cluster.forecast_job(state, facts, spec.name, submit)
-    return tuple(host for host in hosts if _down(host) or any(one.peers for one in host.jobs))
+        found = await call.api.cluster.forecast_job(state, facts, spec.name, submit)
+    hosts = (host for host in found.hosts if _down(host) or any(one.peers for one in host.jobs))
+    return JobRisksView(tuple(hosts), found.projects)
 
 
 def _size(state: ClusterState) -> int:

@@ -9,7 +9,7 @@ import click
 from cube.cli.app_addresses import print_answers
 from cube.cli.commands.jobs.job import first_job, print_jobs
 from cube.cli.commands.jobs.job_runs import next_run, print_runs
-from cube.cli.commands.jobs.plan_lose import print_verdict
+from cube.cli.commands.jobs.plan_lose import print_verdict, project_lines, read_projects
 from cube.cli.commands.tasks.ps import present, print_tasks
 from cube.cli.context import Settings, command
 from cube.cli.exits import clean
@@ -124,6 +124,8 @@ def _print_job(settings: Settings, client: Client, job: JobView) -> None:
     tasks = present(client.tasks(job.name, one_offs=True))
     if not runs_to_completion:
         _print_rollout(client, job)
+    for line in project_lines(read_projects(client, [job.name])):
+        out(line)
     problems = client.attention(job.name)
     print_problems(problems, "cube status")
     rows = [

@@ -134,9 +134,13 @@ def _parse(
         inputs = with_volumes(client, inputs)
         parsed = parse_project(files, inputs)
     else:
-        if client and isinstance(parsed, Composed) and (parsed.to_send or parsed.has_own_copies):
+        if (
+            client
+            and isinstance(parsed, Composed)
+            and (parsed.to_send or parsed.depends_on_volumes)
+        ):
             inputs = with_volumes(client, inputs)
-            if inputs.imported or parsed.has_own_copies:
+            if inputs.imported or parsed.depends_on_volumes:
                 parsed = parse_project(files, inputs)
     if isinstance(parsed, Composed) and client and _nests_in_app(client, parsed.spec):
         return parse_project(files, replace(inputs, may_nest_volumes=False))

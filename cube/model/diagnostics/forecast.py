@@ -14,7 +14,7 @@ from cube.model.images.references import digest_in, pinned
 from cube.model.job import GroupSpec, MountType
 from cube.model.security.apps import NODE_IMAGES, NameKind, owner_of
 from cube.model.storage.volumes import is_common_host_path
-from cube.model.views.forecast import HostForecastView
+from cube.model.views.forecast import HostForecastView, ProjectView
 
 REGISTRY_WAIT_S = 1.0  # how long a node waits for registries before it uses their earlier answers
 FRESH_REGISTRY_WAIT_S = 12.0  # a driver gives up on a silent registry after 10 s
@@ -59,6 +59,7 @@ class Forecast(msgspec.Struct, frozen=True):
     unchecked: tuple[str, ...] = ()
     failovers: frozenset[tuple[NodeId, str]] = frozenset()
     effects: tuple[JobEffect, ...] = ()
+    projects: tuple[ProjectView, ...] = ()
 
 
 def image_of(job: Job, group: GroupSpec) -> str:

@@ -11,6 +11,7 @@ import re
 import msgspec
 
 from cube.model.cluster import ClusterState
+from cube.model.data_names import is_project_path
 from cube.model.diagnostics.volume_failures import describe_round_failure, volumes_named
 from cube.model.failovers import is_gone, is_stranded, usable_copy
 from cube.model.ids import NodeId
@@ -234,7 +235,8 @@ def postgres_hint(state: ClusterState, node_id: NodeId, name: str) -> str:
     group = None if job is None else job.spec.groups.get(group_name)
     if job is None or group is None or options_of_set(state, volume_set).is_postgres:
         return ""
-    if not _POSTGRES_IMAGE.search(group.image):
+    has_options = not (volume_set.records[0].target or is_project_path(job.spelling, name))
+    if not (has_options and _POSTGRES_IMAGE.search(group.image)):
         return ""
     option = "x-cube: {standby: postgres}" if job.spelling.is_compose else 'standby = "postgres"'
     return f"set {option} for the volume, so that PostgreSQL is copied without a freeze"

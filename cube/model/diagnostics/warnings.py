@@ -9,10 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from cube.model.autoscaling import TOLERANCE_PERCENT
+from cube.model.data_names import written_name
 from cube.model.job import DriverName, GroupSpec, JobSpec, SecretRef, UpdateOrder
 from cube.model.parsing.addresses import is_loopback, is_node_loopback
 from cube.model.parsing.tree_reader import join
 from cube.model.spelling import Spelling
+from cube.model.storage.copies import copied_volumes
 from cube.model.storage.volumes import shared_by, volumes_of
 from cube.model.units import listed
 
@@ -155,14 +157,16 @@ def _unused_volume_options(spec: JobSpec) -> list[str]:
 def _on_one_node(spec: JobSpec, spelling: Spelling) -> list[str]:
     """Warn about groups whose replicas give no protection against the loss of a node."""
     messages = []
-    for name, group in spec.groups.items():
-        shared = list(shared_by(group))
+    for name, group in () if spec.max_loss_ms else spec.groups.items():
+        shared = [written_name(spelling, volume) for volume in shared_by(group)]
         if shared and group.count > 1 and not spec.is_everywhere(group):
             volumes = f"volume {shared[0]}" if len(shared) == 1 else f"volumes {listed(shared, 3)}"
             tasks = "both tasks" if group.count == 2 else f"all {group.count} tasks"
+            is_copied = spelling.is_compose and copied_volumes(group).issuperset(shared_by(group))
             messages.append(
                 f"{spelling.group(name, 'mounts')}: {tasks} run on the node that has the shared {volumes}, "
                 "so they will stop together if that node fails"
+                + ("; add :ro if nothing writes to these files" if is_copied else "")
             )
     return messages
 

@@ -14,7 +14,7 @@ until a job of that name mounts the volume again. When a node is removed, its re
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 
 import msgspec
 
@@ -133,6 +133,8 @@ def shared_by(group: GroupSpec) -> tuple[str, ...]:
     """Return the group's shared volumes, which all tasks of the job use on a single node."""
     if not group.mounts:
         return ()
+    if group.shares_volumes:
+        return volumes_of(group)
     sources = (mount.source for mount in group.mounts if mount.is_sticky and mount.shared)
     return tuple(dict.fromkeys(sources))
 
@@ -160,8 +162,11 @@ def records_of(name: str, slot: int, group: GroupSpec) -> tuple[tuple[str, int, 
     return own + tuple(("", 0, source) for source in shared_by(group))
 
 
-def storage_changes(old: JobSpec, new: JobSpec) -> list[str]:
-    """Return a message for each mount path where a group would lose access to existing data."""
+def storage_changes(old: JobSpec, new: JobSpec, unchanged: Container[str] = ()) -> list[str]:
+    """Return a message for each mount path where a group would lose access to existing data.
+
+    The `unchanged` volumes hold only the project's files, so a read-only copy may replace them.
+    """
     changes = []
     for name, group in old.groups.items():
         mounts = new.groups[name].mounts if name in new.groups else None
@@ -179,9 +184,12 @@ def storage_changes(old: JobSpec, new: JobSpec) -> list[str]:
                 and not after
             ):
                 continue
+            if before.source in unchanged and after and not _holds_data(after):
+                continue
             if _loses_data(before, after, mounts):
                 changes.append(
                     f"{name} has {_storage(before)} at {before.target}, but would have {_storage(after)}"
+                    + _renaming_hint(old.name, before, after)
                 )
             if _holds_data(before):
                 changes += [
@@ -190,6 +198,15 @@ def storage_changes(old: JobSpec, new: JobSpec) -> list[str]:
                     for added in _newly_covering(before, group.mounts, mounts)
                 ]
     return changes
+
+
+def _renaming_hint(job: str, before: MountSpec, after: MountSpec | None) -> str:
+    """Say how a project's directory keeps its data when it becomes a named volume, or return ""."""
+    if after is None or not (before.type is after.type is MountType.VOLUME):
+        return ""
+    if before.source.startswith(f"{job}.") and not after.source.startswith(f"{job}."):
+        return f"; to keep the data, give the new volume `name: {before.source}`"
+    return ""
 
 
 def _holds_data(mount: MountSpec) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from cube.model.views.forecast import HostForecastView
+from cube.model.views.forecast import HostForecastView, ProjectView
 from cube.model.views.jobs import JobView
 from cube.model.views.volumes import TakeoverView
 from cube.model.views.why import ExplanationView
@@ -104,13 +104,15 @@ class JobPlanView(msgspec.Struct, frozen=True, kw_only=True):
     adopts: tuple[str, ...] = ()
     # some hosts without which the job would stay down
     risks: tuple[HostForecastView, ...] = ()
+    # the verdict on the job's data, if it has any
+    projects: tuple[ProjectView, ...] = ()
 
 
 class NeededMove(msgspec.Struct, frozen=True, kw_only=True):
     """A move that restarts `tasks`. `reference` names its volumes in the request to start it."""
 
     reference: str
-    volumes: tuple[str, ...]
+    data: str  # the volumes, as the job's file names them
     source: str
     target: str
     tasks: tuple[str, ...]

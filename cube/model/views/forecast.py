@@ -74,24 +74,39 @@ class HostForecastView(msgspec.Struct, frozen=True, kw_only=True):
     quorum_fix: str = ""
 
 
+class ProjectView(msgspec.Struct, frozen=True):
+    """The verdict on a job's data. It `is_protected` if all of it fails over, and needs no `fix`."""
+
+    job: str
+    is_protected: bool
+    verdict: str
+    fix: str = ""
+
+
 class ForecastView(msgspec.Struct, frozen=True, kw_only=True):
     """The effects of losing any one host. `verdict` sums them up in one line.
 
     `survives` is true if every host was checked, and no job would stay down, or lose a site or a
     majority of its peers. `unchecked` names the hosts that would have taken too long to check.
+    `projects` has a verdict on each job that keeps data.
     """
 
     survives: bool
     verdict: str
     hosts: tuple[HostForecastView, ...]
     unchecked: tuple[str, ...] = ()
+    projects: tuple[ProjectView, ...] = ()
     index: int
 
 
 class JobRisksView(msgspec.Struct, frozen=True):
-    """Some hosts without which a job would stay down. This is left empty in a large cluster."""
+    """Some hosts without which a job would stay down, and the verdict on its data if it has any.
+
+    Both are left empty in a large cluster.
+    """
 
     hosts: tuple[HostForecastView, ...]
+    projects: tuple[ProjectView, ...] = ()
 
 
 class AbsentView(msgspec.Struct, frozen=True):

@@ -124,5 +124,7 @@ def _obstacle(
     if any(group.placement.constraints for group in groups):
         return "relax their placement constraints, or make another node match them"
     if any(mount.create for group in groups for mount in group.mounts):
-        return "use named volumes, because host directories cannot be moved"
+        return (
+            "host directories cannot be moved; copy them into named volumes with cube volume import"
+        )
     return "make room on another node, or add one"

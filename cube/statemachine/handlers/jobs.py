@@ -10,6 +10,7 @@ from cube.model.job import COUNT_MAX, JobType
 from cube.model.lifecycle import Desired
 from cube.model.outcome import Done, JobAccepted, Outcome, Rejected, RejectReason
 from cube.model.reasons import StopReason
+from cube.model.replica_volumes import with_sharing
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import (
     cycles,
@@ -209,7 +210,9 @@ def scale(draft: Draft, body: c.ScaleJob) -> Outcome:
     spec = msgspec.structs.replace(job.spec, groups=groups)
     if spec == job.spec and not job.stopped:
         return JobAccepted(job.id, job.name, job.version, changed=False, created=False)
-    wanted = msgspec.structs.replace(job.versions[-1], spec=spec)
+    newest = job.versions[-1]
+    spec = with_sharing(draft.base, spec, newest.format, newest.checkout)
+    wanted = msgspec.structs.replace(newest, spec=spec)
     return _new_version(draft, job, wanted, "scaled")
 
 

@@ -159,6 +159,7 @@ def _inherit(draft: Draft, job: Job) -> None:
     if not mounted:
         return
     own, retired = draft.volumes_under(job.id), draft.volumes_under(retired_id(job.name))
+    retired = [record for record in retired if not _is_left_behind(draft, record, own)]
     # The records of a group that was renamed, or that handed its volume to another group.
     orphans = [record for record in own if (record.group, record.name) not in mounted]
     for name, source in sorted(mounted):
@@ -176,6 +177,16 @@ def _inherit(draft: Draft, job: Job) -> None:
     for record in retired:
         if draft.volume(job.id, record.group, record.slot, record.name) is not None:
             draft.drop_volume(record)
+
+
+def _is_left_behind(draft: Draft, retired: Volume, own: Iterable[Volume]) -> bool:
+    """Return True for unchanged files whose slot has moved on, and can get a new copy there."""
+    slot = retired.group, retired.slot
+    return (
+        draft.level >= DROPS_LEVEL
+        and draft.storage.data_of(retired.node_id, retired.name).is_unchanged
+        and any((one.group, one.slot) == slot and one.node_id != retired.node_id for one in own)
+    )
 
 
 def _mounts_anonymous(spec: JobSpec, record: Volume) -> bool:

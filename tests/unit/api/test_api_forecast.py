@@ -169,9 +169,9 @@ async def test_app_token_gets_the_forecast_of_its_own_jobs_only() -> None:
 @pytest.mark.parametrize(
     ("options", "voters", "risk"),
     [
-        ("", None, "db/g stays down: volume data is only on n"),
+        ("", None, '(data); fix: add max_loss = "1m" at the top of the job file'),
         (AUTOMATIC, None, ""),
-        (AUTOMATIC, ("n3",), "if n3 dies, db/g stays down: "),
+        (AUTOMATIC, ("n3",), "if n3 dies, g stays down: "),
     ],
 )
 async def test_plan_and_run_name_the_hosts_that_the_new_job_cannot_do_without(

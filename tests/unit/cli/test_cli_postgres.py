@@ -22,11 +22,10 @@ from cube.model.diagnostics.forecast import Surroundings
 from cube.model.diagnostics.volume_standbys import SEED_GRACE_MS
 from cube.model.finding_records import FindingCode
 from cube.model.findings import Finding, describe
-from cube.model.job import DriverName, JobSpec
+from cube.model.job import JobSpec
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done
 from cube.model.resources import Resources
-from cube.model.spelling import JOB_FILE
 from cube.model.storage.operations import FailureCode, VolumeFailure
 from cube.model.storage.streams import (
     ReleaseCommits,
@@ -36,15 +35,14 @@ from cube.model.units import format_time
 from cube.model.views.forecast import GroupForecastView
 from cube.model.views.volumes import VolumeSpace
 from cube.scheduler.standby_room import Room
-from cube.scheduler.standby_warnings import warnings
 from cube.scheduler.why.standbys import standby_warnings
 from tests.fakes.local_volumes import FakeLocalVolumes
 from tests.fakes.served import Served, served
-from tests.support.builders import TERM, Machine, group, job
+from tests.support.builders import TERM, Machine
 from tests.support.command_line import cube
 from tests.support.failovers import MANUAL, StandbyCluster, database
 from tests.support.shown_databases import POSTGRES, join, new_database, record, seed, sync
-from tests.support.volume_operations import node_id, volumes
+from tests.support.volume_operations import node_id
 
 NO_PSQL = VolumeFailure(FailureCode.NOT_POSTGRES, "the image has no psql")
 T = TypeVar("T")
@@ -167,7 +165,7 @@ def test_new_job_is_forecast_as_in_sync_unless_its_server_is_refused() -> None:
     cluster = StandbyCluster(database(options=POSTGRES), target="")
 
     def on_loss() -> GroupForecastView:
-        hosts = forecast_job(cluster.state, cluster.now_ms, voters(cluster), "db", None)
+        hosts = forecast_job(cluster.state, cluster.now_ms, voters(cluster), "db", None).hosts
         return next(one for one in hosts if one.node == "a").jobs[0].groups[0]
 
     assert (on_loss().outcome, on_loss().loses_ms) == ("comes_back", None)
@@ -175,15 +173,6 @@ def test_new_job_is_forecast_as_in_sync_unless_its_server_is_refused() -> None:
     record(cluster, StreamStep.REFUSED, failure=NO_PSQL)
     assert on_loss().outcome == "stays_down"
     assert "the image has no psql" in on_loss().reason
-
-
-def test_plan_names_the_volumes_that_do_not_fail_over_with_the_database() -> None:
-    groups = {
-        name: group(driver=DriverName.DOCKER, image=name, mounts=volumes(name))
-        for name in ("data", "uploads")
-    }
-    (line,) = warnings(assigned().state, job("shop", groups, volumes={"data": POSTGRES}), JOB_FILE)
-    assert "only the database fails over automatically, not uploads;" in line
 
 
 @pytest.mark.parametrize(

@@ -91,7 +91,6 @@ def bridge(option: str, value: str) -> Tree:
         ({}, bridge("name", "br-mail"), "firewall rules"),
         ({}, {"networks": {"default": {"enable_ipv4": False}}}, "only IPv4"),
         # volumes, files and secrets
-        ({**USES_DATA, "deploy": {"replicas": 2}}, DATA, "separate copies of the volume shop_data"),
         ({**USES_DATA, "deploy": {"mode": "global"}}, {**DATA, "db": USES_DATA}, "separate copies"),
         ({"volumes": ["/srv/data:/data"]}, {}, "select the node"),
         ({"volumes": ["/srv/media:/media:ro"]}, {}, "select the node"),
@@ -163,9 +162,10 @@ def test_project_that_does_not_meet_a_difference_gets_no_line(web: Tree, rest: T
     assert (found.warnings, found.remarks) == ((), ())
 
 
-def test_replicas_with_copied_files_get_a_note_rather_than_a_warning() -> None:
-    found = project({"volumes": ["./upstream.conf:/u"], "deploy": {"replicas": 2}})
-    assert "each other's changes" in found.remarks[1]
+def test_global_service_with_copied_files_gets_a_note_rather_than_a_warning() -> None:
+    files = {"volumes": ["./upstream.conf:/u"]}
+    found = project({**files, "deploy": {"mode": "global"}}, {"db": files})
+    assert "each other's changes" in "".join(found.remarks)
     assert not found.warnings
 
 

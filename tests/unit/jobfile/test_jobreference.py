@@ -128,9 +128,10 @@ def test_every_field_of_the_model_has_a_job_file_key() -> None:
         for key in section.keys.values()
     }
     fields = {(model, field) for model, _ in declared for field in model.__struct_fields__}
-    # these fields have no keys of their own, because they are written as part of another key
+    # these fields have no keys of their own, because they follow from other keys
     assert fields - declared == {
         (GroupSpec, "env_services"),
+        (GroupSpec, "shares_volumes"),
         (PortSpec, "any_host"),
         (UpdatePolicy, "is_adaptive"),
         (VolumeOptions, "is_postgres"),

@@ -270,19 +270,18 @@ def test_volume_stays_down_if_its_standby_lacks_the_image() -> None:
     assert (found.outcome, found.fix) == ("stays_down", "cube image push db, and run the job again")
 
 
-@pytest.mark.parametrize(
-    ("image", "options"),
-    [("mariadb:11", "standby: 1m, max_loss: 5m"), ("postgres:17", "standby: postgres")],
-)
-def test_fix_for_a_compose_job_uses_the_keys_of_compose_files(image: str, options: str) -> None:
+def test_fix_for_a_compose_job_uses_the_keys_of_compose_files() -> None:
     cluster = Cluster("a", "b", "c")
-    spec = job("web", {"db": group(image=image, mounts=volumes("data")), "app": group()})
+    site = group(ingress=("a.example.com",), ports={"http": PortSpec()})
+    spec = job("web", {"db": container(mounts=volumes("data")), "app": site})
     cluster.do(c.SubmitJob(spec, JobId("web"), format="compose"))
     for name in spec.groups:
         cluster.assign("web", name, [0], "a")
     app, db = host(cluster).jobs[0].groups
-    assert app.fix == "to avoid downtime, set services.app.deploy.replicas to 2"
-    assert db.fix == f"add x-cube: {{{options}}} to the volume in the compose file"
+    assert (
+        app.fix == "if it keeps no state, set services.app.deploy.replicas to 2 to avoid downtime"
+    )
+    assert db.fix == "add x-cube: {max_loss: 1m} at the top of the compose file"
 
 
 def test_groups_that_need_a_group_that_stays_down_say_so() -> None:

@@ -370,9 +370,9 @@ def test_forecast_tells_a_reader_of_a_projects_file_whose_data_holds_it() -> Non
     cluster.do(StoreVersion(StoredKind.CONFIG, "db.x", b"1", 1))
     submit = c.SubmitJob(project, JobId("db"), format="compose")
     voters = Surroundings(voters=frozenset("xyz"))
-    (host,) = forecast_job(cluster.state, cluster.now_ms, voters, "db", submit)
+    (host,) = forecast_job(cluster.state, cluster.now_ms, voters, "db", submit).hosts
     db, ui = host.jobs[0].groups
-    assert db.reason == f"volume db.data is only on {host.node}"
-    assert db.fix == "use a named volume in services.db.volumes, and give it a standby"
-    assert ui.reason == f"it shares volume db.x.cube-file with db, and {db.reason}"
-    assert ui.fix == f"add :ro wherever those files are mounted, or {db.fix}"
+    assert db.reason == f"./data is only on {host.node}"
+    assert db.fix == "add x-cube: {max_loss: 1m} at the top of the compose file"
+    assert ui.reason == f"it shares ./x with db, and {db.reason}"
+    assert ui.fix == db.fix

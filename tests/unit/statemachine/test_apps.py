@@ -49,7 +49,7 @@ FIELDS: dict[Any, tuple[str, str]] = {
         at_most_one on_partition lost_after_ms resources cpu_max_milli memory_max_bytes pids checks restart
         reschedule update placement aliases internal one_shot everywhere depends_on_started
         network_aliases endpoint_mode links templates ingress_image_port ingress_tls autoscale disposable
-        ingress_h2c ingress_sticky_cookie""",
+        ingress_h2c ingress_sticky_cookie shares_volumes""",
     ),
     s.DockerOptions: (
         """privileged network_mode cap_add devices gpus security_opt labels registry_secret sysctls

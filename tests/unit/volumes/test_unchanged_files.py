@@ -195,7 +195,7 @@ def test_forecast_expects_a_new_job_with_project_files_to_come_back() -> None:
     cluster = Cluster("a", "b", "c")
     cluster.do(StoreVersion(StoredKind.CONFIG, "index", b"hello", 5))
     submit = c.SubmitJob(job("shop", {"g": site()}), JobId("new"))
-    (host,) = forecast_job(cluster.state, cluster.now_ms, VOTERS, "shop", submit)
+    (host,) = forecast_job(cluster.state, cluster.now_ms, VOTERS, "shop", submit).hosts
     assert host.jobs[0].outcome == "comes_back"
 
 

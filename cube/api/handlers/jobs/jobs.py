@@ -33,7 +33,7 @@ from cube.api.slots import JobStatus, JobSummary
 from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render as render_spec
 from cube.jobfile.update import edits_of, reverted_edits
-from cube.model import commands, exposure, protection
+from cube.model import commands, exposure, protection, replica_volumes
 from cube.model.checkouts import CHECKOUT_KEY, Checkout, within_limit
 from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.deployment import deployment_id
@@ -344,6 +344,8 @@ def _job_of(call: Call, kind: str, data: bytes, state: ClusterState) -> _ReadJob
         format_ = COMPOSE if project else ""
         if edited is not None:
             format_ = edited.versions[-1].format
+            checkout = edited.versions[-1].checkout or checkout
+    spec = replica_volumes.with_sharing(state, spec, format_, checkout)
     spelling = spec.spelling(format_, checkout.paths)
     if obstacle := project_plans.obstacle(state, spec, spelling):
         raise Problem("refused", obstacle[0], hint=obstacle[1])
@@ -351,6 +353,7 @@ def _job_of(call: Call, kind: str, data: bytes, state: ClusterState) -> _ReadJob
         *exposure.bypasses(spec, spelling),
         *protection.stale_proxies(state, spec, spelling),
         *warnings(spec, spelling),
+        *replica_volumes.warnings(state, spec, spelling, checkout),
         *dependencies.warnings(state, spec, spelling),
         *ports.warnings(state, spec, spelling),
         *project_plans.warnings(state, spec, spelling),
@@ -446,7 +449,10 @@ def _check_scale(state: ClusterState, name: str, body: ScaleBody) -> tuple[str, 
         )
     scaled = {body.group: msgspec.structs.replace(groups[body.group], count=body.count)}
     spec = msgspec.structs.replace(job.spec, groups=groups | scaled)
-    return tuple(service_address.scaling_warnings(state, spec))
+    return (
+        *service_address.scaling_warnings(state, spec),
+        *replica_volumes.warnings(state, spec, job.spelling, job.versions[-1].checkout),
+    )
 
 
 async def restart_job(call: Call) -> Reply[JobChanged]:

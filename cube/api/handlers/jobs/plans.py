@@ -32,6 +32,7 @@ from cube.model.diagnostics.dry_run import DryRun, GroupEffect, JobEffect, Move
 from cube.model.ids import JobId
 from cube.model.images.references import digest_in, pinned
 from cube.model.job import GROUPS_MAX, MOUNTS_MAX, SPECS_BYTES_MAX, JobSpec
+from cube.model.levels import CHECKOUT_LEVEL
 from cube.model.major_upgrades import image_changes
 from cube.model.outcome import JobAccepted, Rejected
 from cube.model.proxy_trust import is_operator
@@ -95,6 +96,7 @@ async def plan_job(call: Call) -> Reply[JobPlanView]:
         same_images=same,
         tags=resolved.digests,
         platforms=offered,
+        checkout=checkout if call.state.level >= CHECKOUT_LEVEL else None,
     )
     state = _with_stored(call.state, call.query.get("stored", ""))
     if call.identity.app:
@@ -107,7 +109,11 @@ async def plan_job(call: Call) -> Reply[JobPlanView]:
     def view(found: DryRun) -> JobPlanView:
         plan = _job_plan(state, spec, notes, lost, found, spelling)
         return msgspec.structs.replace(
-            plan, adopts=data.names, risks=risks, unset_variables=dict(unset)
+            plan,
+            adopts=data.names,
+            risks=risks.hosts,
+            projects=risks.projects,
+            unset_variables=dict(unset),
         )
 
     return await _dry_run_reply(call, state, command, view)
@@ -146,13 +152,22 @@ def _replacement(
     if job is None:
         return PreparedJob()
     view = render.job_view(call.state, job, call.api.slots.summary(call.state, job))
-    records = (one for one in all_volumes(call.state) if one.job == job.name)
+    records = [one for one in all_volumes(call.state) if one.job == job.name]
+    copies = [call.state.storage.data_of(one.node_id, one.name) for one in records]
+    unchanged = {one.name for one in copies} - {one.name for one in copies if not one.is_unchanged}
     anonymous = [(one.group, one.target, one.name) for one in records if one.target]
     origin = origin if "origin" in call.query else ""
     if not spelling.is_compose:  # `cube plan` does not say that it has converted a compose file
         spelling = job.spelling
     prepared = prepare(
-        view, job.spec, spec, spelling, origin, anonymous, inputs_changed=inputs_changed
+        view,
+        job.spec,
+        spec,
+        spelling,
+        origin,
+        anonymous,
+        inputs_changed=inputs_changed,
+        unchanged=unchanged,
     )
     losses = prepared.losses
     # A viewer's specs look alike even if their values differ.

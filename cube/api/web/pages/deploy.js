@@ -5,6 +5,7 @@ import { changesOf, mediaTypeOf, variablesOf } from "../lib/jobtext.js";
 import { go } from "../lib/router.js";
 import { may, status } from "../lib/store.js";
 import { act } from "../parts/confirm.js";
+import { verdictOf } from "../parts/forecast.js";
 import { Change, Command, Panel } from "../parts/widgets.js";
 
 const FILE_BYTES_MAX = 1 << 20; // the API accepts less, and says so; a much larger file would freeze the page
@@ -50,6 +51,7 @@ function Plan({ plan, isBusy, onDeploy }) {
     <${Notes} title="Warnings and notes" lines=${plan.warnings.filter((line) => !losses.includes(line))} />
     ${changes.length > 0 && html`<ul class="diff">${changes.map((one) => html`<${Change} one=${one} />`)}</ul>`}
     <${Groups} groups=${plan.groups} />
+    <${Notes} title="If a host dies" lines=${(plan.projects ?? []).map(verdictOf)} />
     <${Notes} title="Other jobs that change" lines=${plan.others.map((one) => one.job)} />
     <${Notes} title="Problems" look="bad" lines=${troubles.filter(Boolean)} />
     <${Notes} title="Variables without a value" look="bad" lines=${unset} />

@@ -8,6 +8,7 @@ import { href } from "../lib/router.js";
 import { events, may, nodes } from "../lib/store.js";
 import { age, duration, list, moment, size } from "../lib/text.js";
 import { act, ask } from "../parts/confirm.js";
+import { useForecast, Verdicts } from "../parts/forecast.js";
 import { Ago, Command, NodeLink, Panel, Progress, State } from "../parts/widgets.js";
 
 const LATE_INTERVALS = 2; // as in cube/model/diagnostics/volume_backups.py
@@ -168,6 +169,11 @@ function Operations() {
         <td class="whole"><${isActive(one) ? Running : Outcome} operation=${one} /></td><td class="soft spare"><${Ago} at=${one.started_at} /></td></tr>`)}</tbody></table></div><//>`;
 }
 
+function Protection() {
+  const projects = useForecast(events.value[0]?.index)?.projects?.filter((one) => matches(filter.value, one.job));
+  return projects?.length > 0 && html`<${Panel} title="If a host dies" id="protection"><div class="form"><${Verdicts} projects=${projects} /></div><//>`;
+}
+
 export function Volumes() {
   const page = useAsked("/v1/volumes?limit=1000", `${events.value[0]?.index} ${Math.floor(second.value / REFRESH_S)}`).value;
   const settings = useAsked("/v1/cluster/settings", events.value).value;
@@ -187,5 +193,5 @@ export function Volumes() {
         <td>${sizeOf(one) == null ? html`<span class="soft">–</span>` : size(sizeOf(one))}</td>
         <td class="whole"><${Standby} volume=${one} /></td><td class="whole"><${Backup} volume=${one} /></td><td class="soft spare">${loss(one)}</td><td class="whole"><${Actions} volume=${one} hasRepository=${Boolean(repository)} /></td></tr>`)}</tbody></table></div>`
     : html`<p class="empty">${filter.value ? `No volume matches “${filter.value}”.` : "No task has a volume."}</p>`}
-    ${page.next && html`<p class="empty">Only the first volumes are shown. Run cube volume ls to list them all.</p>`}<//>`;
+    ${page.next && html`<p class="empty">Only the first volumes are shown. Run cube volume ls to list them all.</p>`}<//><${Protection} />`;
 }

@@ -13,7 +13,13 @@ from typing import TYPE_CHECKING
 import click
 from msgspec.structs import replace
 
-from cube.cli.commands.jobs.plan_lose import plan_any_loss, print_host, risk_lines
+from cube.cli.commands.jobs.plan_lose import (
+    describe_project,
+    plan_any_loss,
+    print_host,
+    read_projects,
+    risk_lines,
+)
 from cube.cli.commands.jobs.run_submission import review, submission_of
 from cube.cli.commands.nodes.drain_volumes import print_volume_plan
 from cube.cli.context import Settings, command
@@ -38,7 +44,7 @@ from cube.model.views.dry_runs import (
     MoveView,
     NodePlanView,
 )
-from cube.model.views.forecast import HostForecastView
+from cube.model.views.forecast import STAYS_UP, HostForecastView
 from cube.model.views.jobs import JobView
 
 if TYPE_CHECKING:
@@ -178,7 +184,7 @@ def _show(
         out(f"note: {found.cut}")
     if found.fails:
         out(f"the rollout would fail: {clean(found.fails)}")
-    for line in risk_lines(found.risks) if code != OK else ():
+    for line in risk_lines(found.risks if code != OK else (), found.projects):
         out(line)
     for other in found.others:
         out()
@@ -211,7 +217,11 @@ def _plan_node(settings: Settings, action: str, name: str, deadline: str) -> int
         if host is not None and (found.jobs or has_sites or not has_quorum or _stays_down(host)):
             if has_quorum:
                 out()
-            print_host(Style(settings), host)
+            affected = {job.job for job in host.jobs if job.outcome != STAYS_UP}
+            projects = read_projects(settings.client, affected)
+            print_host(Style(settings), host, projects)
+            for project in projects:
+                out(describe_project(project))
     if has_quorum and not found.fits:
         return UNPLACED
     is_cut = action == "lose" and bool(found.cut)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from cube.cli.context import Settings
 from cube.cli.exits import FAILED, OK, clean
@@ -17,10 +17,12 @@ from cube.model.views.forecast import (
     STAYS_UP,
     GroupForecastView,
     HostForecastView,
+    ProjectView,
 )
 
 NAMES_SHOWN_MAX = 20
 RISKS_SHOWN_MAX = 3
+PROJECTS_SHOWN_MAX = 5
 _COLORS = {STAYS_UP: "green", COMES_BACK: "yellow", STAYS_DOWN: "red"}
 
 
@@ -30,16 +32,22 @@ def plan_any_loss(settings: Settings) -> int:
     print_json_result(settings, found)
     if settings.output != "json":
         for host in found.hosts:
-            print_host(Style(settings), host)
+            print_host(Style(settings), host, found.projects)
             out()
+        for project in found.projects:
+            out(describe_project(project))
         out(clean(found.verdict))
         if found.unchecked:
             note(f"next: cube plan lose {found.unchecked[0]}")
     return OK if found.survives else FAILED
 
 
-def print_host(style: Style, host: HostForecastView) -> None:
-    """Print the fate of each job after the loss of the host, worst first."""
+def print_host(style: Style, host: HostForecastView, projects: Sequence[ProjectView]) -> None:
+    """Print the fate of each job after the loss of the host, worst first.
+
+    The fixes that the verdicts on `projects` give are left out.
+    """
+    given = {(one.job, one.fix) for one in projects}
 
     def line(outcome: str, text: str) -> None:
         label = f"{outcome.replace('_', ' '):<10}"
@@ -71,7 +79,7 @@ def print_host(style: Style, host: HostForecastView) -> None:
         for job, group in groups:
             if group.outcome == outcome and (outcome != STAYS_UP or group.reason):
                 line(outcome, describe_group(job, group))
-                if group.fix and group.fix != host.quorum_fix:
+                if group.fix not in ("", host.quorum_fix) and (job, group.fix) not in given:
                     out(f"{'':14}fix: {clean(group.fix)}")
     plain = [
         f"{job}/{one.group}" for job, one in groups if one.outcome == STAYS_UP and not one.reason
@@ -91,21 +99,51 @@ def describe_group(job: str, group: GroupForecastView) -> str:
     return f"{text}: {group.reason}" if group.reason else text
 
 
+def describe_project(project: ProjectView) -> str:
+    return _with_fix(project.verdict, project.fix)
+
+
+def _with_fix(text: str, fix: str) -> str:
+    return clean(f"{text}; fix: {fix}" if fix else text)
+
+
+def project_lines(projects: Sequence[ProjectView]) -> list[str]:
+    """Return the first few verdicts, beginning with the projects that are not protected."""
+    lines = [describe_project(one) for one in sorted(projects, key=lambda one: one.is_protected)]
+    more = ["run cube plan lose to see the rest"] if len(lines) > PROJECTS_SHOWN_MAX else []
+    return lines[:PROJECTS_SHOWN_MAX] + more
+
+
+def read_projects(client: Client, jobs: Collection[str]) -> list[ProjectView]:
+    """Return the verdicts on these jobs, unless the agent cannot give them."""
+    with contextlib.suppress(ClientError):
+        projects = client.forecast(is_brief=True).projects if jobs else ()
+        return [one for one in projects if one.job in jobs]
+    return []
+
+
 def print_verdict(client: Client) -> None:
-    """Print the forecast in one line, unless the agent cannot give it."""
+    """Print the forecast in a few lines, unless the agent cannot give it."""
     with contextlib.suppress(ClientError):
         found = client.forecast(is_brief=True)
         out(f"Forecast  {clean(found.verdict)}{'' if found.survives else ' (cube plan lose)'}")
+        for line in project_lines(found.projects):
+            out(f"{'':10}{line}")
 
 
 def note_risks(client: Client, job: str) -> None:
     """Say which of the job's groups would stay down if a host died, if the agent can tell."""
     with contextlib.suppress(ClientError):
-        for line in risk_lines(client.job_risks(job).hosts):
+        risks = client.job_risks(job)
+        for line in risk_lines(risks.hosts, risks.projects):
             note(line)
 
 
-def risk_lines(hosts: Sequence[HostForecastView]) -> list[str]:
+def risk_lines(
+    hosts: Sequence[HostForecastView], projects: Sequence[ProjectView] = ()
+) -> list[str]:
+    """Return the verdict on a job, after any risks that its fix does not remove."""
+    given = {one.fix for one in projects}
     lines = [
         clean(f"{job.job}: {one.reason}; fix: {one.fix}")
         for host in hosts
@@ -113,13 +151,11 @@ def risk_lines(hosts: Sequence[HostForecastView]) -> list[str]:
         for one in job.peers
     ]
     lines += [
-        clean(
-            f"if {host.node} dies, {job.job}/{one.group} stays down: {one.reason}; fix: {one.fix}"
-        )
+        _with_fix(f"if {host.node} dies, {job.job}/{one.group} stays down: {one.reason}", one.fix)
         for host in hosts
         for job in host.jobs
         for one in job.groups
-        if one.outcome == STAYS_DOWN
+        if one.outcome == STAYS_DOWN and one.fix not in given
     ]
     more = ["run cube plan lose to see the rest"] if len(lines) > RISKS_SHOWN_MAX else []
-    return lines[:RISKS_SHOWN_MAX] + more
+    return lines[:RISKS_SHOWN_MAX] + more + project_lines(projects)

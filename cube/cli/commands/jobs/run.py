@@ -27,7 +27,7 @@ from cube.cli.commands.jobs.run_submission import (
     submit,
 )
 from cube.cli.context import Settings, command
-from cube.cli.exits import INTERRUPTED, USAGE, CommandError
+from cube.cli.exits import INTERRUPTED, USAGE, CommandError, clean
 from cube.cli.explanations import print_explanations
 from cube.cli.files.job_files import (
     FORMATS,
@@ -163,7 +163,7 @@ def _prepare(
     for move in moves:
         from cube.cli.commands.volumes.progress import wait_for
 
-        note(f"moving {', '.join(move.volumes)} from {move.source} to {move.target}")
+        note(f"moving {clean(move.data)} from {move.source} to {move.target}")
         wait_for(settings, settings.client.move_volume(move.reference, move.target), move.tasks)
     return adopt
 

@@ -201,7 +201,7 @@ def ask_about_moves(
         return ()
     moves = client.prepare_job(new.data, new.content_type, project=new.project).moves
     lines = [
-        f"{', '.join(move.volumes)} will move from {move.source} to {move.target}"
+        f"{clean(move.data)} will move from {move.source} to {move.target}"
         + (f", which restarts {', '.join(move.tasks)}" if move.tasks else "")
         for move in moves
     ]

@@ -11,12 +11,13 @@ from collections.abc import Iterator, Mapping, Sequence
 import msgspec
 
 from cube.cli.backup_time import utc_time
+from cube.cli.commands.jobs.plan_lose import project_lines, read_projects
 from cube.cli.context import Settings, command
 from cube.cli.output import Style, age, note, out, raw, table
 from cube.client.client import Client
 from cube.client.errors import ApiProblem, ClientError
 from cube.model.storage.operations import STAGING_PREFIX
-from cube.model.units import format_size, plural
+from cube.model.units import format_size, listed, plural
 from cube.model.views.nodes import NodeView
 from cube.model.views.volumes import NodeVolumeView, SetAsideView, StandbyView, VolumeView
 
@@ -130,7 +131,10 @@ def volume_ls(settings: Settings) -> None:
             out(name)
         return
     style = Style(settings)
-    rows = [_row(style, volume, disks) for volume in volumes]
+    by_place: dict[tuple[str, str], list[VolumeView]] = {}
+    for volume in volumes:  # the API lists a volume once for each slot that mounts it
+        by_place.setdefault((volume.name, volume.node_id), []).append(volume)
+    rows = [_row(style, slots, disks) for slots in by_place.values()]
     rows += [_other_row(node, item, disks) for node, item in others]
     rows += [_set_aside_row(copy, disks) for copy in set_aside]
     if not rows:
@@ -203,7 +207,11 @@ def _size(disks: Mapping[str, Disk], node: str, engine_name: str) -> str:
     return "–" if size_bytes is None else format_size(size_bytes)
 
 
-def _row(style: Style, volume: VolumeView, disks: Mapping[str, Disk]) -> list[str]:
+def _row(style: Style, slots: Sequence[VolumeView], disks: Mapping[str, Disk]) -> list[str]:
+    volume = slots[0]
+    owner = f"{volume.job}.{volume.group}.{volume.slot}"
+    if len(slots) > 1:
+        owner = listed(sorted({one.job for one in slots}), SHOWN_MAX)
     where = volume.node_name
     if volume.lost:
         where += f" ({style.state('lost')})"
@@ -235,8 +243,8 @@ def _row(style: Style, volume: VolumeView, disks: Mapping[str, Disk]) -> list[st
     return [
         volume.name,
         where,
-        f"{volume.job}.{volume.group}.{volume.slot}",
-        ", ".join(volume.tasks[:SHOWN_MAX]) or "–",
+        owner,
+        listed([task for one in slots for task in one.tasks], SHOWN_MAX) or "–",
         "–" if volume.lost else _size(disks, volume.node_name, volume.engine_name),
         _standby_cell(style, volume.standby),
         backup,
@@ -297,13 +305,15 @@ def _print_advice(
 ) -> None:
     named = [volume for volume in volumes if not volume.name.startswith("/")]
     if len(named) < len(volumes):
-        note("not covered: host directories are not moved or backed up; use named volumes")
+        note("not covered: host directories are not moved or backed up; see cube volume import")
     if any(item.claims for item in others):
         note("not covered: volumes of groups that run on every node are not moved or backed up")
     failures = {volume.name: volume.backup_failure for volume in named if volume.backup_failure}
     for failure in list(failures.values())[:SHOWN_MAX]:
         note(f"{failure.what}: {failure.why}")
     for line in standby_notes(named)[:SHOWN_MAX]:
+        note(line)
+    for line in project_lines(read_projects(settings.client, {one.job for one in volumes})):
         note(line)
     if named and not settings.client.settings().volume_repository:
         note("backups are off. next: cube cluster settings volume_repository=ADDRESS")

@@ -186,7 +186,6 @@ async def test_plan_lose_without_a_node_lists_each_host_and_fails_if_a_job_stays
                 "",
                 "if n2 dies:",
                 "  comes back  blog/web after about 11s",
-                "              fix: to avoid downtime, set groups.web.count to 2",
                 "  stays up    shop/web, wiki/web",
                 "",
                 "wiki would stay down without n1; there is no quorum without n1",

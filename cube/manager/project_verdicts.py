@@ -1,0 +1,223 @@
+"""Sum up in one line whether a project's data survives the loss of a host, and what to change.
+
+A project counts as protected only if its volumes have failed over in the forecast's simulations.
+The texts name no other job, because an application's token may read them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+
+import msgspec
+from msgspec.structs import replace
+
+from cube.jobfile.read import parse_tree
+from cube.jobfile.render import render
+from cube.model.cluster import ClusterState, Job
+from cube.model.data_names import data_names
+from cube.model.derived import once_per_object
+from cube.model.errors import BadConfig
+from cube.model.failovers import is_gone, usable_copy
+from cube.model.ids import JobId, NodeId
+from cube.model.job import JobSpec, JobType, VolumeOptions
+from cube.model.levels import SINCE
+from cube.model.projects import parts_of
+from cube.model.replica_volumes import with_sharing
+from cube.model.storage.volumes import volumes_of
+from cube.model.units import exact_duration, listed
+from cube.model.views.forecast import STAYS_DOWN, JobForecastView, ProjectView
+from cube.model.volume_claims import NAMES_SHOWN_MAX
+from cube.model.volume_options import options_of_set
+from cube.model.volume_sets import VolumeSet, set_or_alone
+from cube.scheduler import project_plans
+
+ADVISED_LOSS_MS = 60_000
+_DEFAULTS = VolumeOptions()
+
+
+class Advice(msgspec.Struct, frozen=True):
+    """The edit that protects a project, or what is in its way, and the groups that it would cover.
+
+    `fix` is empty if the file needs no edit.
+    """
+
+    fix: str = ""
+    groups: frozenset[str] = frozenset()
+
+
+class Adviser:
+    """A cache of each job's advice, which all simulations of one forecast share."""
+
+    def __init__(self, state: ClusterState) -> None:
+        self._state = state
+        self._known: dict[JobId, Advice] = {}
+
+    def of(self, job: Job) -> Advice:
+        if job.id not in self._known:
+            self._known[job.id] = _advice(self._state, job)
+        return self._known[job.id]
+
+
+def _advice(state: ClusterState, job: Job) -> Advice:
+    if job.spec.type is not JobType.SERVICE:
+        return Advice()
+    newest = job.versions[-1]
+    spelling = job.spelling
+    spec = with_sharing(state, _advised(job.spec), newest.format, newest.checkout)
+    groups = frozenset(name for name, part in parts_of(spec).items() if not part.exemption)
+    steps = []
+    if not job.spec.max_loss_ms:
+        if obstacle := _obstacle(state, job, spec):
+            return Advice(obstacle, groups)
+        loss = exact_duration(ADVISED_LOSS_MS)
+        line = f"x-cube: {{max_loss: {loss}}}" if spelling.is_compose else f'max_loss = "{loss}"'
+        steps.append(f"add {line} at the top of {spelling.file}")
+    covered = {volume for name in groups for volume in volumes_of(spec.groups[name])}
+    if own := [one for one in covered if job.spec.volumes.get(one) != spec.volumes.get(one)]:
+        names = data_names(state, job, own)
+        steps.append(f"remove any standby, max_loss and failover_after from {names}")
+    return Advice(", and ".join(steps), groups)
+
+
+@once_per_object
+def _advised(spec: JobSpec) -> JobSpec:
+    """Return the spec with `max_loss`, and without the volumes' timers, which would override it."""
+    volumes = {
+        name: replace(
+            options, standby_ms=None, max_loss_ms=0, failover_after_ms=_DEFAULTS.failover_after_ms
+        )
+        for name, options in spec.volumes.items()
+        if options.standby_ms != 0 and not options.is_postgres
+    }
+    max_loss_ms = spec.max_loss_ms or ADVISED_LOSS_MS
+    return replace(spec, max_loss_ms=max_loss_ms, volumes=spec.volumes | volumes)
+
+
+def _obstacle(state: ClusterState, job: Job, spec: JobSpec) -> str:
+    """Return why a deploy of `spec` would be refused and what to do about it, or ""."""
+    spelling = job.spelling
+    key = spelling.path("max_loss")
+    if state.level < SINCE["JobSpec.max_loss_ms"]:
+        return f"finish upgrading the cluster, and then set {key}"
+    try:
+        parse_tree(render(spec), spelling)
+    except BadConfig as bad:
+        for error in bad.errors:
+            if error.path == "max_loss":
+                return f"{key} {error.problem}; {error.hint}"
+    refusal = project_plans.obstacle(state, spec, spelling)
+    return "; ".join(refusal) if refusal else ""
+
+
+def verdict(
+    real: ClusterState,
+    state: ClusterState,
+    job: Job,
+    adviser: Adviser,
+    fates: Mapping[str, JobForecastView],
+    failovers: Collection[tuple[NodeId, str]],
+) -> ProjectView | None:
+    """Return the verdict on a project, or None if it has no data or its hosts were not checked.
+
+    `state` is the one in which the hosts were lost, and may be ahead of `real`. `fates` has the
+    job's fate by the name of the lost host, and `failovers` the volumes that failed over.
+    """
+    if len(state.nodes) < 2 or not (sets := _data_sets(state, job)):
+        return None
+    advice = adviser.of(job)
+    automatic = [one for one in sets if options_of_set(state, one).is_automatic]
+    others = [one for one in sets if one not in automatic]
+
+    def unprotected(text: str, fix: str) -> ProjectView:
+        return ProjectView(job.name, False, f"{job.name} is not protected{text}", fix)
+
+    if exposed := [one for one in others if advice.groups & _groups(job, one)]:
+        fix = advice.fix or "set max_loss in every job that uses these volumes"
+        return unprotected(f": it stays down without {_places(state, job, exposed)}", fix)
+    if not automatic:
+        return None  # its data is not of the kind that max_loss covers
+    if away := [one for one in automatic if is_gone(state, one.node_id)]:
+        text = f" now: it is waiting for {_places(state, job, away)}"
+        return unprotected(text, f"cube why {job.name}")
+    if any(state.name_of_node(one.node_id) not in fates for one in automatic):
+        return None
+    left_out = {name for one in others for name in _groups(job, one)}
+    for node, fate in fates.items():
+        for group in fate.groups:
+            is_lost = group.outcome == STAYS_DOWN and not group.is_down_already
+            if is_lost and group.group not in left_out:
+                text = f" now: if {node} dies, {group.group} stays down: {group.reason}"
+                return unprotected(text, group.fix)
+    if stuck := [one for one in automatic if (one.node_id, one.names[0]) not in failovers]:
+        text = f" now: {_names(state, job, stuck)} would not fail over"
+        return unprotected(text, f"cube status {job.name}")
+    is_ready = all(_has_copy(real, state, one) for one in automatic)
+    status = "is protected" if is_ready else "will be protected once its standbys are ready"
+    if others:
+        status += f", except for {_names(state, job, others)}"
+    losses, fix = _losses(state, job, advice, automatic)
+    return ProjectView(job.name, not (fix or others), f"{job.name} {status}: {losses}", fix)
+
+
+def _losses(
+    state: ClusterState, job: Job, advice: Advice, sets: Sequence[VolumeSet]
+) -> tuple[str, str]:
+    """Say what a dead host costs, and how to make the remaining data agree if it would not."""
+    databases = [one for one in sets if options_of_set(state, one).is_postgres]
+    copied = [one for one in sets if one not in databases]
+    losses = [f"no commit in {_names(state, job, databases)}"] if databases else []
+    if copied:
+        loss = exact_duration(max(options_of_set(state, one).max_loss_ms for one in copied))
+        losses.append(f"at most {loss} of {_names(state, job, copied)}")
+    text = f"a dead host loses {', and '.join(losses)}"
+    joinable = [one for one in copied if advice.groups & _groups(job, one)]
+    if len(joinable) > 1:
+        is_apart = len({one.node_id for one in joinable}) > 1
+        why = "is on several hosts" if is_apart else "is not copied at one instant"
+        text += f"; this data {why}, so rows may outlive their files"
+        return text, project_plans.gathering_fix(state, job.spec) or advice.fix
+    if databases and copied:
+        text += (
+            "; rows may outlive their files until that host returns and you run "
+            f"cube volume salvage {job.name}"
+        )
+    return text, ""
+
+
+def _data_sets(state: ClusterState, job: Job) -> list[VolumeSet]:
+    """Return the sets that the job's tasks need, unless any node can get their files again."""
+    sets: dict[tuple[str, NodeId], VolumeSet] = {}
+    for record in state.volumes.get(job.id, {}).values():
+        group = job.spec.groups.get(record.group)
+        if group is None or record.slot >= group.count or job.spec.is_everywhere(group):
+            continue
+        is_mounted = not group.disposable if record.target else record.name in volumes_of(group)
+        if is_mounted and not state.storage.data_of(record.node_id, record.name).is_unchanged:
+            volume_set = set_or_alone(state, record.node_id, record.name)
+            sets[volume_set.names[0], record.node_id] = volume_set
+    return [sets[key] for key in sorted(sets)]
+
+
+def _has_copy(real: ClusterState, state: ClusterState, volume_set: VolumeSet) -> bool:
+    copy = usable_copy(real, volume_set)
+    return copy is not None and (copy.in_sync or not options_of_set(state, volume_set).is_postgres)
+
+
+def _groups(job: Job, volume_set: VolumeSet) -> set[str]:
+    return {group for job_id, group, _ in volume_set.slots if job_id == job.id}
+
+
+def _names(state: ClusterState, job: Job, sets: Iterable[VolumeSet]) -> str:
+    own = (record for one in sets for record in one.records if record.job_id == job.id)
+    changed = (one for one in own if not state.storage.data_of(one.node_id, one.name).is_unchanged)
+    return data_names(state, job, (record.name for record in changed))
+
+
+def _places(state: ClusterState, job: Job, sets: Sequence[VolumeSet]) -> str:
+    """List the sets by host, as in `n1 (images, ./data) or n2 (tables)`."""
+    by_host: dict[str, list[VolumeSet]] = {}
+    for one in sets:
+        host = one.records[0].lost_with or state.name_of_node(one.node_id)
+        by_host.setdefault(host, []).append(one)
+    *others, last = (f"{host} ({_names(state, job, by_host[host])})" for host in sorted(by_host))
+    return f"{listed(others, NAMES_SHOWN_MAX)} or {last}" if others else last

@@ -1,0 +1,152 @@
+"""Tests for the verdict on each project, and that its advice works when it is followed."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import yaml
+
+from cube.model.commands.storage import ReportVolumes, SeenVolume
+from cube.model.storage.operations import Contents
+from tests.fakes.served import served
+from tests.support.command_line import cube
+from tests.support.compose_cluster import LINE, ComposeCluster, Tree, service
+from tests.unit.api.test_api_forecast import three
+
+ADVICE = "add x-cube: {max_loss: 1m} at the top of the compose file"
+POSTGRES = service("postgres:17", "tables:/var/lib/postgresql/data")
+MARIADB = service("mariadb:11", "tables:/var/lib/mysql")
+WEB = service("web:1", "uploads:/uploads", "./var/my_data:/data", "./app.conf:/app.conf")
+MIGRATED = {"depends_on": {"migrate": {"condition": "service_completed_successfully"}}}
+
+
+@pytest.mark.parametrize(
+    "services",
+    [
+        {"web": WEB},
+        {"web": WEB | {"deploy": {"replicas": 2}}},
+        {"web": WEB | MIGRATED, "migrate": service("web:1", depends_on=["db"])},
+        {"web": WEB | {"pre_start": [{"command": "migrate"}]}},
+    ],
+    ids=["plain", "replicas", "migration", "hook"],
+)
+def test_new_project_is_advised_the_line_which_then_protects_it(services: Tree) -> None:
+    services = services | {"db": MARIADB}
+    [before] = ComposeCluster().preview(services).projects
+    assert (before.is_protected, before.fix) == (False, ADVICE)
+    [after] = ComposeCluster().preview(services, **LINE).projects
+    assert after.verdict == (
+        "shop will be protected once its standbys are ready: "
+        "a dead host loses at most 1m of tables, uploads, ./var/my_data"
+    )
+
+
+def test_project_is_protected_only_while_its_standbys_could_take_over() -> None:
+    cluster = ComposeCluster()
+    cluster.deploy({"web": WEB, "db": POSTGRES}, **LINE)
+    assert "is not protected now" in cluster.forecast().projects[0].verdict
+    cluster.fill_standbys()
+    [project] = cluster.forecast().projects
+    assert project.is_protected
+    assert project.verdict.startswith("shop is protected: a dead host loses no commit in tables,")
+    assert "rows may outlive their files" in project.verdict
+    cluster.now_ms += 61_000
+    assert "more than max_loss behind" in cluster.forecast().projects[0].verdict
+    cluster.down(cluster.hosts()[0])
+    assert "it is waiting for" in cluster.forecast().projects[0].verdict
+
+
+def test_verdict_names_the_moves_for_data_on_several_hosts() -> None:
+    cluster = ComposeCluster()
+    cluster.deploy({"web": WEB, "db": MARIADB})
+    [project] = cluster.preview({"web": WEB, "db": MARIADB}, **LINE).projects
+    assert "is on several hosts, so rows may outlive their files" in project.verdict
+    assert project.fix.endswith(f"cube volume move shop_tables {cluster.hosts()[0]}")
+
+
+@pytest.mark.parametrize(
+    ("nodes", "more", "words"),
+    [
+        ("ab", {}, "needs 3 nodes"),
+        ("abc", {"deploy": {"placement": {"constraints": ["node.hostname == a"]}}}, "two hosts"),
+        ("abc", {"deploy": {"replicas": 0}, "volumes": ["/srv/a:/a"]}, "cube volume import"),
+        ("abc", {"deploy": {"replicas": 0}, "volumes": ["/run/docker.sock:/s"]}, "socket"),
+    ],
+)
+def test_line_that_would_be_refused_is_not_advised(nodes: str, more: Tree, words: str) -> None:
+    [project] = ComposeCluster(nodes).preview({"web": WEB, "db": MARIADB | more}).projects
+    assert words in project.fix
+    assert ADVICE not in project.fix
+
+
+@pytest.mark.parametrize("options", [{"standby": "5m"}, {"standby": "1m", "max_loss": "5m"}])
+def test_advice_removes_the_options_that_would_override_the_line(options: Tree) -> None:
+    volumes = {"tables": {"x-cube": options}}
+    [project] = ComposeCluster().preview({"web": WEB, "db": MARIADB}, volumes=volumes).projects
+    assert project.fix.startswith(f"{ADVICE}, and remove any standby")
+    assert project.fix.endswith("from tables")
+
+
+def test_verdict_names_the_data_that_has_opted_out() -> None:
+    volumes = {"tables": {"x-cube": {"standby": "off"}}}
+    found = ComposeCluster().preview({"web": WEB, "db": MARIADB}, volumes=volumes, **LINE)
+    assert ", except for tables: " in found.projects[0].verdict
+
+
+def test_cache_without_data_gets_no_verdict_and_no_second_replica() -> None:
+    found = ComposeCluster().preview({"cache": service("redis:7", ports=["6379:6379"])})
+    [group] = found.hosts[0].jobs[0].groups
+    assert (found.projects, group.outcome, group.fix) == ((), "comes_back", "")
+
+
+def write(directory: Path, web: Tree, top: Tree) -> str:
+    tree = {"name": "shop", "services": {"web": web}, "volumes": {"uploads": {}}, **top}
+    (directory / "app.conf").write_text("settings")
+    (directory / "compose.yaml").write_text(yaml.safe_dump(tree))
+    return str(directory / "compose.yaml")
+
+
+async def test_each_command_gives_the_advice_once(tmp_path: Path) -> None:
+    file = write(tmp_path, WEB | {"deploy": {"replicas": 2}}, {})
+    async with served(three()) as api:
+        results = [await cube(api, "plan", file), await cube(api, "run", "--detach", file)]
+        api.world.assign("shop", "web", [0, 1], "n1")
+        for words in ("plan lose", "plan lose n1", "status", "status shop", "volume ls"):
+            results.append(await cube(api, words))
+    for result in results:
+        assert (result.out + result.err).count(ADVICE) == 1, result
+        assert "./var/my_data)" in result.out + result.err
+    assert results[-1].out.count("shop_uploads") == 1
+
+
+async def test_leases_are_explained_only_when_the_line_is_added(tmp_path: Path) -> None:
+    async with served(three()) as api:
+        for image, top, count in (("a", {}, 0), ("a", LINE, 1), ("b", LINE, 0)):
+            file = write(tmp_path, WEB | {"image": image}, top)
+            result = await cube(api, "run", "--detach", file)
+            assert (result.code, result.err.count("cut off")) == (0, count), result
+
+
+@pytest.mark.parametrize(("is_unchanged", "code"), [(True, 0), (False, 2)])
+async def test_adding_ro_asks_only_if_the_file_was_changed(
+    is_unchanged: bool, code: int, tmp_path: Path
+) -> None:
+    name = "shop.app.conf.cube-file"
+    async with served(three()) as api:
+        await cube(api, "run", "--detach", write(tmp_path, service("a", "./app.conf:/a"), {}))
+        api.world.assign("shop", "web", [0], "n1")
+        seen = SeenVolume(name, name, Contents.FILLED, is_unchanged=is_unchanged)
+        api.world.do(ReportVolumes(api.world.state.node_names["n1"], seen=(seen,)))
+        file = write(tmp_path, service("a", "./app.conf:/a:ro"), {})
+        assert (await cube(api, "run", "--detach", file)).code == code
+
+
+async def test_directory_that_becomes_a_named_volume_can_keep_its_data(tmp_path: Path) -> None:
+    async with served(three()) as api:
+        await cube(api, "run", "--detach", write(tmp_path, service("a", "./data:/a"), {}))
+        named = service("a", "uploads:/a")
+        refused = await cube(api, "run", "--detach", write(tmp_path, named, {}))
+        assert (refused.code, "`name: shop.data`" in refused.err) == (2, True)
+        file = write(tmp_path, named, {"volumes": {"uploads": {"name": "shop.data"}}})
+        assert (await cube(api, "run", "--detach", file)).code == 0
