@@ -12,12 +12,20 @@ from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.data_names import data_names, is_project_path, written_name
 from cube.model.ids import JobId
 from cube.model.job import JobSpec
+from cube.model.leases import project_loss_ms, with_project_lease
 from cube.model.lifecycle import NodeStatus
-from cube.model.projects import Exemption, Part, distinct_parts, parts_of, streamed_volume
+from cube.model.projects import (
+    Exemption,
+    Part,
+    distinct_parts,
+    is_joined,
+    parts_of,
+    streamed_volume,
+)
 from cube.model.spelling import Spelling
 from cube.model.standby_rules import FAILOVER_NODES_MIN, database_problem, has_two_hosts
 from cube.model.storage.copies import copied_volumes
-from cube.model.units import listed
+from cube.model.units import exact_duration, listed
 from cube.model.views.dry_runs import NeededMove
 from cube.model.volume_claims import NAMES_SHOWN_MAX, volume_reference
 from cube.model.volume_sets import jobs_of_set, tasks_of_set
@@ -121,11 +129,14 @@ def gathering_fix(state: ClusterState, spec: JobSpec) -> str:
 
 
 def warnings(state: ClusterState, spec: JobSpec, spelling: Spelling) -> list[str]:
-    """Return `path: message` lines about the data for which the promise does not hold."""
+    """Return `path: message` lines about the limits of the promise, and its cost if it is new."""
     if not spec.max_loss_ms:
         return []
     job = _as_submitted(state, spec)
     lines = [line for part in distinct_parts(spec) for line in _about_part(job, part, spelling)]
+    known = state.job_named(spec.name)
+    if known is None or known.spec.max_loss_ms != spec.max_loss_ms:
+        lines += _about_leases(job)
     sets = joined_sets(state, job)
     others = {other.name: other for one in sets for other in jobs_of_set(state, one)}
     lines += [
@@ -134,6 +145,19 @@ def warnings(state: ClusterState, spec: JobSpec, spelling: Spelling) -> list[str
         if name != spec.name and not other.spec.fails_over
     ]
     return [f"{spelling.path('max_loss')}: {line}" for line in lines]
+
+
+def _about_leases(job: Job) -> Iterator[str]:
+    groups = [group for name, group in job.spec.groups.items() if is_joined(job, name)]
+    if not groups:
+        return
+    lease = exact_duration(min(with_project_lease(group).lost_after_ms for group in groups))
+    dead, cut_off = map(exact_duration, project_loss_ms(job.spec))
+    but = " other than PostgreSQL" * any(streamed_volume(job, name) for name in job.spec.groups)
+    yield (
+        f"to rule out two writers, services with data{but} stop after {lease} without a leader; they "
+        f"lose at most {dead} if their host dies, and {cut_off} if it is cut off but still has visitors"
+    )
 
 
 def _about_part(job: Job, part: Part, spelling: Spelling) -> Iterator[str]:

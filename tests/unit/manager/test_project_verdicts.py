@@ -112,8 +112,8 @@ async def test_each_command_gives_the_advice_once(tmp_path: Path) -> None:
     async with served(three()) as api:
         results = [await cube(api, "plan", file), await cube(api, "run", "--detach", file)]
         api.world.assign("shop", "web", [0, 1], "n1")
-        for words in ("plan lose", "plan lose n1", "status", "status shop", "volume ls"):
-            results.append(await cube(api, words))
+        commands = ("plan lose", "plan lose n1", "status", "status shop", "volume ls")
+        results += [await cube(api, words) for words in commands]
     for result in results:
         assert (result.out + result.err).count(ADVICE) == 1, result
         assert "./var/my_data)" in result.out + result.err

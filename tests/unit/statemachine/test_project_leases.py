@@ -137,7 +137,9 @@ def test_forecast_of_a_planned_job_assumes_the_leases(is_running: bool) -> None:
         cluster.running(wiki(0), "a")
     voters = frozenset(node.facts.member for node in cluster.state.nodes.values())
     submit = c.SubmitJob(wiki(), JobId("new"))
-    hosts = forecast_job(cluster.state, cluster.now_ms, Surroundings(voters=voters), "wiki", submit)
+    hosts = forecast_job(
+        cluster.state, cluster.now_ms, Surroundings(voters=voters), "wiki", submit
+    ).hosts
     assert {found.outcome for host in hosts for found in host.jobs} - {"stays_up"} == {"fails_over"}
 
 
