@@ -9,7 +9,7 @@ import msgspec
 from cube.model.checkouts import Checkout
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId, TaskId
-from cube.model.job import DockerOptions, MountSpec, Protocol, Ulimit
+from cube.model.job import CheckSpec, DockerOptions, MountSpec, Protocol, Ulimit
 from cube.model.lifecycle import Health
 from cube.model.reasons import TaskReason
 from cube.model.storage.operations import Contents
@@ -247,6 +247,7 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True):
     finished_at_ms: int = 0
     health: Health = Health.NONE
     health_message: str = ""
+    image_check: CheckSpec | None = None  # the check that `health` comes from
     image_port: int = 0  # the lowest TCP port that a running container exposes
 
 

@@ -299,22 +299,25 @@ def active_backups(state: ClusterState, node_id: NodeId) -> list[tuple[VolumeOpe
 
 def may_freeze(state: ClusterState, task: Task) -> bool:
     """Return True if a running backup or a standby may freeze the task."""
-    storage = state.storage
-    job = state.jobs.get(task.job_id)
-    backed_up = {
-        name
-        for operation in storage.active()
-        if (operation.request.kind, operation.request.source)
-        == (OperationKind.BACKUP, task.node_id)
-        for name in operation.request.names
-    }
-    if job is None or not (backed_up or storage.standbys):
-        return False
-    return any(
-        name in backed_up or ((one := storage.standby_of(task.node_id, name)) and not one.stream)
-        for volume_set in sets_of_task(state, task)
-        for name in volume_set.names
-    )
+    backed_up = (volume_set.names[0] for _, volume_set in active_backups(state, task.node_id))
+    return has_rounds(state, task) or any(name in _frozen_with(state, task) for name in backed_up)
+
+
+def has_rounds(state: ClusterState, task: Task) -> bool:
+    """Return True if the rounds of a standby freeze the task."""
+    names = _frozen_with(state, task) if state.storage.standbys else ()
+    standbys = (state.storage.standby_of(task.node_id, name) for name in names)
+    return any(standby and not standby.stream for standby in standbys)
+
+
+def _frozen_with(state: ClusterState, task: Task) -> set[str]:
+    """Return the volumes of the task's sets."""
+    if (job := state.jobs.get(task.job_id)) is None:
+        return set()
+    by_use = _set_index(state.volumes, state.jobs).by_use(task.node_id)
+    uses: list[str | SlotKey] = [(job.volumes_id, task.group, task.slot), *mounted_by(state, task)]
+    sets = {found.names[0]: found for use in uses if (found := by_use.get(use))}
+    return {name for volume_set in sets.values() for name in volume_set.names}
 
 
 def have_stopped(state: ClusterState, volume_set: VolumeSet) -> bool:

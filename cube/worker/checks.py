@@ -21,6 +21,7 @@ from cube.ports.driver import Driver
 from cube.ports.prober import Prober
 from cube.worker.core.inputs import ProbeResult
 from cube.worker.core.instructions import Probe
+from cube.worker.frozen_tasks import when_thawed
 
 MESSAGE_CHARS_MAX = 200  # maximum length of a check's output in a task's message
 # Number of recent results to keep. This is enough for 400 tasks with ten checks each, and takes
@@ -119,7 +120,10 @@ async def _is_paused(probe: Probe, driver: Driver) -> bool:
 async def _execute(probe: Probe, driver: Driver) -> ProbeResult:
     check = probe.check
     try:
-        result = await driver.execute(probe.task_id, probe.attempt, check.command, check.timeout_ms)
+        # A check that skipped its turn could meet the next round too, if their intervals are equal.
+        result = await when_thawed(
+            lambda: driver.execute(probe.task_id, probe.attempt, check.command, check.timeout_ms)
+        )
     except DriverFailed as failure:
         is_healthy = False if failure.code in _FAILING_CODES else None
         return ProbeResult(probe.token, is_healthy, failure.message)

@@ -23,14 +23,14 @@ from cube.model.job import CheckType, JobType
 from cube.model.launch import LeasedAttempt, Observation, lease_expired
 from cube.model.listening import awaited_ports
 from cube.model.projects import asks_for_stream
-from cube.model.restarts import SHUTDOWN_HOLD, Shutdown
+from cube.model.restarts import SHUTDOWN_HOLD
 from cube.model.security.apps import NameKind, owner_of
 from cube.model.storage.operations import OperationStep
 from cube.model.storage.state import Storage
 from cube.model.storage.volumes import volumes_of
 from cube.model.task import Task
 from cube.model.volume_contents import launch_copies, preceded_by, resumed_by
-from cube.model.volume_sets import may_freeze
+from cube.model.volume_sets import has_rounds, may_freeze
 from cube.ports.clock import Clock
 from cube.ports.driver import Driver
 from cube.ports.host_ports import HostPorts
@@ -162,7 +162,7 @@ class WorkerLoop:
         self.on_checked = on_checked
         # (sent_ms, index) of a pending lease, which takes effect when the state reaches that index
         self._lease: tuple[int, int] | None = None
-        self._last_queued: tuple[list[Task], bool, Storage, Shutdown | None, int] | None = None
+        self._last_queued: tuple[list[Task], bool, Storage, object] | None = None
         self._projects = Projects()
         self._seen_index = 0  # of the newest state that the assignments were compared with
         self._lease_report: asyncio.Task[None] | None = None
@@ -292,6 +292,8 @@ class WorkerLoop:
         node = state.nodes.get(self._node_id)
         last_queued = self._last_queued
         shutdown = None if node is None else node.shutdown
+        own = (standby for standby in state.storage.standbys if standby.source == self._node_id)
+        others = shutdown, state.level, [standby.names for standby in own if not standby.stream]
         last_projects, self._projects = self._projects, projects_of(state, tasks)
         self._seen_index = state.index
         if (
@@ -299,10 +301,10 @@ class WorkerLoop:
             or self._projects != last_projects
             or is_caught_up != last_queued[1]
             or not state.storage.differs_only_in_standbys(last_queued[2])
-            or (shutdown, state.level) != last_queued[3:]
+            or others != last_queued[3]
             or not are_same(tasks, last_queued[0])
         ):
-            self._last_queued = (tasks, is_caught_up, state.storage, shutdown, state.level)
+            self._last_queued = (tasks, is_caught_up, state.storage, others)
             is_waiting = self._newest is not None
             self._newest = assignments_of(state, tasks, self._node_id, is_caught_up, self._cut_off)
             if not is_waiting:
@@ -744,7 +746,18 @@ def _assigned_task(state: ClusterState, task: Task) -> i.AssignedTask:
     is_updating = job is not None and job.awaits_first_health(task)
     address = "" if group is None else site_address(state, task, group, job_type)
     return i.AssignedTask(
-        task, group, job_type, uses, digest, copies, stays, waits, is_database, is_updating, address
+        task,
+        group,
+        job_type,
+        uses,
+        digest,
+        copies,
+        stays,
+        waits,
+        is_database,
+        is_updating,
+        address,
+        has_rounds(state, task),
     )
 
 

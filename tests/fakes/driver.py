@@ -31,6 +31,7 @@ import msgspec
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.images.references import ImagePulled, ImageSeen, pinned
+from cube.model.job import CheckSpec, CheckType, OnCheckFailure
 from cube.model.last_lines import last_lines
 from cube.model.launch import (
     END_OF_PAST,
@@ -43,6 +44,7 @@ from cube.model.launch import (
     TaskStats,
 )
 from cube.model.lifecycle import Health
+from cube.model.reasons import IMAGE_CHECK
 from cube.model.sessions import ExecOrder
 from cube.ports.clock import Clock
 from tests.fakes.images import FakeImages
@@ -284,6 +286,9 @@ class FakeDriver:
                 handle=str(host.next_handle),
                 started_at_ms=now_ms,
                 health=Health.UNKNOWN if launch.env.get("FAKE_HEALTHCHECK") == "1" else Health.NONE,
+                image_check=CheckSpec(
+                    IMAGE_CHECK, CheckType.EXEC, on_failure=OnCheckFailure.IGNORE
+                ),
                 image_port=int(launch.env.get("FAKE_IMAGE_PORT", "0")),
             ),
         )

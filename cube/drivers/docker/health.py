@@ -7,13 +7,17 @@ from collections.abc import Mapping
 from datetime import datetime
 from typing import Any
 
+from cube.model.job import CheckSpec, CheckType, OnCheckFailure
 from cube.model.launch import Observation, RunState
 from cube.model.lifecycle import Health
+from cube.model.reasons import IMAGE_CHECK
 
 # how much of the health check's command to show in a message; enough to recognize it
 COMMAND_CHARS_MAX = 80
 OUTPUT_CHARS_MAX = 200  # how much of the health check's output to include in the message
 RETRIES_DEFAULT = 3  # the engine's default for the failed checks that make a container unhealthy
+DURATION_MS_DEFAULT = 30_000  # the engine's default for the interval and the timeout
+INTERVAL_MS_MIN = 1_000
 
 ContainerStatus = tuple[bool, Health]  # a container's (is_running, health) pair
 
@@ -33,6 +37,30 @@ def container_status(seen: Observation) -> ContainerStatus:
 def listed_health(listed: Mapping[str, Any]) -> Health:
     found = _LISTED.search(listed.get("Status") or "")
     return _HEALTH_BY_STATUS[found[1]] if found else Health.NONE
+
+
+def check_of(inspected: Mapping[str, Any]) -> CheckSpec | None:
+    """Return a container's HEALTHCHECK as a check that Cube can run, or None if it has none."""
+    config = inspected.get("Config") or {}
+    check = config.get("Healthcheck") or {}
+    kind, *command = check.get("Test") or [""]
+    if kind not in ("CMD", "CMD-SHELL") or not command:
+        return None
+    shell = (config.get("Shell") or ["/bin/sh", "-c"]) if kind == "CMD-SHELL" else []
+
+    def duration_ms(key: str) -> int:
+        return max(0, int(check.get(key) or 0) // 1_000_000)
+
+    return CheckSpec(
+        IMAGE_CHECK,
+        CheckType.EXEC,
+        command=(*shell, *command),
+        interval_ms=max(duration_ms("Interval") or DURATION_MS_DEFAULT, INTERVAL_MS_MIN),
+        timeout_ms=duration_ms("Timeout") or DURATION_MS_DEFAULT,
+        start_period_ms=duration_ms("StartPeriod"),
+        unhealthy_after=check.get("Retries") or RETRIES_DEFAULT,
+        on_failure=OnCheckFailure.IGNORE,
+    )
 
 
 def health_of(inspected: Mapping[str, Any]) -> tuple[Health, str]:

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 import psutil
 
-from cube.drivers.docker.health import ContainerStatus, health_of, listed_health
+from cube.drivers.docker.health import ContainerStatus, check_of, health_of, listed_health
 from cube.drivers.docker.leases.reach import RESTART_MARK
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.launch import PAUSED, Launch, Observation, RunState
@@ -256,6 +256,7 @@ def observe(inspected: Raw, task_id: TaskId, attempt: int) -> Observation:
             started_at_ms=time_ms(state["StartedAt"]),
             health=health,
             health_message=health_message,
+            image_check=check_of(inspected),
             image_port=_lowest_port(inspected),
         )
     if status not in ("exited", "dead") or awaits_restart(inspected):

@@ -31,6 +31,7 @@ from cube.worker.core.endings import (
     settle,
 )
 from cube.worker.core.health import (
+    BY_ENGINE,
     LISTENING,
     POST_START,
     CheckState,
@@ -38,6 +39,7 @@ from cube.worker.core.health import (
     image_check,
     listening_check,
     overall,
+    taken_over,
     uses_image_check,
 )
 from cube.worker.core.inputs import CANCELLED, InstructionFailed, Listening, ProbeResult, SitePort
@@ -145,13 +147,13 @@ def apply_observation(local: LocalTask, observation: Observation, step: StepCont
         if observation.handle != local.view.handle:
             local.amend_status(handle=observation.handle)
         if uses_image_check(local.group, local.job_type) and not local.is_deaf:
-            _apply_image_health(local, observation)
+            _apply_image_health(local, observation, step.now_ms)
         return
     local.may_run = False
     conclude(local, cause_of(observation, local.group.memory_max_bytes), step)
 
 
-def _apply_image_health(local: LocalTask, observation: Observation) -> None:
+def _apply_image_health(local: LocalTask, observation: Observation, now_ms: int) -> None:
     """Update the task's health from the result of the image's built-in health check."""
     if observation.health is Health.NONE:
         if IMAGE_CHECK in local.checks:
@@ -159,6 +161,12 @@ def _apply_image_health(local: LocalTask, observation: Observation) -> None:
             report_health(local)
         return
     check = local.checks.setdefault(IMAGE_CHECK, image_check())
+    if check.token != BY_ENGINE:
+        return
+    if local.has_rounds and observation.image_check is not None:
+        local.checks[IMAGE_CHECK] = taken_over(check, observation.image_check, now_ms)
+        report_health(local)
+        return
     turned_bad = observation.health is Health.UNHEALTHY and check.status is not Health.UNHEALTHY
     # A restarted Docker engine reports the health as UNKNOWN while it resumes its health checks.
     if observation.health is not Health.UNKNOWN:

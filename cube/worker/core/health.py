@@ -178,6 +178,16 @@ def image_check() -> CheckState:
     return CheckState(spec, due_ms=0, grace_until_ms=0, token=BY_ENGINE)
 
 
+def taken_over(check: CheckState, spec: CheckSpec, now_ms: int) -> CheckState:
+    """Return the state with which Cube runs an image's HEALTHCHECK instead of the engine.
+
+    The engine restarts the interval after every freeze, so it may never check between two rounds.
+    """
+    if check.status is Health.UNKNOWN:
+        return _fresh(spec, now_ms)
+    return msgspec.structs.replace(check, spec=spec, token=0, due_ms=now_ms)
+
+
 def overall(checks: dict[str, CheckState]) -> Health:
     """Return the worst status among the checks, or NONE if there are no checks.
 

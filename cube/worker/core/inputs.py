@@ -32,6 +32,7 @@ class AssignedTask(msgspec.Struct, frozen=True):
     # whether an update is waiting for it to become healthy for the first time
     is_updating: bool = False
     site_address: str = ""  # where the proxy connects to it; empty if it serves no site
+    has_rounds: bool = False  # whether a standby's rounds freeze it
 
 
 class Assignments(msgspec.Struct, frozen=True, kw_only=True):

@@ -23,7 +23,7 @@ from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.job import RESTARTS_UNLIMITED, DriverName
 from cube.model.launch import Observation, RunState
 from cube.model.lifecycle import TaskState
-from cube.model.reasons import TaskReason
+from cube.model.reasons import IMAGE_CHECK, TaskReason
 from cube.model.task import Task
 from cube.worker.core import inputs as i
 from cube.worker.core import time_limits
@@ -246,6 +246,10 @@ class Worker:
             local.copies = item.copies
             local.awaits_ports = item.awaits_ports
             local.site_address = item.site_address
+            if item.has_rounds and not local.has_rounds and IMAGE_CHECK in local.checks:
+                local.is_hinted = True  # the inspection finds the check's command
+                self._touch(local.id)
+            local.has_rounds = item.has_rounds
             if local.task is not item.task or local.group is not item.group:
                 self._on_changed(local, item)
         for task_id, local in self._tasks.items():
@@ -276,6 +280,7 @@ class Worker:
         local.is_last = item.is_last
         local.awaits_ports = item.awaits_ports
         local.is_database = item.is_database
+        local.has_rounds = item.has_rounds
         local.is_updating = item.is_updating
         local.site_address = item.site_address
         self._tasks[local.id] = local

@@ -117,6 +117,15 @@ async def test_pause_does_not_make_a_container_unhealthy(rig: DockerRig, image: 
     await until(is_healthy, rig.patience_s)
 
 
+async def test_image_check_can_be_run_by_the_agent(rig: DockerRig, image: str) -> None:
+    launch = shell(launch_from_image(rig, image), "sleep 600")
+    check = (await run(rig, launch)).image_check
+    assert check is not None
+    commands = (check.command, ("touch", "/well"), check.command)
+    results = [await rig.driver.execute(launch.task_id, 1, argv, 30_000) for argv in commands]
+    assert [result.exit_code == 0 for result in results] == [False, True, True]
+
+
 async def test_image_stop_signal_is_used_unless_job_overrides_it(
     rig: DockerRig, image: str
 ) -> None:

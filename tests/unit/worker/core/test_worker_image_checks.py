@@ -11,6 +11,7 @@ from cube.model import commands as c
 from cube.model.job import CheckSpec, JobType
 from cube.model.lifecycle import Health, TaskState
 from tests.fakes.worker_world import NODE, PORTS, World, in_world, tcp_check
+from tests.support.volume_operations import assign_standby, volumes
 
 S = TaskState
 CHECKED: dict[str, Any] = {"env": {"FAKE_HEALTHCHECK": "1"}}
@@ -55,6 +56,33 @@ def test_failed_image_healthcheck_marks_task_unhealthy_without_restart() -> None
         await world.restart_agent()
         world.host.set_health(NODE, id_, Health.HEALTHY)
         await world.until(lambda: world.task(id_).serving)
+
+    in_world(scenario)
+
+
+@pytest.mark.parametrize(
+    ("by_engine", "exit_code", "expected"),
+    [
+        (Health.UNKNOWN, "0", Health.HEALTHY),
+        (Health.UNHEALTHY, "0", Health.HEALTHY),
+        (Health.HEALTHY, "1", Health.UNHEALTHY),
+    ],
+)
+def test_agent_runs_image_healthcheck_once_rounds_can_starve_it(
+    by_engine: Health, exit_code: str, expected: Health
+) -> None:
+    async def scenario(world: World) -> None:
+        env = CHECKED["env"] | {"FAKE_EXEC_EXIT_CODE": exit_code}
+        [id_] = world.run(env=env, mounts=volumes("data"))
+        await world.until_state(id_, S.RUNNING)
+        world.host.set_health(NODE, id_, by_engine)
+        await world.pass_ms(120_000)
+        assert world.task(id_).health is by_engine
+        assign_standby(world.states, "a", "b")
+        for _ in range(2):
+            await world.pass_ms(120_000)
+            assert (world.task(id_).health, world.starts(id_)) == (expected, 1)
+            await world.restart_agent()
 
     in_world(scenario)
 
