@@ -27,6 +27,7 @@ from cube.model.diagnostics.volume_backups import (
 )
 from cube.model.diagnostics.volume_standbys import (
     describe_exposure,
+    describe_long_freezes,
     describe_loss,
     freeze_hint,
     remaining_names,
@@ -47,6 +48,7 @@ from cube.model.findings import (
     FailoverPossible,
     Finding,
     JobFinding,
+    MaxLossUnmet,
     NodeDown,
     NodeFinding,
     NodeSilent,
@@ -389,7 +391,16 @@ def _of_standbys(state: ClusterState, now_ms: int) -> Iterator[Finding]:
     for watched in watched_sets(state, now_ms):
         if not watched.is_used:
             continue
-        if outlook := describe_outlook(state, watched, now_ms):
+        if watched.forced_age_ms:
+            yield MaxLossUnmet(
+                watched.reference(state),
+                watched.volume_set.records[0].job,
+                detail=describe_long_freezes(state, watched),
+                is_hidden=not watched.awaits_budget(now_ms),
+            )
+        if watched.awaits_budget(now_ms):
+            yield StandbyBehind(watched.reference(state), is_hidden=True)
+        elif outlook := describe_outlook(state, watched, now_ms):
             begun = running_failover(state, watched)
             yield FailoverPossible(
                 watched.reference(state), begun.id if begun else "", detail=outlook

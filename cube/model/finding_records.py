@@ -32,6 +32,7 @@ class FindingCode(enum.StrEnum):
     TASKS_WAITING = "tasks_waiting"
     OUT_OF_MEMORY = "out_of_memory"
     STANDBY_BEHIND = "standby_behind"
+    MAX_LOSS_UNMET = "max_loss_unmet"
     BACKUP_FAILED = "backup_failed"
     BACKUP_LATE = "backup_late"
     SITE_AT_RISK = "site_at_risk"

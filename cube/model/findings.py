@@ -381,6 +381,20 @@ class StandbyBehind(VolumeFinding, frozen=True):
         return "cube volume ls"
 
 
+class MaxLossUnmet(VolumeFinding, frozen=True):
+    """Rounds freeze a job for so long that they cannot run as often as its `max_loss` needs."""
+
+    code = FindingCode.MAX_LOSS_UNMET
+    stored = {"name": "job"}
+    job: str = ""
+
+    def summary(self) -> str:
+        return f"{self.job} cannot keep its max_loss"
+
+    def command(self) -> str:
+        return "cube volume ls"
+
+
 class BackupFinding(VolumeFinding, frozen=True):
     outcome: ClassVar[str]
 

@@ -46,8 +46,10 @@ SINCE: dict[str, int] = {
     "FailureCode.REFUSED": 6,
     "FailureCode.ROWS_DIFFER": 6,
     "FailureCode.TASK_FAILED": 6,
+    "FindingCode.MAX_LOSS_UNMET": 6,
     "FindingCode.ROLLOUT_PAUSED": 6,
     "FindingCode.SITE_FAILING": 6,
+    "Freezes": 6,
     "GroupSpec.shares_volumes": 6,
     "HistoryEntry.cause": 6,
     "Job.databases": 6,
@@ -73,6 +75,7 @@ SINCE: dict[str, int] = {
     "SetAsideCopy.job_id": 6,
     "SetAsideCopy.job_version": 6,
     "SiteReport": 6,
+    "Standby.freezes": 6,
     "StartVolumeOperation.may_upgrade": 6,
     "Stream.fault": 6,
     "Stream.fault_since_ms": 6,
@@ -95,6 +98,8 @@ SINCE: dict[str, int] = {
 }
 BESIDE_LEVEL = SINCE["Database.beside"]
 CHECKOUT_LEVEL = SINCE["Checkout"]
+FREEZES_LEVEL = SINCE["Freezes"]
+EXTEND_LEVEL = 6  # from then on, a standby keeps its Docker volumes when its set grows
 LOCK_OUT_LEVEL = SINCE["LockOut"]
 NAMES_LEVEL = 6  # from then on, an anonymous volume's name is claimed like any other
 

@@ -25,8 +25,11 @@ class StandbyTransfer(Protocol):
     and have stopped writing when they raise or are cancelled. The next round may follow any failure.
     """
 
-    async def prepare(self, copy_id: str) -> None:
-        """Check the free space on both nodes, and do the work that needs no freeze."""
+    async def prepare(self, copy_id: str) -> RoundResult | None:
+        """Check the free space on both nodes, and do the work that needs no freeze.
+
+        A result ends the round: the copy already equals the volumes as of the start of this call.
+        """
         ...
 
     async def fill(self, copy_id: str) -> RoundResult:

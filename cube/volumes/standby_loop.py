@@ -26,7 +26,6 @@ from cube.model.images.references import REFERENCE_CHARS_MAX
 from cube.model.outcome import Done
 from cube.model.storage.operations import DETAIL_CHARS_MAX, FailureCode, VolumeFailure, engine_name
 from cube.model.storage.standbys import RecordStandbyRound, Standby, StandbyCopy
-from cube.model.volume_options import options_of_set
 from cube.model.volume_sets import standby_owner, tasks_of_set
 from cube.ports.clock import Clock
 from cube.ports.standbys import StandbyTransfer
@@ -149,12 +148,15 @@ class StandbyLoop:
 
     def _reconcile(self, state: ClusterState, group: asyncio.TaskGroup) -> None:
         own = [one for one in state.storage.standbys if one.target == self._node_id]
-        # A standby keeps its id when it loses a volume, but its transfer must then be replaced.
+        # A standby keeps its id when its volumes change, but its transfer must then be replaced.
         earlier, self._names = self._names, {one.id: one.names for one in own}
         wanted = [one.id for one in own if rounds.may_run(state, one)]
         self._tasks = {id_: task for id_, task in self._tasks.items() if not task.done()}
         self._stopping.intersection_update(self._tasks)
         self._paces = {one.id: self._paces.get(one.id) or _Pace() for one in own}
+        for id_, names in self._names.items():
+            if not set(names).issubset(earlier.get(id_, ())):
+                self._paces[id_].ended_ms = None  # its copy cannot take over until the next round
         for id_, task in self._tasks.items():
             is_outdated = id_ not in wanted or earlier.get(id_) != self._names[id_]
             if is_outdated and id_ not in self._stopping:
@@ -208,15 +210,7 @@ class StandbyLoop:
             return POLL_S
         if pace.ended_ms is None or pace.requests:
             return 0
-        options = options_of_set(state, volume_set)
-        gap_ms = rounds.round_gap_ms(
-            standby,
-            interval_ms=options.standby_ms or 0,
-            pause_max_ms=options.pause_max_ms,
-            took_ms=pace.took_ms,
-        )
-        if rounds.is_last_round_due(state, standby):
-            gap_ms = 0 if standby.failure is None else rounds.RETRY_MS_MIN
+        gap_ms = rounds.round_gap_ms(state, volume_set, standby, pace.took_ms)
         return (pace.ended_ms + gap_ms - self._clock.monotonic_ms()) / 1000
 
     async def _run_round(
@@ -255,12 +249,10 @@ class StandbyLoop:
         for name in standby.names:
             app = app_of_volume(self._states.state, name)
             await self._disk().create(engine_name(name, copy_id), app)
-        await transfer.prepare(copy_id)
-        began_ms = self._clock.monotonic_ms()
-        # This node's idea of cluster time may be ahead. The state machine's limit is not enough,
-        # because it is too late by however long the record takes to reach the leader.
-        at_ms = min(self._clock.now_ms(), self._log_epoch_ms + began_ms)
-        result = await transfer.fill(copy_id)
+        began_ms, at_ms = self._read_clocks()
+        if (result := await transfer.prepare(copy_id)) is None:
+            began_ms, at_ms = self._read_clocks()
+            result = await transfer.fill(copy_id)
         if not result.size_bytes and rounds.must_have_files(self._states.state, standby):
             raise VolumeFailed(FailureCode.NO_DATA, standby.names[0])  # the home has lost its data
         copy = StandbyCopy(
@@ -273,6 +265,13 @@ class StandbyLoop:
         )
         age_ms = self._clock.monotonic_ms() - began_ms
         return RecordStandbyRound(id=standby.id, round=standby.round + 1, copy=copy, age_ms=age_ms)
+
+    def _read_clocks(self) -> tuple[int, int]:
+        """Return the monotonic time, and a cluster time that has certainly passed."""
+        monotonic_ms = self._clock.monotonic_ms()
+        # This node's idea of cluster time may be ahead. The state machine's limit is not enough,
+        # because it is too late by however long the record takes to reach the leader.
+        return monotonic_ms, min(self._clock.now_ms(), self._log_epoch_ms + monotonic_ms)
 
     async def _record(self, record: RecordStandbyRound) -> int | None:
         """Propose the record. Return its number if it is known to have been accepted."""

@@ -45,7 +45,7 @@ groups:
       - alert: CubeProblem
         expr: >-
           max by (cluster, subject)
-          (cube_problems{code!~"node_.*|backup_.*|standby_behind|failed_over|awaits_promotion"})
+          (cube_problems{code!~"node_.*|backup_.*|standby_behind|max_loss_unmet|failed_over|awaits_promotion"})
         for: 5m
         labels: {severity: warning}
         annotations:

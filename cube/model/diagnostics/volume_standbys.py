@@ -6,6 +6,7 @@ The command line, the dashboard and notifications all show these texts, so that 
 from __future__ import annotations
 
 import enum
+import math
 import re
 
 import msgspec
@@ -14,6 +15,7 @@ from cube.model.cluster import ClusterState
 from cube.model.data_names import is_project_path
 from cube.model.diagnostics.volume_failures import describe_round_failure, volumes_named
 from cube.model.failovers import is_gone, is_stranded, usable_copy
+from cube.model.freeze_budget import BUDGET_PERCENT, FROZEN_PERCENT_MAX, forced_age_ms, has_budget
 from cube.model.ids import NodeId
 from cube.model.job import VolumeOptions
 from cube.model.lifecycle import NodeStatus
@@ -60,6 +62,7 @@ class WatchedSet(msgspec.Struct, frozen=True, kw_only=True):
     home: str
     is_home_gone: bool  # see is_stranded
     is_used: bool  # False once its jobs have been removed
+    forced_age_ms: int  # see cube.model.freeze_budget
 
     @property
     def is_troubled(self) -> bool:
@@ -77,6 +80,12 @@ class WatchedSet(msgspec.Struct, frozen=True, kw_only=True):
     def is_unprotected(self) -> bool:
         """Return True if the set is a database whose commits should reach a standby, but may not."""
         return self.options.is_postgres and self.is_used and not self.in_sync
+
+    def awaits_budget(self, now_ms: int) -> bool:
+        """Return True if the standby is late only because long freezes keep its rounds apart."""
+        if self.copy is None or self.is_home_gone or self.status is not StandbyStatus.LATE:
+            return False
+        return max(0, now_ms - self.copy.at_ms) < 2 * self.forced_age_ms
 
     def reference(self, state: ClusterState) -> str:
         """Return the argument that names this set in a command."""
@@ -113,15 +122,17 @@ def watched_set(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> Watc
         volume_set=volume_set,
         options=options,
         standby=standby,
-        status=_status(state, standby, copy, options, now_ms, is_used=is_used),
+        status=_status(state, volume_set, standby, copy, options, now_ms, is_used=is_used),
         home=node_name(state, node_id, name),
         is_home_gone=is_stranded(state, volume_set),
         is_used=is_used,
+        forced_age_ms=0 if standby is None else forced_age_ms(state, volume_set, standby),
     )
 
 
 def _status(
     state: ClusterState,
+    volume_set: VolumeSet,
     standby: Standby | None,
     copy: StandbyCopy | None,
     options: VolumeOptions,
@@ -142,9 +153,13 @@ def _status(
     if standby.stream is not None:
         return _stream_status(state, standby, standby.stream, now_ms)
     late_ms = MISSED_ROUNDS_MAX * options.standby_ms
+    if has_budget(state, volume_set):
+        late_ms = options.max_loss_ms  # the user has not asked for any interval
     if copy is None:
         is_overdue = now_ms - standby.assigned_at_ms > late_ms or bool(standby.salvage_id)
         return StandbyStatus.NO_COPY if is_overdue else StandbyStatus.STARTING
+    if forced_age_ms(state, volume_set, standby):
+        return StandbyStatus.LATE
     is_late = now_ms - copy.at_ms > min(late_ms, options.max_loss_ms or late_ms)
     return StandbyStatus.LATE if is_late else StandbyStatus.OK
 
@@ -290,6 +305,8 @@ def describe_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> s
             f"its tasks can run only on {watched.home}'s host; add a node, free up resources "
             'on another node, or set standby to "off" for the volume (under x-cube in a compose file)'
         )
+    if watched.awaits_budget(now_ms):
+        return describe_long_freezes(state, watched)
     if standby.stream is not None:
         cause, hint = stream_cause(state, standby)
         return "; ".join(filter(None, (describe_exposure(state, watched) or cause, hint)))
@@ -323,6 +340,23 @@ def describe_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> s
         limit = format_duration(options.max_loss_ms)
         last += f", which is too old for an automatic failover (max_loss is {limit})"
     return f"{cause}; {last}; {hint}"
+
+
+def describe_long_freezes(state: ClusterState, watched: WatchedSet) -> str:
+    """Say why the set's rounds cannot keep its `max_loss`, and which value they could keep."""
+    assert watched.standby is not None
+    freezes = watched.standby.freezes
+    percent = BUDGET_PERCENT if has_budget(state, watched.volume_set) else FROZEN_PERCENT_MAX
+    longest_ms = max(freezes.recent_ms)
+    age_ms = math.ceil(watched.forced_age_ms / 1000) * 1000
+    minutes = math.ceil(max(1.5 * age_ms, longest_ms * 100 / percent + freezes.lag_ms) / 60_000)
+    return (
+        f"each copy freezes the tasks for up to {format_duration(longest_ms)}, and Cube freezes "
+        f"them for at most {percent}% of the time, so the standby gets {format_duration(age_ms)} "
+        "old, which is too old for an automatic failover; raise max_loss from "
+        f"{format_duration(watched.options.max_loss_ms)} to {minutes}m and deploy again, or shorten "
+        "the freezes (docs/reference/volumes.md#large-volumes)"
+    )
 
 
 def lacks_data(standby: Standby | None) -> bool:

@@ -53,10 +53,18 @@ class StandbyCopy(msgspec.Struct, frozen=True, kw_only=True):
         return max(self.at_ms, now_ms) if self.in_sync else self.at_ms
 
 
+class Freezes(msgspec.Struct, frozen=True, kw_only=True):
+    """What a standby's rounds have cost its tasks. See cube.model.freeze_budget."""
+
+    recent_ms: tuple[int, ...] = ()  # oldest first, with 0 for a round without a freeze
+    debt_ms: int = 0  # as of the good copy, and including its freeze
+    lag_ms: int = 0  # how old the good copy was when it arrived
+
+
 class Standby(msgspec.Struct, frozen=True, kw_only=True):
     """The standby of the volumes `names`, which are on the node `source`.
 
-    - `id`: random, and new with each AssignStandby.
+    - `id`: random, and new with each AssignStandby that does more than add volumes.
     - `source_copy_ids`: VolumeData.copy_id of each volume. A volume leaves `names` when its id
       changes or the volume is removed, and the standby ends with its last volume.
     - `round`: the number of the last recorded round, whether or not it succeeded.
@@ -84,6 +92,7 @@ class Standby(msgspec.Struct, frozen=True, kw_only=True):
     missing_image: str = ""
     image_differs: bool = False
     stream: Stream | None = None
+    freezes: Freezes = Freezes()
 
     @property
     def copy_ids(self) -> tuple[str, ...]:

@@ -55,6 +55,7 @@ DELAYS_MS = {
     FindingCode.TASKS_UNHEALTHY: 60_000,
     FindingCode.TASKS_WAITING: 60_000,
     FindingCode.STANDBY_BEHIND: 60_000,
+    FindingCode.MAX_LOSS_UNMET: 600_000,  # outlasts a few slow rounds, and those that clear it
     FindingCode.BACKUP_FAILED: 60_000,
     FindingCode.BACKUP_LATE: 60_000,
     FindingCode.DNS_FAILED: 60_000,

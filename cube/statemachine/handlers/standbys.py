@@ -11,8 +11,10 @@ from collections.abc import Collection, Iterable
 import msgspec
 
 from cube.model.cluster import TIME_OFF_MS
+from cube.model.freeze_budget import after_round, has_budget
 from cube.model.ids import NodeId
 from cube.model.images.references import REFERENCE_CHARS_MAX
+from cube.model.levels import EXTEND_LEVEL, FREEZES_LEVEL
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.standby_tasks import reusable_copies
@@ -41,7 +43,7 @@ from cube.model.storage.standbys import (
 from cube.model.storage.streams import Stream
 from cube.model.volume_contents import after_emptying, may_be_emptying
 from cube.model.volume_options import options_of_set
-from cube.model.volume_sets import set_of, standby_limit
+from cube.model.volume_sets import set_of, set_or_alone, standby_limit
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import removals
@@ -87,9 +89,26 @@ def _assign(draft: Draft, body: AssignStandby) -> Outcome:
     volume_set = set_of(draft.base, body.source, body.names[0])
     if volume_set is not None and options_of_set(draft.base, volume_set).is_postgres:
         standby = _streaming(draft, standby, draft.storage.standby_of(body.source, body.names[0]))
+    elif draft.level >= EXTEND_LEVEL:
+        standby = _extending(draft, standby)
     _store(draft, [*filter(None, others), standby])
     _announce(draft, standby, "assigned", f"on {draft.base.name_of_node(body.target)}")
     return Done()
+
+
+def _extending(draft: Draft, standby: Standby) -> Standby:
+    """Let a new standby continue one that has some of its volumes, so that these are not sent again."""
+    storage = draft.storage
+    old = standby.copy and storage.standby_of(standby.source, standby.copy.names[0])
+    if old is None or old.stream or old.target != standby.target:
+        return standby
+    taken = {copy.copy_id for copy in storage.copies()} | {
+        copy.copy_id for copy in storage.discarded
+    }
+    if not (set(old.names) < set(standby.names) and taken.isdisjoint(old.copy_ids)):
+        return standby
+    # Skipping a number rejects the round in progress, which lacks the new volumes.
+    return msgspec.structs.replace(standby, id=old.id, round=old.round + 1, freezes=old.freezes)
 
 
 def out_of_sync(copy: StandbyCopy, good_until_ms: int) -> StandbyCopy:
@@ -283,6 +302,11 @@ def _record(draft: Draft, standby: Standby, body: RecordStandbyRound) -> Outcome
         after = msgspec.structs.replace(
             after, copy=copy, failure=None, failures=0, failed_failovers=0, salvage_id=""
         )
+        if draft.level >= FREEZES_LEVEL:
+            volume_set = set_or_alone(draft.base, standby.source, standby.names[0])
+            is_budgeted = has_budget(draft.base, volume_set)
+            freezes = after_round(standby, copy, body.age_ms, is_budgeted=is_budgeted)
+            after = msgspec.structs.replace(after, freezes=freezes)
         if standby.failure is not None or not standby.has_own_copy:
             _announce(draft, standby, "ready", f"on {draft.base.name_of_node(standby.target)}")
     standbys = tuple(after if one is standby else one for one in draft.storage.standbys)

@@ -18,6 +18,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import docker
 import docker.errors
@@ -39,6 +40,9 @@ THAW_TRIES_MAX = 120
 THAW_RETRY_S = 0.5
 POLL_S = 0.005
 STUCK_S = 5.0
+EXEC_WAIT_S = 2.0
+EXEC_POLL_S = 0.02
+EXECS_MAX = 20  # examined in each container
 CGROUPS = Path("/sys/fs/cgroup")
 CGROUP_DEPTH_MAX = 4
 # The values that thaw and freeze a cgroup, in versions 1 and 2.
@@ -117,6 +121,23 @@ def pause(client: docker.APIClient, container: str, release: threading.Event) ->
             return
 
 
+def wait_for_execs(client: docker.APIClient, containers: tuple[str, ...]) -> None:
+    """Wait briefly until no exec is starting, because a freeze would then last for STUCK_S."""
+    deadline_s = time.monotonic() + EXEC_WAIT_S
+    seen: set[str] = set()
+    while time.monotonic() < deadline_s:
+        execs: list[Any] = []
+        for container in containers:
+            with contextlib.suppress(docker.errors.APIError, *ENGINE_ERRORS):
+                ids = client.inspect_container(container)["ExecIDs"] or []
+                execs += map(client.exec_inspect, ids[:EXECS_MAX])
+        # An exec that was created but refused stays in the list for good.
+        if all(item["Pid"] or (item["ID"] in seen and not item["Running"]) for item in execs):
+            return
+        seen.update(item["ID"] for item in execs)
+        time.sleep(EXEC_POLL_S)
+
+
 def _hold(
     client: docker.APIClient, container: str, frozen: Future[bool], release: threading.Event
 ) -> bool:
@@ -165,6 +186,7 @@ def guard(order: Order, wait_for_start: Callable[[], bytes]) -> None:
         _write_line(NOT_FROZEN)
         return
     with contextlib.closing(client):
+        wait_for_execs(client, order.containers)
         _write_line(READY)
         if wait_for_start():
             _freeze_and_thaw(client, order)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import re
 import sys
@@ -20,7 +21,7 @@ import msgspec
 from cube.asyncutil.timeouts import within
 from cube.drivers.docker.engine.engine import Client
 from cube.drivers.docker.engine.hangs import ContainerHung
-from cube.drivers.docker.labels import LABEL_CLUSTER, LABEL_TASK
+from cube.drivers.docker.labels import LABEL_CLUSTER, LABEL_TASK, time_ms
 from cube.model.errors import VolumeFailed
 from cube.model.ids import TaskId
 from cube.model.storage.operations import FailureCode
@@ -38,6 +39,14 @@ class Freeze:
     """The duration of a freeze, set when it ends. It includes Docker's time to pause and unpause."""
 
     duration_ms: int = 0
+    starts_allowed_at_ms: float = math.inf  # by the host's clock, which the engine uses too
+
+    def allow_starts(self) -> None:
+        """Tolerate containers that start from now on, because the caller will detect their writes.
+
+        Unlike older ones, they cannot write through a mapping without changing a file's ctime.
+        """
+        self.starts_allowed_at_ms = time.time() * 1000
 
 
 class Freezer:
@@ -106,6 +115,11 @@ class Freezer:
                 self._unlist(running)
                 if self._keepers and self._idle_guard is None:
                     self._idle_guard = guard
+            after = {
+                id_: (status, started)
+                for id_, (status, started) in after.items()
+                if id_ in users or time_ms(started) <= freeze.starts_allowed_at_ms
+            }
             if after != {id_: ("paused", started) for id_, (_, started) in users.items()}:
                 raise VolumeFailed(FailureCode.UNSTEADY)
 

@@ -29,8 +29,8 @@ log = logging.getLogger(__name__)
 
 COPIES_MAX = 8
 TURN_S = 30.0
-ROUNDS_MAX = 3
-ROUND_PAUSE_S = 2.0  # lets a task that is starting or stopping settle
+ROUNDS_MAX = 4
+ROUND_PAUSE_S = 1.0  # lets a task that is starting or stopping settle
 
 OnCopied = Callable[[Container[str]], Awaitable[None]]
 
@@ -76,41 +76,78 @@ class Stage:
         (self._size_bytes,) = numbers_of(await self.run(scripts.SIZE, directory), 1)
         return self._size_bytes
 
-    async def rest(self) -> None:
-        """Wait until the tasks have run long enough to make up for their last freeze."""
+    def rest_s(self) -> float:
+        """Return how much longer the tasks should run to make up for their last freeze."""
         shared = self._shared
         now_ms = shared.clock.monotonic_ms()
         until_ms = max(shared.rest_until_ms.get(one, now_ms) for one in self._volumes.values())
-        await asyncio.sleep((until_ms - now_ms) / 1000)
+        return max(0, until_ms - now_ms) / 1000
 
     async def copy_live(self) -> None:
         """Copy the changes while the tasks run. Call measure() first."""
         if self._can_clone is None:
             self._can_clone = (await self.run(scripts.CAN_CLONE)).exit_code == 0
         output_of(await self._pass(scripts.BEGIN_LIVE, scripts.COPY_LIVE))
-        if self._can_clone:
-            output_of(await self.run(scripts.BEFORE_CLONE))
+
+    async def copy_quiet(self) -> str:
+        """Complete the copy without a freeze, and return its digest, or "" if tasks are writing.
+
+        Call copy_live() first.
+        """
+        if (await self.run(scripts.IS_QUIET)).exit_code:
+            return ""
+        digest = (await self.run(scripts.COPY_QUIET)).stdout.decode().strip()
+        if await self.has_digest(digest):
+            output_of(await self.run(scripts.COMMIT))
+            return digest
+        await self._start_over()
+        return ""
+
+    async def has_digest(self, digest: str) -> bool:
+        """Return True if the volumes have not changed since copy_quiet() returned the digest."""
+        if not digest or output_of(await self.run(scripts.DIGEST)).decode().strip() != digest:
+            return False
+        await self._check_contents()
+        return True
+
+    async def _start_over(self) -> None:
+        output_of(await self.run(scripts.DISCARD))
+        await self.copy_live()
+
+    async def _check_contents(self) -> None:
+        if name := output_of(await self.run(scripts.DELETED)):
+            raise VolumeFailed(FailureCode.NO_DATA, name.decode())
+        await self._shared.on_copied(self._volumes)
 
     async def copy_frozen(
         self, tasks: Sequence[TaskId], pause_max_ms: int, *, rests: bool = False
     ) -> tuple[int, int]:
         """Copy the remaining changes in a freeze, and return its time and its duration, in ms.
 
-        Call copy_live() first. If a task starts or stops meanwhile, try again, after rest() if
-        `rests` is True.
+        Call copy_live() first. If a task starts or stops meanwhile, try again, after rest_s() if
+        `rests` is True. The duration includes such attempts.
         """
+        clock = self._shared.clock
+        wasted_ms = 0
         for round_ in range(ROUNDS_MAX):
             if round_:
                 await asyncio.sleep(round_ * ROUND_PAUSE_S)
                 if rests:
-                    await self.rest()
-                await self.copy_live()
+                    await asyncio.sleep(self.rest_s())
+                await self._start_over()
+            output_of(
+                await self.run(scripts.BEFORE_CLONE if self._can_clone else scripts.BEFORE_COPY)
+            )
+            began_ms = clock.monotonic_ms()
             try:
-                return await self._freeze_and_copy(tasks, pause_max_ms)
+                at_ms, freeze_ms = await self._freeze_and_copy(tasks, pause_max_ms)
             except VolumeFailed as error:
                 if error.failure.code is not FailureCode.UNSTEADY:
                     raise
                 log.info("freeze_discarded volumes=%s", ",".join(self._volumes))
+                wasted_ms += min(clock.monotonic_ms() - began_ms, pause_max_ms)
+            else:
+                return at_ms, wasted_ms + freeze_ms
         raise VolumeFailed(FailureCode.UNSTEADY)
 
     async def _freeze_and_copy(self, tasks: Sequence[TaskId], pause_max_ms: int) -> tuple[int, int]:
@@ -120,6 +157,8 @@ class Stage:
             async with shared.freezer.frozen(self._volumes.values(), tasks, pause_max_ms) as freeze:
                 at_ms = shared.clock.now_ms()
                 began_ms = shared.clock.monotonic_ms()
+                output_of(await self.run(scripts.START))
+                freeze.allow_starts()
                 result = await self._pass(scripts.BEGIN_FINAL, scripts.COPY_FINAL)
                 is_unchanged = (await self.run(scripts.UNCHANGED)).exit_code == 0
         finally:
@@ -132,9 +171,8 @@ class Stage:
         if not is_unchanged:
             raise VolumeFailed(FailureCode.UNSTEADY)
         output_of(result)
-        if name := output_of(await self.run(scripts.DELETED)):
-            raise VolumeFailed(FailureCode.NO_DATA, name.decode())
-        await shared.on_copied(self._volumes)
+        output_of(await self.run(scripts.COMMIT))
+        await self._check_contents()
         return at_ms, freeze.duration_ms
 
     async def _pass(self, begin: str, copy: str) -> ToolResult:
@@ -158,7 +196,7 @@ class Stage:
 class EngineStaging:
     """The implementation of cube.ports.volume_backups.Staging for a Docker Engine.
 
-    `on_copied` is awaited with the volumes' names after each freeze, before the copy is used.
+    `on_copied` is awaited with the volumes' names before each copy is used.
     """
 
     def __init__(

@@ -7,9 +7,12 @@ import contextlib
 from cube.asyncutil.timeouts import within
 from cube.asyncutil.turns import Turns
 from cube.cluster.state_feed import States, until
+from cube.drivers.docker.labels import LABEL_APP, LABEL_CLUSTER
+from cube.drivers.docker.storage.copies import LABEL_SINGLE_FILE
 from cube.model.cluster import ClusterState
 from cube.model.errors import VolumeFailed
-from cube.model.ids import TaskId
+from cube.model.job import MountSpec
+from cube.model.storage.copies import is_file_volume
 from cube.model.storage.operations import FailureCode, engine_name
 from cube.model.storage.standbys import Standby
 from cube.model.volume_options import options_of_set
@@ -19,11 +22,10 @@ from cube.volumes.adapters.tool_shell import output_of
 from cube.volumes.adapters.toolbox import Toolbox
 from cube.volumes.adapters.transfer_link import Link
 from cube.volumes.core import transfer as t
+from cube.volumes.core.moves import app_of_volume
 from cube.volumes.core.staging_scripts import NOTES, STAGING
-from cube.volumes.core.standby_rounds import awaits_image_check, copied_set
+from cube.volumes.core.standby_rounds import copied_set, is_last_round_due, unused_mounts
 from cube.volumes.core.transfer_scripts import note_staged_script, result_of, send_script
-
-FIRST_CHECK_WAIT_S = 90.0  # three of Docker's default intervals
 
 
 class StandbySession:
@@ -41,12 +43,13 @@ class StandbySession:
         self._states = states
         self._toolbox = toolbox
         self._turns = turns
-        self._awaited: set[tuple[TaskId, int]] = set()  # the attempts that had time to start
+        self._staged = t.Reply()  # the last reply to Freeze
 
     async def run(self, staging: EngineStaging, stack: contextlib.AsyncExitStack) -> None:
         """Answer requests until cancelled. `stack` removes the staging copy."""
         standby = self._standby
-        self._volume_set()
+        for mount in unused_mounts(self._states.state, self._volume_set()):
+            await self._create_volume(mount)
         pairs = zip(standby.names, standby.source_copy_ids, strict=True)
         volumes = {name: engine_name(name, copy_id) for name, copy_id in pairs}
         stage = await stack.enter_async_context(staging.open(volumes))
@@ -58,11 +61,12 @@ class StandbySession:
     async def _answer(self, stage: Stage, request: t.Request) -> t.Reply:
         self._volume_set()
         match request:
+            case t.Measure() if await stage.has_digest(self._staged.digest):
+                return self._staged
             case t.Measure():
                 return t.Reply(size_bytes=await stage.measure())
             case t.BeginPass(is_final=False):
-                await stage.rest()
-                await self._let_tasks_start()
+                await within(stage.rest_s(), until(self._states, self._is_last_round_due))
                 async with self._turn():
                     await stage.copy_live()
                 return t.Reply()
@@ -77,28 +81,33 @@ class StandbySession:
     def _turn(self) -> contextlib.AbstractAsyncContextManager[None]:
         return self._turns.take(standby_owner(self._states.state, self._standby))
 
-    async def _let_tasks_start(self) -> None:
-        state = self._states.state
-        tasks = tasks_of_set(state, self._volume_set())
-        new = [task.id for task in tasks if (task.id, task.attempt) not in self._awaited]
-        self._awaited = {(task.id, task.attempt) for task in tasks if task.started_at_ms}
+    async def _create_volume(self, mount: MountSpec) -> None:
+        """Create a volume as its first task would, so that one that cannot start blocks no round."""
+        labels = {LABEL_CLUSTER: str(self._toolbox.cluster_id)}
+        if app := app_of_volume(self._states.state, mount.source):
+            labels[LABEL_APP] = app
+        if is_file_volume(mount):
+            labels[LABEL_SINGLE_FILE] = "1"
+        await self._toolbox.call(lambda client: client.create_volume(mount.source, labels=labels))
 
-        def have_started(state: ClusterState) -> bool:
-            found = filter(None, map(state.tasks.get, new))
-            return not any(awaits_image_check(state, task) for task in found)
-
-        await within(FIRST_CHECK_WAIT_S, until(self._states, have_started))
+    def _is_last_round_due(self, state: ClusterState) -> bool:
+        return is_last_round_due(state, state.storage.standby(self._standby.id) or self._standby)
 
     async def _freeze(self, stage: Stage, copy_number: int) -> t.Reply:
         state = self._states.state
         volume_set = self._volume_set()
         tasks = [task.id for task in tasks_of_set(state, volume_set)]
         pause_max_ms = options_of_set(state, volume_set).pause_max_ms
-        _, freeze_ms = await stage.copy_frozen(tasks, pause_max_ms, rests=True)
+        freeze_ms = 0
+        if not (digest := await stage.copy_quiet()):
+            _, freeze_ms = await stage.copy_frozen(tasks, pause_max_ms, rests=True)
         # Each of the target's two copies has missed other rounds, so each has its own notes.
         sums = output_of(await stage.run(note_staged_script(f"{NOTES}/{copy_number}")))
         size_bytes = await stage.measure(STAGING)
-        return t.Reply(has_changes=bool(sums), size_bytes=size_bytes, freeze_ms=freeze_ms)
+        self._staged = t.Reply(
+            has_changes=bool(sums), size_bytes=size_bytes, freeze_ms=freeze_ms, digest=digest
+        )
+        return self._staged
 
     async def _send(self, stage: Stage, *, only_changed: bool) -> t.Reply:
         limit = self._states.state.settings.volumes.bandwidth_bytes_per_s

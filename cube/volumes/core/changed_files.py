@@ -12,16 +12,18 @@ SYNCED_FILES_MAX = 64  # with more files than this, it is faster to flush the wh
 _NOTE_FORMAT = r"'%i %C@ %s %P\0'"
 
 # A file that changed within the last second could change again and keep its ctime, so it is not
-# settled. find may fail because of a running task, and the files that it missed count as changed in
-# the next pass.
+# settled.
+IS_RECENT = "-newerct '1 second ago'"
+# find may fail because of a running task, and the files that it missed count as changed in the next
+# pass.
 _NOTE_LIVE = rf"""
 find "$root" -ignore_readdir_race -type f -fprintf all {_NOTE_FORMAT} \
-    ! -newerct '1 second ago' -fprintf settled {_NOTE_FORMAT} || true
+    ! {IS_RECENT} -fprintf settled {_NOTE_FORMAT} || true
 sort -z -o all all && sort -z -o settled settled && comm -z -23 settled previous >different &&
     cut -z -d ' ' -f 4- different >quiet || exit
 """
 # After a file has been flushed, the next write to a mapped page of it changes its ctime.
-_SYNC = rf"""
+SYNC_QUIET = rf"""
 [ "$(tr -dc '\0' <quiet | wc -c)" -le {SYNCED_FILES_MAX} ] &&
     (cd "$root" && xargs -0 -r sync -d --) <quiet 2>/dev/null || sync -f "$root"/* || exit
 """
@@ -42,7 +44,7 @@ def list_changes_script(
     exit the shell on failure. `is_final` means that the tasks are stopped or frozen. Otherwise,
     `quiet` lists the changed files that the next pass will skip unless they change again.
     """
-    note = _NOTE_FINAL if is_final else _NOTE_LIVE + (_SYNC if may_be_mapped else "")
+    note = _NOTE_FINAL if is_final else _NOTE_LIVE + (SYNC_QUIET if may_be_mapped else "")
     return f"""
 root={root}
 mkdir -p {directory} && cd {directory} && touch settled && mv settled previous || exit

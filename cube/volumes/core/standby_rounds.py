@@ -4,19 +4,20 @@ from __future__ import annotations
 
 from cube.model.cluster import ClusterState
 from cube.model.failovers import lacks_last_copy
-from cube.model.lifecycle import Health, NodeStatus, TaskState
+from cube.model.freeze_budget import FROZEN_PERCENT_MAX, round_period_ms
+from cube.model.job import MountSpec
+from cube.model.lifecycle import NodeStatus
 from cube.model.storage.operations import Contents, FailureCode, OperationKind
 from cube.model.storage.standbys import Standby
-from cube.model.task import Task
+from cube.model.volume_contents import expected_contents, mounted_by
 from cube.model.volume_options import options_of_set
-from cube.model.volume_sets import VolumeSet, jobs_of_set, set_of
+from cube.model.volume_sets import VolumeSet, jobs_of_set, set_of, tasks_of_set
 
 # The limits on a node's concurrent rounds, in each of its two roles (see asyncutil.turns.Turns).
 RECENT_ROUNDS_MAX = 2
 ROUNDS_MAX = 8
 OWNER_ROUNDS_MAX = 3  # of one application, or of a job without one
 TURN_S = 5.0
-FROZEN_PERCENT_MAX = 20  # rounds are delayed, so that tasks are frozen for at most this share
 RETRY_MS_MIN = 2_000
 RETRY_MS_MAX = 60_000
 # A failed round may have frozen the tasks for all of pause_max, and the next one probably will too.
@@ -68,27 +69,37 @@ def must_have_files(state: ClusterState, standby: Standby) -> bool:
     return had_files and bool(kept) and not any(data.may_be_empty for data in kept)
 
 
-def awaits_image_check(state: ClusterState, task: Task) -> bool:
-    """Return True if the task has yet to pass its image's HEALTHCHECK.
+def unused_mounts(state: ClusterState, volume_set: VolumeSet) -> list[MountSpec]:
+    """Return the mounts of the volumes that may not exist yet, because their tasks have not started."""
+    started = (task for task in tasks_of_set(state, volume_set) if task.started_at_ms)
+    used = {name for task in started for name in mounted_by(state, task)}
+    return [
+        mount
+        for job in jobs_of_set(state, volume_set)
+        for group in job.spec.groups.values()
+        for mount in group.mounts
+        if mount.source in volume_set.named_volumes and mount.source not in used
+        if not state.storage.data_of(volume_set.node_id, mount.source).copy_id
+        if expected_contents(state, volume_set.node_id, mount.source) is Contents.ABSENT
+    ]
 
-    Docker restarts that check's interval after every freeze, so frequent rounds could keep it from
-    ever running.
-    """
-    group = state.group_of(task)
-    is_waiting = task.live and task.state is TaskState.RUNNING and task.health is Health.UNKNOWN
-    return is_waiting and group is not None and not group.checks
 
-
-def round_gap_ms(standby: Standby, *, interval_ms: int, pause_max_ms: int, took_ms: int) -> int:
+def round_gap_ms(state: ClusterState, volume_set: VolumeSet, standby: Standby, took_ms: int) -> int:
     """Return how long to wait after the end of the last round, which took `took_ms`."""
-    if (failure := standby.failure) is None:
-        freeze_ms = 0 if standby.copy is None else standby.copy.freeze_ms
-        return max(0, max(interval_ms, freeze_ms * 100 // FROZEN_PERCENT_MAX) - took_ms)
+    failure = standby.failure
+    if is_last_round_due(state, standby):
+        return 0 if failure is None else RETRY_MS_MIN
+    period_ms = round_period_ms(state, volume_set, standby)
+    if failure is None:
+        return max(0, period_ms - took_ms)
+    options = options_of_set(state, volume_set)
+    interval_ms = options.standby_ms or 0
+    pause_max_ms = options.pause_max_ms
     factor = 1 << min(max(0, standby.failures - 1), _DOUBLINGS_MAX)
     if failure.code is FailureCode.FREEZE_TOO_LONG and failure.detail == str(pause_max_ms):
         first_ms = max(interval_ms, pause_max_ms * FREEZE_RETRY_FACTOR)
         return max(first_ms, min(first_ms * factor, FREEZE_RETRY_MS_MAX))
-    return min(RETRY_MS_MIN * factor, max(RETRY_MS_MAX, interval_ms))
+    return min(RETRY_MS_MIN * factor, max(RETRY_MS_MAX, period_ms))
 
 
 def thawed_ms_min(freeze_ms: int) -> int:

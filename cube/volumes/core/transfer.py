@@ -3,7 +3,8 @@
 The target sends Hello and then one request at a time. The source answers each with a Reply, or ends
 the connection with a VolumeFailure. A copy pass consists of four requests: BeginPass, a Send for
 the changed files, a Send for everything else, and EndPass. A standby's round consists of Measure,
-a live BeginPass, Freeze, and the two Sends, which read the source's staging copy.
+a live BeginPass, Freeze, and the two Sends, which read the source's staging copy. It ends after
+Measure if the spare already has the digest in that reply.
 """
 
 from __future__ import annotations
@@ -70,6 +71,9 @@ class Reply(msgspec.Struct, frozen=True, kw_only=True):
     errors: str = ""
     size_bytes: int = 0  # of all volumes of a standby
     freeze_ms: int = 0
+    digest: str = (
+        ""  # identifies the volumes' contents on this connection, unless they are changing
+    )
 
 
 def served_move(

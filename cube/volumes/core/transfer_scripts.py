@@ -52,16 +52,24 @@ _RECEIVE = """
 remote_shell=$1 flushes=$2
 shift 2
 printf %s "$remote_shell" >/tmp/remote-shell
+unusual=$(find /volumes -type f \\( -links +1 -printf 'linked\\n' , -size +32G -printf 'huge\\n' \\) |
+    sort -u)
 # A write in place would also change a former hard link that is now a separate file at the source.
-linked=$(find /volumes -type f -links +1 -print -quit)
-[ -n "$linked" ] || set -- --inplace "$@"
+case $unusual in *linked*) ;; *) set -- --inplace "$@";; esac
 # Databases change pages of 8 KiB. The checksums of a huge file's pages would not fit into memory.
-huge=$(find /volumes -type f -size +32G -print -quit)
-[ -n "$huge" ] || set -- --block-size=8192 "$@"
+case $unusual in *huge*) ;; *) set -- --block-size=8192 "$@";; esac
 code=0
 rsync --rsh='sh /tmp/remote-shell' --blocking-io "$@" /volumes/ 3<&0 4>&1 >&2 || code=$?
 [ -z "$flushes" ] || sync -f /volumes/*
 exit $code
+"""
+
+# Remember that a standby's copy has the digest $1. The container ends if a round breaks off.
+NOTE_DIGEST = 'printf %s "$1" >/tmp/digest'
+# Succeed if the copy has the digest $1, and nobody has changed it since.
+HAS_DIGEST = """
+[ -n "$1" ] && [ "$1" = "$(cat /tmp/digest)" ] &&
+    changed=$(find /volumes/* -cnewer /tmp/digest -print -quit) && [ -z "$changed" ]
 """
 
 _RECEIVER_OPTIONS = (

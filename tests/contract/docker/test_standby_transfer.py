@@ -55,8 +55,7 @@ class Pair:
         raise NotImplementedError
 
     async def round(self, copy_id: str) -> RoundResult:
-        await self.transfer.prepare(copy_id)
-        return await self.transfer.fill(copy_id)
+        return await self.transfer.prepare(copy_id) or await self.transfer.fill(copy_id)
 
 
 class FakePair(Pair):
@@ -134,9 +133,9 @@ class RealPair(Pair):
     async def settled_round(self, copy_id: str) -> None:
         """Run a round after which the source regards every file of the copy as up to date."""
         await self.until_settled()
-        await self.transfer.prepare(copy_id)
-        await self.until_settled()
-        await self.transfer.fill(copy_id)
+        if await self.transfer.prepare(copy_id) is None:
+            await self.until_settled()
+            await self.transfer.fill(copy_id)
 
     async def until_settled(self) -> None:
         """Wait until the ctimes of the source's files and of their staged copies are trusted."""
@@ -225,6 +224,33 @@ async def test_both_copies_get_changes_that_times_hide(real: RealPair) -> None:
 
 
 @pytest.mark.docker
+async def test_round_freezes_only_while_files_are_changing(real: RealPair) -> None:
+    real.write({"table": b"one"})
+    real.start_writer()
+    with (real.source / "table").open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
+        mapped[:] = b"two"
+        await real.until_settled()
+        assert [(await real.round(copy_id)).freeze_ms for copy_id in (A, B)] == [0, 0]
+        idle = await real.transfer.prepare(A)
+        assert idle is not None and idle.size_bytes > 0
+        (real.path(B) / "table").unlink()
+        await real.round(B)
+        assert real.read(A) == real.read(B) == {"table": b"two"}
+
+        mapped[:] = b"six"
+        assert await real.transfer.prepare(A) is None
+        mapped[:] = b"ten"
+        os.utime(real.source / "table")
+        assert (await real.transfer.fill(A)).freeze_ms > 0
+        assert real.read(A) == {"table": b"ten"}
+
+        mapped[:] = b"end"  # the page is still dirty, so no time changes
+        await real.until_settled()
+        assert (await real.round(A)).freeze_ms == 0
+        assert real.read(A) == {"table": b"end"}
+
+
+@pytest.mark.docker
 async def test_later_round_reuses_its_tools_and_copies_only_changes(real: RealPair) -> None:
     real.write({"hot": secrets.token_bytes(4 * MIB), "cold": secrets.token_bytes(MIB)})
     writer = real.start_writer()
@@ -233,7 +259,9 @@ async def test_later_round_reuses_its_tools_and_copies_only_changes(real: RealPa
     (cold,) = [top / "cold" for top in real.staged() if (top / "cold").exists()]
     before = real.tools(), cold.stat().st_ctime_ns
     overwrite(real.source / "hot", b"changed")
-    result = await real.round(A)
+    await real.transfer.prepare(A)
+    overwrite(real.source / "hot", b"changed again")
+    result = await real.transfer.fill(A)
     assert 0 < result.sent_bytes < MIB // 10
     assert result.freeze_ms > 0
     assert (real.tools(), cold.stat().st_ctime_ns) == before
@@ -255,6 +283,7 @@ async def test_broken_round_leaves_good_copy_intact(
     await real.transfer.prepare(B)
     expected = "transfer"
     with monkeypatch.context() as patch:
+        patch.setattr(staging_scripts, "IS_QUIET", "false")
         if stage == "space":
             expected = "no_space"
             patch.setattr(staging_scripts, "BEGIN_FINAL", "echo 2000000 1000000")

@@ -157,7 +157,7 @@ async def test_copy_is_discarded_when_unfrozen_process_writes(
     volume = await node.new_volume()
     # The copying waits for a write to happen, and then continues.
     wait = "touch /notes/all/began; until [ -e /volumes/db/written ]; do sleep 0.01; done;"
-    monkeypatch.setattr(staging_scripts, "COPY_FINAL", wait + "true")
+    monkeypatch.setattr(staging_scripts, "COPY_FINAL", wait + staging_scripts.COPY_FINAL)
 
     async def write() -> None:
         await until(lambda: list(node.path(volume).parents[1].glob("cube-staging-*/*/began")))
@@ -169,6 +169,23 @@ async def test_copy_is_discarded_when_unfrozen_process_writes(
             pass
     await writing
     assert await node.disk.names() == [volume]
+
+
+async def test_copy_succeeds_when_a_task_restarts_during_every_freeze(
+    node: BackupRig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    volume = await node.new_volume()
+    (node.path(volume) / "table").write_text("rows")
+    run = staging.Stage.run
+
+    async def start_and_run(stage: staging.Stage, script: str, *arguments: str) -> Any:
+        if script == staging_scripts.COPY_FINAL:
+            node.start(volume=volume)
+        return await run(stage, script, *arguments)
+
+    monkeypatch.setattr(staging.Stage, "run", start_and_run)
+    async with node.staging.copy({"db": volume}, TASKS, PATIENCE_MS) as copy:
+        assert describe(node.path(copy.volumes["db"])) == describe(node.path(volume))
 
 
 async def test_freeze_pauses_affected_containers_and_thaw_skips_already_paused_ones(

@@ -54,6 +54,7 @@ from tests.support.volume_operations import start
 from tests.unit.api.test_metrics import sample_key, scrape
 from tests.unit.cli.test_cli_failover import copy_to_n1, fail_over, mark, shop
 from tests.unit.notify.test_outages import CHECKED
+from tests.unit.volumes.test_freeze_budget import too_busy
 
 
 class Explaining(FakeCluster):
@@ -243,6 +244,7 @@ CASES: dict[FindingCode, tuple[Callable[[], Machine], str, str]] = {
         lambda: reported("running", oom_kills=3), "web", "web.g.0 ran out of memory: 3 processes",
     ),
     CODE.STANDBY_BEHIND: (shop, "shop", "the standby of volume data has a problem"),
+    CODE.MAX_LOSS_UNMET: (too_busy, "db", "db cannot keep its max_loss: each copy freezes"),
     CODE.BACKUP_FAILED: (
         lambda: without_backup(VolumeFailure(FailureCode.TRANSFER)), "shop",
         "the backup of volume data failed",

@@ -9,7 +9,14 @@ from unittest.mock import Mock
 import docker.errors
 import pytest
 
-from cube.volumes.adapters.freeze_guard import NOT_FROZEN, PAUSE_TRIES_MAX, Order, guard, pause
+from cube.volumes.adapters.freeze_guard import (
+    NOT_FROZEN,
+    PAUSE_TRIES_MAX,
+    Order,
+    guard,
+    pause,
+    wait_for_execs,
+)
 
 BUSY = "Cannot pause container db: OCI runtime pause failed: unable to freeze: unknown"
 
@@ -36,6 +43,21 @@ def test_pause_fails_when_another_try_cannot_help(
     with pytest.raises(docker.errors.APIError):
         pause(client, "db", release)
     assert client.pause.call_count == tries
+
+
+@pytest.mark.parametrize(
+    "states",
+    [[(True, 7)], [(False, 0), (True, 0), (True, 0), (True, 7)], [(False, 0), (False, 0)]],
+    ids=["running", "starting", "refused"],
+)
+def test_guard_waits_only_while_an_exec_is_starting(states: list[tuple[bool, int]]) -> None:
+    client = Mock()
+    client.inspect_container.return_value = {"ExecIDs": ["check"]}
+    client.exec_inspect.side_effect = [
+        {"ID": "check", "Running": is_running, "Pid": pid} for is_running, pid in states
+    ]
+    wait_for_execs(client, ("db",))
+    assert client.exec_inspect.call_count == len(states)
 
 
 def test_guard_answers_instead_of_crashing_when_the_engine_is_gone(

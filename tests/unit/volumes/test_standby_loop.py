@@ -118,6 +118,20 @@ async def test_rounds_alternate_between_the_copies_after_an_empty_record() -> No
 
 
 @virtual
+async def test_unchanged_copy_is_as_old_as_the_start_of_its_scan() -> None:
+    async def scan(_copy_id: str) -> RoundResult:
+        await asyncio.sleep(3)
+        return RoundResult()
+
+    rounds = Rounds()
+    with patch.object(rounds.transfer, "prepare", scan):
+        await asyncio.sleep(5)
+    assert rounds.standby.copy is not None
+    assert rounds.machine.state.now_ms - rounds.standby.copy.at_ms >= 3_000
+    assert rounds.transfer.fills == 0
+
+
+@virtual
 async def test_spare_is_not_written_while_a_delayed_record_could_make_it_the_good_copy() -> None:
     rounds = Rounds()
     await asyncio.sleep(10.5)

@@ -1,0 +1,85 @@
+"""Space a standby's rounds so that they freeze its tasks for only a small share of the time.
+
+Each freeze is a debt, which the tasks' running time repays. A round normally waits until nothing is
+owed. But after an unusually long freeze, that would leave the copy older than `max_loss`, so rounds go
+on and repay it gradually. If the usual freeze is too long, the budget wins, and the user is told.
+"""
+
+from __future__ import annotations
+
+import statistics
+
+from cube.model.cluster import ClusterState
+from cube.model.storage.standbys import Freezes, Standby, StandbyCopy
+from cube.model.volume_options import DEFAULT_OPTIONS, options_of_set
+from cube.model.volume_sets import VolumeSet, jobs_of_set
+
+BUDGET_PERCENT = 2
+FROZEN_PERCENT_MAX = 20  # applies instead if a user has chosen the interval
+DEBT_MS_MAX = 36_000  # the budget of half an hour, which is more than the default pause_max
+RECENT_FREEZES_MAX = 5
+
+
+def has_budget(state: ClusterState, volume_set: VolumeSet) -> bool:
+    """Return True if Cube has chosen the interval of the set's rounds."""
+    specs = [job.spec for job in jobs_of_set(state, volume_set)]
+    own = (spec.volumes.get(name, DEFAULT_OPTIONS) for spec in specs for name in volume_set.names)
+    return (
+        all(spec.max_loss_ms for spec in specs)
+        and not any(options.standby_ms for options in own)
+        and bool(options_of_set(state, volume_set).max_loss_ms)
+    )
+
+
+def after_round(standby: Standby, copy: StandbyCopy, lag_ms: int, *, is_budgeted: bool) -> Freezes:
+    """Return the standby's freezes once `copy` is recorded. The state machine uses this rule."""
+    before = standby.freezes
+    passed_ms = max(0, copy.at_ms - (standby.copy or copy).at_ms)
+    owed_ms = max(0, before.debt_ms - passed_ms * BUDGET_PERCENT // 100)
+    return Freezes(
+        recent_ms=(*before.recent_ms, copy.freeze_ms)[-RECENT_FREEZES_MAX:],
+        # Rounds that were asked for, as by a backup, do not wait, and must not pile up debt.
+        debt_ms=min(owed_ms, DEBT_MS_MAX) + copy.freeze_ms if is_budgeted else 0,
+        lag_ms=lag_ms,
+    )
+
+
+def usual_freeze_ms(freezes: Freezes) -> int:
+    """Return the median of the recent freezes. Rounds that have yet to run count as 0."""
+    missing = (0,) * (RECENT_FREEZES_MAX - len(freezes.recent_ms))
+    return statistics.median_low((*missing, *freezes.recent_ms))
+
+
+def round_period_ms(state: ClusterState, volume_set: VolumeSet, standby: Standby) -> int:
+    """Return the time from the start of the last successful round to that of the next."""
+    options = options_of_set(state, volume_set)
+    interval_ms = options.standby_ms or 0
+    last_ms = 0 if standby.copy is None else standby.copy.freeze_ms
+    if not has_budget(state, volume_set):
+        return max(interval_ms, last_ms * 100 // FROZEN_PERCENT_MAX)
+    debt_ms = standby.freezes.debt_ms
+    # The more is owed, the closer to max_loss the copy may get.
+    slack_ms = options.max_loss_ms * min(debt_ms, DEBT_MS_MAX) // DEBT_MS_MAX // 4
+    return max(
+        interval_ms,
+        min(_repaid_after_ms(debt_ms), options.max_loss_ms // 2 + slack_ms),
+        _repaid_after_ms(min(last_ms, usual_freeze_ms(standby.freezes))),
+        _repaid_after_ms(debt_ms - DEBT_MS_MAX),
+    )
+
+
+def forced_age_ms(state: ClusterState, volume_set: VolumeSet, standby: Standby) -> int:
+    """Return how old the freezes let the copy get if that is beyond `max_loss`, or else 0."""
+    freezes = standby.freezes
+    usual_ms = usual_freeze_ms(freezes)
+    period_ms = usual_ms * 100 // FROZEN_PERCENT_MAX
+    if has_budget(state, volume_set):
+        period_ms = _repaid_after_ms(max(usual_ms, freezes.debt_ms - DEBT_MS_MAX))
+    age_ms = period_ms + freezes.lag_ms
+    is_main_cause = period_ms > freezes.lag_ms
+    is_beyond = is_main_cause and 0 < options_of_set(state, volume_set).max_loss_ms < age_ms
+    return age_ms if is_beyond else 0
+
+
+def _repaid_after_ms(debt_ms: int) -> int:
+    return debt_ms * 100 // BUDGET_PERCENT

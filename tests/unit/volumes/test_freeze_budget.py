@@ -1,0 +1,135 @@
+"""Tests of how a project's rounds are spaced and reported, and of a set that grows."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+import pytest
+from msgspec.structs import replace
+
+from cube.api.attention import findings
+from cube.api.slots import SlotsOfJobs
+from cube.model.findings import Finding, MaxLossUnmet, StandbyBehind
+from cube.model.job import JobSpec, VolumeOptions
+from cube.model.outcome import Done, Rejected
+from cube.model.restarts import AnnounceShutdown, ShutdownStep
+from cube.model.storage.operations import FailureCode
+from cube.volumes.core.standby_rounds import round_gap_ms, unused_mounts
+from tests.support.failovers import AUTOMATIC, MANUAL, StandbyCluster, database
+
+ROUND_MS = 3_000  # without the freeze
+
+
+def project(*names: str, max_loss_ms: int = 60_000) -> JobSpec:
+    return replace(database(*names, options=VolumeOptions()), max_loss_ms=max_loss_ms)
+
+
+class Paced(StandbyCluster):
+    """A cluster whose rounds run when they are due."""
+
+    took_ms = 0
+
+    def gap_ms(self) -> int:
+        return round_gap_ms(self.state, self.volume_set(), self.standby, self.took_ms)
+
+    def rounds(self, freezes_ms: Iterable[int]) -> list[int]:
+        """Run a round for each freeze, and return the age of the copy that each replaces."""
+        ages_ms = []
+        for freeze_ms in freezes_ms:
+            self.now_ms += self.gap_ms()
+            self.took_ms = freeze_ms + ROUND_MS
+            record = self.next_round(age_ms=self.took_ms)
+            self.now_ms += self.took_ms
+            assert record.copy is not None and self.standby.copy is not None
+            ages_ms.append(self.now_ms - self.standby.copy.at_ms)
+            copy = replace(record.copy, freeze_ms=freeze_ms)
+            assert self.do(replace(record, copy=copy)) == Done()
+        return ages_ms
+
+    def problems(self) -> list[Finding]:
+        """Return the standby's findings just before the next round."""
+        now_ms = self.now_ms + self.gap_ms()
+        found = findings(self.state, now_ms, {}, SlotsOfJobs(), lambda *_: [])
+        shown = (finding for finding in found if not finding.is_hidden)
+        return [finding for finding in shown if isinstance(finding, MaxLossUnmet | StandbyBehind)]
+
+
+def too_busy() -> Paced:
+    cluster = Paced(project())
+    cluster.rounds([8_000] * 3)
+    return cluster
+
+
+@pytest.mark.parametrize("pattern", [[300], [900], [8_000], [0, 0, 0, 9_000], [100, 5_000]])
+def test_rounds_freeze_project_for_two_percent_of_the_time(pattern: list[int]) -> None:
+    cluster = Paced(project())
+    cluster.rounds(pattern * 20)
+    began_ms = cluster.now_ms
+    cluster.rounds(pattern * 20)
+    assert sum(pattern) * 20 / (cluster.now_ms - began_ms) == pytest.approx(0.02, rel=0.01)
+
+
+@pytest.mark.parametrize("start", [[20_000], [300] * 5 + [20_000], [300, 4_000, 4_000]])
+def test_slow_freeze_is_repaid_within_max_loss_and_not_reported(start: list[int]) -> None:
+    cluster = Paced(project())
+    for freeze_ms in (*start, *[300] * 70):
+        assert cluster.rounds([freeze_ms])[0] < 60_000
+        assert cluster.problems() == []
+    assert cluster.rounds([300])[0] < 20_000
+
+
+@pytest.mark.parametrize(
+    "spec", [database(options=AUTOMATIC), replace(database(options=MANUAL), max_loss_ms=60_000)]
+)
+def test_own_interval_is_kept_beyond_the_budget(spec: JobSpec) -> None:
+    cluster = Paced(spec)
+    assert max(cluster.rounds([1_500] * 50)) < 15_000
+    assert cluster.problems() == []
+
+
+@pytest.mark.parametrize("freeze_ms", [1_300, 8_000, 12_000])
+def test_long_freezes_are_reported_before_copy_is_too_old_and_remedy_works(freeze_ms: int) -> None:
+    cluster = Paced(project())
+    assert max(cluster.rounds([freeze_ms] * 3)) < 60_000
+    (finding,) = cluster.problems()
+    assert finding.summary() == "db cannot keep its max_loss"
+    (minutes,) = re.findall(r"raise max_loss from 1m to (\d+)m", finding.detail)
+    cluster.submit(project(max_loss_ms=int(minutes) * 60_000))
+    assert cluster.problems() == []
+    assert max(cluster.rounds([freeze_ms] * 20)) < int(minutes) * 60_000
+
+
+def test_report_ends_when_freezes_become_short() -> None:
+    cluster = too_busy()
+    assert max(cluster.rounds([0] * 3)[1:]) < 60_000
+    assert cluster.problems() == []
+
+
+def test_long_freezes_do_not_hide_failing_rounds() -> None:
+    cluster = too_busy()
+    cluster.round(FailureCode.NO_SPACE)
+    assert list(map(type, cluster.problems())) == [StandbyBehind]
+
+
+def test_last_round_of_shutdown_does_not_wait() -> None:
+    cluster = too_busy()
+    for step in (ShutdownStep.STOPPING, ShutdownStep.STOPPED):
+        cluster.do(AnnounceShutdown(cluster.node("a"), step))
+    assert cluster.gap_ms() == 0
+
+
+def test_standby_keeps_its_docker_volumes_when_a_service_adds_one() -> None:
+    cluster = Paced(project())
+    copy_ids = cluster.standby.copy_ids
+    in_progress = cluster.next_round()
+    groups = project().groups | {"new": project("logs").groups["g"]}
+    cluster.submit(replace(project(), groups=groups))
+    cluster.plan()
+    unused = unused_mounts(cluster.state, cluster.volume_set())
+    assert [mount.source for mount in unused] == ["logs"]
+    assert cluster.assign_standby("b", id_="second") == Done()
+    assert (cluster.standby.names, cluster.standby.copy_ids) == (("data", "logs"), copy_ids)
+    assert isinstance(cluster.do(in_progress), Rejected)
+    assert cluster.round() == Done()
+    assert cluster.discarded() == set()
