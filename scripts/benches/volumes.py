@@ -10,6 +10,9 @@ competes with the database for the processors, so the cost in commit rate is an 
 `--only postgres` measures `standby: postgres`: its commit rate beside that of no standby and of
 synchronous replication set up by hand, and the longest gaps between commits in swaps and failovers.
 
+`--only project` measures what `x-cube: {max_loss: 1m}` costs MediaWiki with MariaDB, by default with
+50,000 files and 200 MB of pages. One client edits, uploads and reads as fast as it can.
+
 The hosts share this machine's disk and processors, and their links have no bandwidth limit.
 """
 
@@ -31,7 +34,7 @@ from pathlib import Path
 from typing import Any
 
 import psutil
-from benches import _postgres, _standbys
+from benches import _postgres, _projects, _standbys
 
 from cube.model.storage.repository import CREDENTIALS_SECRET, PASSWORD_SECRET
 from tests.e2e.harness import wait_for
@@ -232,6 +235,11 @@ def measure_postgres(size_mb: int, pairs: int) -> dict[str, Any]:
         return {f"{size_mb} MB": _postgres.measure(bank, size_mb, pairs)}
 
 
+def measure_project(size_mb: int, files: int, seconds: int) -> dict[str, Any]:
+    with contextlib.redirect_stdout(sys.stderr), networked(len(HOSTS)) as cluster:
+        return _projects.measure(cluster, size_mb, files, seconds)
+
+
 def measure_archives(size_mb: int) -> dict[str, Any]:
     """Import a directory to the second node through the first, and export it again."""
     result: dict[str, Any] = {}
@@ -250,21 +258,30 @@ def measure_archives(size_mb: int) -> dict[str, Any]:
 
 def main(args: list[str]) -> dict[str, Any]:
     parser = argparse.ArgumentParser(prog="scripts/bench volumes", description=__doc__)
+    parser.add_argument("--size-mb", type=int, help="the size of the large file or database")
+    parser.add_argument("--files", type=int, help="the number of small files")
     parser.add_argument(
-        "--size-mb", type=int, default=1_000, help="the size of the large file or database"
+        "--only", choices=("moves", "backups", "standbys", "archives", "postgres", "project")
     )
-    parser.add_argument("--files", type=int, default=100_000, help="the number of small files")
-    parser.add_argument("--only", choices=("moves", "backups", "standbys", "archives", "postgres"))
+    parser.add_argument("--seconds", type=int, default=90, help="the load with max_loss")
     parser.add_argument("--pairs", type=int, default=2, help="phases with and without a standby")
     parser.add_argument("--reflinks", action="store_true", help="put the standby part on XFS")
     options = parser.parse_args(args)
     if reason := why_no_engines():
         raise SystemExit(f"cannot simulate hosts: {reason}")
+    result: dict[str, Any] = {}
+    if options.only in (None, "project"):
+        result["project"] = measure_project(
+            options.size_mb or 200, options.files or 50_000, options.seconds
+        )
+    if options.only == "project":
+        return result
+    options.size_mb = options.size_mb or 1_000
+    options.files = options.files or 100_000
     if options.only == "archives":
         return measure_archives(options.size_mb)
     if options.only == "postgres":
         return measure_postgres(options.size_mb, options.pairs)
-    result: dict[str, Any] = {}
     if options.only in (None, "standbys"):
         sizes_mb = sorted({min(100, options.size_mb), options.size_mb})
         result["standbys"] = measure_standbys(
