@@ -23,11 +23,12 @@ from cube.model.storage.operations import (
     BackupRecord,
     FailureCode,
     OperationKind,
+    SetAsideCopy,
     VolumeData,
     engine_name,
     written_names,
 )
-from cube.model.views.volumes import ComposeVolume
+from cube.model.views.volumes import ComposeVolume, SalvageView
 from cube.model.volume_options import options_of_set
 from cube.model.volume_sets import set_or_alone, tasks_of_set
 from cube.ports.volumes import CopyProgress, VolumeArchive, VolumeDisk, VolumeSnapshot, VolumeUsage
@@ -40,6 +41,7 @@ from cube.volumes.imports import ImportRunner
 from cube.volumes.moves import MoveRunner
 from cube.volumes.node_loops import VolumeLoops
 from cube.volumes.operation_loop import OperationLoop, Runner, RunningOperation
+from cube.volumes.salvage_loop import SalvageLoop
 from cube.volumes.shutdown import OrderlyShutdown
 from cube.volumes.standby_images import fetch_image
 from cube.volumes.standby_loop import StandbyLoop
@@ -63,6 +65,7 @@ class NodeVolumes:
         self.operations: OperationLoop | None = None  # None until the loops have started
         self.shutdown: OrderlyShutdown | None = None
         self._parts: tuple[Node, Outside] | None = None  # None until the loops have started
+        self._salvages: SalvageLoop | None = None
         self._imports = ImportRunner(lambda: self.disk, self._unpack)
         self.upload = self._imports.upload
         self.backups = NodeBackups(base, lambda: self.toolbox, lambda: self.disk)
@@ -200,6 +203,11 @@ class NodeVolumes:
             async with pack(toolbox, copy.volumes[name]) as chunks:
                 yield VolumeArchive(0 if usage is None else usage.size_bytes, chunks)
 
+    async def salvage(self, old: SetAsideCopy, *, is_dry_run: bool) -> SalvageView:
+        if self._salvages is None:
+            raise VolumeFailed(FailureCode.ENGINE, "this node does not run containers")
+        return await self._salvages.salvage(old, is_dry_run=is_dry_run)
+
     async def _unpack(self, engine_name: str, chunks: AsyncIterator[bytes]) -> None:
         from cube.volumes.adapters.archives import unpack
 
@@ -268,6 +276,13 @@ class NodeVolumes:
         self.operations = loops.operations
         by_name = {**loops.by_name(), **self.backups.loops(node, outside)}
         by_name["volume standby rounds"] = standbys.run
+        self._salvages = SalvageLoop(
+            node_id=node.id,
+            states=outside.feed,
+            propose=node.proposer.propose,
+            transfer=functools.partial(self.transfers.salvage, outside.time),
+        )
+        by_name["abandoned files"] = self._salvages.run
         by_name["database standbys"] = self._run_databases
         by_name["database archives"] = self._run_archives
         self.shutdown = OrderlyShutdown(

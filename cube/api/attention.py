@@ -12,6 +12,11 @@ from msgspec.structs import replace
 
 from cube.api.shortfalls import JobGaps, shortfall, trimmed
 from cube.api.slots import JobStatus, SlotsOfJobs, count_everywhere
+from cube.model.abandoned_copies import (
+    AbandonedCopy,
+    abandoned_copies,
+    describe_files,
+)
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.cluster_warnings import Topic, WarningText
 from cube.model.cron_runs import RunStatus
@@ -46,6 +51,7 @@ from cube.model.findings import (
     EngineDown,
     FailedOver,
     FailoverPossible,
+    FilesAbandoned,
     Finding,
     JobFinding,
     MaxLossUnmet,
@@ -71,8 +77,8 @@ from cube.model.reasons import NodeReason
 from cube.model.resources import DISK_FACT, DISK_SHORT
 from cube.model.storage.operations import FailureCode
 from cube.model.task import Task
-from cube.model.units import format_duration, listed
-from cube.model.volume_claims import records_named
+from cube.model.units import format_duration, format_time, listed
+from cube.model.volume_claims import records_named, volume_reference
 from cube.notify.core.quorum import is_restarting
 from cube.scheduler.failures import FLAP_WINDOW_MS
 from cube.scheduler.why.standbys import describe_outlook, running_failover, standby_problem
@@ -125,6 +131,7 @@ def findings(
         *address_findings(state),
         *_of_standbys(state, now_ms),
         *_of_failovers(state, now_ms),
+        *_of_abandoned_files(state),
     ]
     if state.settings.volumes.repository and Topic.VOLUME_BACKUPS in warnings:
         # Each volume gets a finding of its own instead of a warning.
@@ -428,7 +435,8 @@ def _of_failovers(state: ClusterState, now_ms: int) -> Iterator[Finding]:
             continue  # a new volume may have taken the name
         how = " automatically" if failover.is_automatic else ""
         loss = describe_loss(failover)
-        why = f"it moved{how} from {failover.source_name} to {failover.target_name}; {loss}"
+        route = f"from {failover.source_name} to {failover.target_name}"
+        why = f"it moved{how} {route} at {format_time(failover.at_ms)}; {loss}"
         finding = FailedOver(names[0], failover.id, failover.is_lossless, detail=why)
         key = finding.record().key
         is_recent = now_ms - failover.at_ms < ANNOUNCE_FAILOVER_MS
@@ -441,6 +449,18 @@ def _of_failovers(state: ClusterState, now_ms: int) -> Iterator[Finding]:
             yield finding
         elif failover.is_lossless and is_recent:
             yield replace(finding, is_expected=True)
+
+
+def _of_abandoned_files(state: ClusterState) -> Iterator[Finding]:
+    by_volume: dict[str, list[AbandonedCopy]] = {}
+    for copy in abandoned_copies(state):
+        if copy.needs_attention:
+            volume = volume_reference(state, copy.current.node_id, copy.current.name)
+            by_volume.setdefault(volume, []).append(copy)
+    for volume, copies in by_volume.items():
+        count = sum(copy.status.files or 0 for copy in copies)
+        detail = f"a failover left {describe_files(state, copies)}"
+        yield FilesAbandoned(volume, copies[0].salvage_argument(state), count, detail=detail)
 
 
 def _of_certificates(state: ClusterState, now_ms: int) -> Iterator[Finding]:

@@ -195,7 +195,7 @@ def standby_view(
     )
 
 
-def failover_view(failover: Failover) -> FailoverView:
+def failover_view(state: ClusterState, failover: Failover) -> FailoverView:
     return FailoverView(
         id=failover.id,
         volumes=failover.names,
@@ -207,6 +207,6 @@ def failover_view(failover: Failover) -> FailoverView:
         stopped_by=rfc3339(failover.stopped_by_ms),
         automatic=failover.is_automatic,
         acknowledged=failover.is_acknowledged,
-        summary=describe_failover(failover),
+        summary=describe_failover(state, failover),
         lossless=failover.is_lossless,
     )

@@ -49,6 +49,7 @@ from cube.api.handlers.storage import (
     archives,
     failovers,
     operations,
+    salvage,
     snapshots,
     space,
     undo,
@@ -291,6 +292,15 @@ _VOLUME_DATA = (
         statuses=(202,),
     ),
     _route("POST", "/v1/volumes/{volume}/ack", _OPERATOR, _WRITE, failovers.acknowledge_failovers),
+    _route("GET", "/v1/volumes/{volume}/abandoned", _VIEWER, _READ, salvage.list_abandoned),
+    _route(
+        "GET", "/v1/volumes/{volume}/salvage", _OPERATOR, _STREAM, salvage.plan_salvage,
+        lane=Lane.ARCHIVES,
+    ),
+    _route(
+        "POST", "/v1/volumes/{volume}/salvage", _OPERATOR, _STREAM, salvage.salvage_files,
+        lane=Lane.ARCHIVES,
+    ),
     _route("GET", "/v1/volumes/{volume}/undo", _VIEWER, _READ, undo.plan_undo),
     _route(
         "POST", "/v1/volumes/{volume}/undo", _OPERATOR, _WRITE, undo.undo_replacement,

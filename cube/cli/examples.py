@@ -371,6 +371,10 @@ EXAMPLES: dict[str, str] = {
         cube volume export shop_db db.tar
         cube volume export shop_uploads ./uploads  # a new directory
     """,
+    "volume salvage": """
+        cube volume salvage shop --dry-run
+        cube volume salvage shop_uploads
+    """,
     "volume ack": "cube volume ack shop_db",
     "volume cancel": "cube volume cancel blog_blog-db",
     "volume ls": "cube volume ls",

@@ -103,8 +103,11 @@ class BaseClient:
         """Return the items from all pages of a list, as plain dicts."""
         return self._all(path, Page[dict[str, Any]])
 
+    def _send(self, request: Request, shape: type[T]) -> T:
+        return _decode(self._transport.send(request).body, shape)
+
     def _get(self, path: str, shape: type[T], query: dict[str, str] | None = None) -> T:
-        return _decode(self._transport.send(Request("GET", path, query or {})).body, shape)
+        return self._send(Request("GET", path, query or {}), shape)
 
     def _plan(
         self,

@@ -18,12 +18,15 @@ from cube.model.storage.operations import ARCHIVE_TYPE, SIZE_HEADER
 from cube.model.units import whole_number
 from cube.model.views.answers import Page
 from cube.model.views.volumes import (
+    AbandonedCopies,
+    AbandonedCopyView,
     Acknowledged,
     FailoverPlan,
     MovePlan,
     OperationView,
     ReplacePlan,
     RestorePlan,
+    SalvageView,
     SetAsideView,
     VolumeHistory,
     VolumeSpace,
@@ -133,6 +136,15 @@ class VolumeClient(BaseClient):
 
         with contextlib.closing(connection):
             yield whole_number(response.getheader(SIZE_HEADER, "")) or 0, chunks()
+
+    def abandoned_copies(self, project_or_volume: str) -> tuple[AbandonedCopyView, ...]:
+        return self._get(_volume(project_or_volume, "abandoned"), AbandonedCopies).items
+
+    def salvage(self, copy: str, *, is_dry_run: bool) -> SalvageView:
+        """List or copy the files that only an abandoned copy has. This is safe to repeat."""
+        method = "GET" if is_dry_run else "POST"
+        request = Request(method, _volume(copy, "salvage"), reads=True, timeout_s=ARCHIVE_TIMEOUT_S)
+        return self._send(request, SalvageView)
 
     def acknowledge_failovers(self, volume: str) -> Acknowledged:
         return self._write("POST", _volume(volume, "ack"), Acknowledged)

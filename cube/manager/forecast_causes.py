@@ -315,6 +315,9 @@ def _of_standby(
         case Blocker.UNACKNOWLEDGED:
             reason = f"an earlier failover of {subject} has not been acknowledged"
             return Cause(reason, f"cube volume ack {reference}")
+        case Blocker.TOO_OFTEN:
+            reason = f"failovers of {subject} have lost writes too often in the last hour"
+            return Cause(reason, f"cube volume ack {reference}")
         case Blocker.NO_LEASE if job.spec.max_loss_ms:
             return Cause(f"a task that uses {subject} has no lease yet", "wait a few seconds")
         case Blocker.NO_LEASE:

@@ -23,6 +23,7 @@ from cube.model.storage.standbys import (
     APP_SET_ASIDE_MAX,
     FAILOVERS_MAX,
     OWNER_ACTIVE_FAILOVERS_MAX,
+    UNATTENDED_LEVEL,
     Failover,
     StandbyCopy,
 )
@@ -133,15 +134,16 @@ def usable_copy(state: ClusterState, volume_set: VolumeSet) -> StandbyCopy | Non
     return copy if copy is not None and set(volume_set.names) <= set(copy.names) else None
 
 
-def unacknowledged_failover(state: ClusterState, volume_set: VolumeSet) -> Failover | None:
-    """Return an earlier failover of one of the set's volumes that nobody has acknowledged."""
+def unacknowledged_failovers(state: ClusterState, volume_set: VolumeSet) -> list[Failover]:
+    """Return the failovers of the set's volumes that nobody has acknowledged, oldest first."""
     storage = state.storage
     own = {(name, storage.data_of(volume_set.node_id, name).series) for name in volume_set.names}
-    for failover in storage.failovers:
-        volumes = zip(failover.names, failover.series, strict=False)
-        if not failover.is_acknowledged and not own.isdisjoint(volumes):
-            return failover
-    return None
+    return [
+        failover
+        for failover in storage.failovers
+        if not failover.is_acknowledged
+        and not own.isdisjoint(zip(failover.names, failover.series, strict=False))
+    ]
 
 
 def failover_obstacle(
@@ -154,7 +156,9 @@ def failover_obstacle(
     if copy is None or copy.node_id != request.target:
         target = state.name_of_node(request.target)
         return f"node {target} has no standby copy of {', '.join(volume_set.names)}"
-    if request.is_automatic and not copy.in_sync and unacknowledged_failover(state, volume_set):
+    if state.level >= UNATTENDED_LEVEL:
+        return _exceeded_share(state, volume_set) if request.is_automatic else ""
+    if request.is_automatic and not copy.in_sync and unacknowledged_failovers(state, volume_set):
         return "an earlier failover has not been acknowledged"
     if len(state.storage.failovers) >= FAILOVERS_MAX:
         return "too many earlier failovers have not been acknowledged"
@@ -175,6 +179,8 @@ def _exceeded_share(state: ClusterState, volume_set: VolumeSet) -> str:
             "too many failovers of its job or application are running (the limit is "
             f"{OWNER_ACTIVE_FAILOVERS_MAX})"
         )
+    if state.level >= UNATTENDED_LEVEL:
+        return ""
     by_app = _diverged_by_app(storage.set_aside, state.apps)
     if sum(by_app[owner] for owner in owners) + len(volume_set.names) > APP_SET_ASIDE_MAX:
         return (

@@ -31,6 +31,7 @@ class FindingCode(enum.StrEnum):
     TASKS_UNHEALTHY = "tasks_unhealthy"
     TASKS_WAITING = "tasks_waiting"
     OUT_OF_MEMORY = "out_of_memory"
+    FILES_ABANDONED = "files_abandoned"
     STANDBY_BEHIND = "standby_behind"
     MAX_LOSS_UNMET = "max_loss_unmet"
     BACKUP_FAILED = "backup_failed"

@@ -367,6 +367,19 @@ class FailedOver(VolumeFinding, frozen=True):
         return f"cube volume {'history' if self.is_lossless else 'ack'} {self.volume}"
 
 
+class FilesAbandoned(VolumeFinding, frozen=True):
+    code = FindingCode.FILES_ABANDONED
+    stored = {"name": "project_or_volume", "number": "count"}
+    project_or_volume: str
+    count: int
+
+    def summary(self) -> str:
+        return f"volume {self.volume} lacks {plural(self.count, 'file')} that can be brought back"
+
+    def command(self) -> str:
+        return f"cube volume salvage {self.project_or_volume}"
+
+
 class StandbyBehind(VolumeFinding, frozen=True):
     code = FindingCode.STANDBY_BEHIND
     stored = {"number": "is_out_of_sync"}

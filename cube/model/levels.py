@@ -31,6 +31,7 @@ OLDEST_RELEASE = "0.4.0"
 OLDEST_LEVEL = 5
 # The level that introduced each `Struct`, `Struct.field` or `Enumeration.MEMBER` after OLDEST_LEVEL.
 SINCE: dict[str, int] = {
+    "Abandonment": 6,
     "Checkout": 6,
     "ClosedPort": 6,
     "DataDirectory": 6,
@@ -46,6 +47,7 @@ SINCE: dict[str, int] = {
     "FailureCode.REFUSED": 6,
     "FailureCode.ROWS_DIFFER": 6,
     "FailureCode.TASK_FAILED": 6,
+    "FindingCode.FILES_ABANDONED": 6,
     "FindingCode.MAX_LOSS_UNMET": 6,
     "FindingCode.ROLLOUT_PAUSED": 6,
     "FindingCode.SITE_FAILING": 6,
@@ -64,6 +66,7 @@ SINCE: dict[str, int] = {
     "OperationKind.CHECK": 6,
     "OperationKind.UPGRADE": 6,
     "ProjectDatabase": 6,
+    "RecordSalvage": 6,
     "RecordStream.fault": 6,
     "ReportTasks.leases": 6,
     "ReportTasks.seen_index": 6,
@@ -71,6 +74,7 @@ SINCE: dict[str, int] = {
     "RestartJob.group": 6,
     "SeenVolume.databases": 6,
     "SeenVolume.identity": 6,
+    "SetAsideCopy.abandoned": 6,
     "SetAsideCopy.beside": 6,
     "SetAsideCopy.job_id": 6,
     "SetAsideCopy.job_version": 6,

@@ -9,8 +9,8 @@ from typing import NamedTuple, Protocol, runtime_checkable
 import msgspec
 
 from cube.model.ids import TaskId
-from cube.model.storage.operations import Contents, DataDirectory
-from cube.model.views.volumes import ComposeVolume
+from cube.model.storage.operations import Contents, DataDirectory, SetAsideCopy
+from cube.model.views.volumes import ComposeVolume, SalvageView
 
 
 @runtime_checkable
@@ -225,6 +225,13 @@ class LocalVolumes(Protocol):
 
     def export(self, name: str, engine_name: str) -> AbstractAsyncContextManager[VolumeArchive]:
         """Yield an archive of one of the volume's copies, as it was at one instant."""
+        ...
+
+    async def salvage(self, old: SetAsideCopy, *, is_dry_run: bool) -> SalvageView:
+        """Add the files that only `old` has to the current copy, which is on this node.
+
+        The result is recorded in the log, so this may also raise Unavailable or OutcomeUnknown.
+        """
         ...
 
     async def image_archive(self, image: str, unless: str) -> AsyncIterator[bytes] | None:

@@ -19,7 +19,7 @@ from cube.model.failovers import (
     is_gone,
     lacks_last_copy,
     leases_of_set,
-    unacknowledged_failover,
+    unacknowledged_failovers,
     usable_copy,
 )
 from cube.model.ids import NodeId
@@ -30,8 +30,14 @@ from cube.model.storage.operations import (
     StartVolumeOperation,
     id_from_seed,
 )
-from cube.model.storage.standbys import FAILOVER_ATTEMPTS_MAX, FenceFailover, Standby
+from cube.model.storage.standbys import (
+    FAILOVER_ATTEMPTS_MAX,
+    UNATTENDED_LEVEL,
+    FenceFailover,
+    Standby,
+)
 from cube.model.storage.streams import ServerFault
+from cube.model.units import format_time
 from cube.model.volume_options import options_of_set
 from cube.model.volume_sets import VolumeSet, set_of, sets_on, tasks_of_set
 from cube.scheduler.liveness import NODE_GRACE_MS
@@ -45,6 +51,9 @@ FAULT_WAIT_MS = 60_000  # how long a database's server may have a fault before i
 # A fault that appears this soon after a failover for another may have come along with the data.
 RECURRENCE_MS = 3_600_000
 FAULT_FAILOVERS_MAX = 2  # in a row
+# Hosts that keep failing must not keep losing a set's writes while nobody is watching.
+LOSSES_MAX = 6
+LOSS_WINDOW_MS = 3_600_000
 
 
 class Blocker(enum.StrEnum):
@@ -60,7 +69,8 @@ class Blocker(enum.StrEnum):
     NODE_REMOVED = "node_removed"  # nothing is known about its tasks any more
     NOT_NEEDED = "not_needed"  # the set's jobs are stopped or scaled down
     NO_LEASE = "no_lease"  # the name of the task that could still be running
-    UNACKNOWLEDGED = "unacknowledged"  # the id of the earlier failover
+    UNACKNOWLEDGED = "unacknowledged"  # the id of the earlier failover; see UNATTENDED_LEVEL
+    TOO_OFTEN = "too_often"  # the time until which LOSSES_MAX applies
     TOO_OLD = "too_old"  # the copy is more than max_loss behind
     SHUT_DOWN = "shut_down"  # the host shut down in order, but could not send a last copy
     GAVE_UP = "gave_up"  # a failover was cancelled, needed consent, or failed too often
@@ -106,8 +116,8 @@ def failover_outlook(
         return Outlook(Blocker.NOT_NEEDED)
     if (leases := leases_of_set(state, volume_set)).unleased:
         return Outlook(Blocker.NO_LEASE, leases.unleased)
-    if not copy.in_sync and (earlier := unacknowledged_failover(state, volume_set)):
-        return Outlook(Blocker.UNACKNOWLEDGED, earlier.id)
+    if not copy.in_sync and (blocked := _after_earlier_losses(state, volume_set, now_ms)):
+        return blocked
     if lacks_last_copy(state, node.id, copy):
         return Outlook(Blocker.SHUT_DOWN)
     is_down = is_gone(state, node.id)
@@ -144,6 +154,21 @@ def failover_outlook(
     if rejection := refusal(state, _request(volume_set, copy.node_id, seed="")):
         return Outlook(Blocker.REFUSED, rejection.message)
     return Outlook(at_ms=max(due_ms, _retry_at_ms(state, volume_set, standby.failed_failovers)))
+
+
+def _after_earlier_losses(
+    state: ClusterState, volume_set: VolumeSet, now_ms: int
+) -> Outlook | None:
+    """Return the outlook if the set's unacknowledged failovers rule out another for now."""
+    earlier = unacknowledged_failovers(state, volume_set)
+    if state.level < UNATTENDED_LEVEL:
+        return Outlook(Blocker.UNACKNOWLEDGED, earlier[0].id) if earlier else None
+    losses = [one for one in earlier if one.is_automatic and not one.had_last_copy]
+    # After a shutdown, the set fails over only to a last copy, which loses nothing.
+    if len(losses) < LOSSES_MAX or state.nodes[volume_set.node_id].shutdown:
+        return None
+    until_ms = losses[-LOSSES_MAX].at_ms + LOSS_WINDOW_MS
+    return Outlook(Blocker.TOO_OFTEN, format_time(until_ms)) if now_ms < until_ms else None
 
 
 def _is_recurring(state: ClusterState, standby: Standby, since_ms: int) -> bool:

@@ -44,6 +44,8 @@ _SOURCE_FAULTS = (
 # These usually pass by themselves, so the target has REPLACE_AFTER_MS to recover.
 _PASSING = (Obstacle.NOT_READY, Obstacle.DRIVER)
 HICCUP_MS = 120_000  # covers a restart of Docker, and the longest delay before the next attempt
+REBOOT_MS = 60_000
+COPY_BYTES_PER_MS = 10_000  # a cautious guess at the speed of a first round
 
 
 def next_change(
@@ -173,8 +175,10 @@ def _is_good(
             since_ms = max(since_ms, standby.assigned_at_ms)
             is_recent = now_ms - since_ms < STREAM_REPLACE_AFTER_MS
             return is_recent or (standby.in_sync and target.status is NodeStatus.READY)
-    elif target.status is not NodeStatus.READY and now_ms - target.status_at_ms >= REPLACE_AFTER_MS:
-        return False
+    elif target.status is not NodeStatus.READY:
+        absent_ms = now_ms - target.status_at_ms
+        if absent_ms >= _absence_ms_max(state, volume_set, standby):
+            return False
     source = state.nodes.get(volume_set.node_id)
     failure = None if source is not None and source.engine_down_at_ms else standby.failure
     if failure and failure.code not in _SOURCE_FAULTS and standby.failures >= MISSED_ROUNDS_MAX:
@@ -183,6 +187,18 @@ def _is_good(
         if now_ms - max(due_ms, standby.assigned_at_ms) >= REPLACE_AFTER_MS:
             return False
     return not lasting_obstacles(state, volume_set, target, now_ms)
+
+
+def _absence_ms_max(state: ClusterState, volume_set: VolumeSet, standby: Standby) -> int:
+    """Return how long to wait for the standby's node to return before choosing another.
+
+    A set cannot keep its `max_loss` meanwhile, so it waits only as long as a new copy would take.
+    """
+    if not (is_gone(state, standby.target) and options_of_set(state, volume_set).is_automatic):
+        return REPLACE_AFTER_MS
+    if standby.copy is None or not standby.has_own_copy:
+        return 0
+    return min(max(REBOOT_MS, standby.copy.size_bytes // COPY_BYTES_PER_MS), REPLACE_AFTER_MS)
 
 
 def _has_hiccup(state: ClusterState, volume_set: VolumeSet, target: Node, now_ms: int) -> bool:

@@ -34,6 +34,7 @@ from cube.model.storage.standbys import (
     AssignStandby,
     EndStandby,
     FenceFailover,
+    RecordSalvage,
     RecordStandbyRound,
 )
 from cube.model.storage.streams import (
@@ -169,6 +170,7 @@ _ClusterCommand = (
     | StreamCommand
     | FenceFailover
     | AcknowledgeFailover
+    | RecordSalvage
     | LeaseAddress
 )
 
@@ -280,7 +282,7 @@ def _dispatch_cluster_command(draft: Draft, body: _ClusterCommand) -> Outcome:
             return standbys.change(draft, body)
         case RecordStream() | ReleaseCommits() | StartStandbyTask() | RecordArchive():
             return streams.change(draft, body)
-        case FenceFailover() | AcknowledgeFailover():
+        case FenceFailover() | AcknowledgeFailover() | RecordSalvage():
             return failovers.change(draft, body)
         case LeaseAddress():
             return floating.lease(draft, body)

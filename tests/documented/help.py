@@ -38,6 +38,7 @@ NOT_RUN = {
     "cube cluster join-token rm": "needs an id",
     "cube ui": "opens a browser",
     "cube debug": "takes long, and has tests of its own",
+    "cube volume salvage": "needs a failover",
     "cube volume ack": "needs a failover",
     "cube volume failover": "needs a node that is lost",
     "cube volume backup": "needs a repository",

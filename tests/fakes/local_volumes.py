@@ -8,7 +8,12 @@ from collections.abc import AsyncIterator, Collection
 from dataclasses import dataclass, field
 
 from cube.model.errors import VolumeFailed
-from cube.model.views.volumes import ComposeVolume
+from cube.model.storage.operations import SetAsideCopy
+from cube.model.views.volumes import (
+    ComposeVolume,
+    LeftOutFiles,
+    SalvageView,
+)
 from cube.ports.volumes import CopyProgress, VolumeArchive, VolumeSnapshot, VolumeUsage
 
 
@@ -30,6 +35,7 @@ class FakeLocalVolumes:
     left_by_compose: list[ComposeVolume] = field(default_factory=list)
     archive: bytes = b""
     uploads: dict[str, bytes] = field(default_factory=dict)  # by operation id
+    salvaged: list[str] = field(default_factory=list)
 
     async def _hang(self) -> None:
         try:
@@ -60,6 +66,12 @@ class FakeLocalVolumes:
             yield self.archive
 
         yield VolumeArchive(len(self.archive), chunks())
+
+    async def salvage(self, old: SetAsideCopy, *, is_dry_run: bool) -> SalvageView:
+        if not is_dry_run:
+            self.salvaged.append(old.engine_name)
+        journal = LeftOutFiles("part of a database", 1, ("app.db-wal",))
+        return SalvageView(count=1, size_bytes=2048, paths=("uploads/a.png",), left_out=(journal,))
 
     async def image_archive(self, image: str, unless: str) -> AsyncIterator[bytes] | None:
         async def chunks() -> AsyncIterator[bytes]:

@@ -437,6 +437,7 @@ def volume_bodies() -> st.SearchStrategy[c.Body]:
         st.builds(sb.RecordStandbyRound, id=OPERATIONS, round=st.integers(0, 2)),
         st.builds(sb.FenceFailover, term=st.just(1), id=OPERATIONS, silent_ms=st.integers(-1, 1)),
         st.builds(sb.AcknowledgeFailover, OPERATIONS),
+        st.builds(sb.RecordSalvage, NODES, VOLUMES, st.integers(-1, 2), st.booleans()),
         st.builds(streams.RecordStream, id=OPERATIONS, step=st.sampled_from(streams.StreamStep)),
         st.builds(streams.RecordArchive, node_id=NODES, name=VOLUMES),
         st.builds(

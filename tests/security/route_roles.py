@@ -80,6 +80,7 @@ GET /v1/volumes/{volume}/history
 GET /v1/volumes/{volume}/move
 GET /v1/volumes/{volume}/restore
 GET /v1/volumes/{volume}/failover
+GET /v1/volumes/{volume}/abandoned
 GET /v1/volumes/{volume}/import
 GET /v1/volumes/{volume}/undo
 GET /v1/volume-operations
@@ -154,6 +155,8 @@ POST /v1/volumes/{volume}/move
 POST /v1/volumes/{volume}/restore
 POST /v1/volumes/{volume}/failover
 POST /v1/volumes/{volume}/ack
+GET /v1/volumes/{volume}/salvage
+POST /v1/volumes/{volume}/salvage
 POST /v1/volumes/{volume}/import
 POST /v1/volumes/{volume}/export
 POST /v1/volumes/{volume}/undo

@@ -149,9 +149,6 @@ class Oracle(Volumes):
     def _on_failover(self, before: ClusterState, after: ClusterState, failover: Failover) -> None:
         is_manual = failover.id in self.requested
         self.cluster.counts[f"failover: {'manual' if is_manual else 'automatic'}"] += 1
-        for earlier in () if is_manual else before.storage.failovers:
-            if earlier.names == failover.names and not earlier.is_acknowledged:
-                self.cluster.fail(f"{failover.names} fail over again without an acknowledgement")
         for volume in failover.names:
             promise, history = self.promises[volume], self.histories[volume]
             old = failover.source_name, before.storage.data_of(failover.source, volume).engine_name

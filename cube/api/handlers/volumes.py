@@ -147,7 +147,7 @@ def _view(
         operation=next(using, None),
         engine_name=data.engine_name,
         standby=standby,
-        failover=failover_view(unseen[-1]) if unseen else None,
+        failover=failover_view(state, unseen[-1]) if unseen else None,
         target=volume.target,
         missing=bool(data.missing_since_ms),
         unchanged=data.is_unchanged,

@@ -61,6 +61,7 @@ ACTIONS: Mapping[tuple[str, str], str] = {
     ("POST", "/v1/volumes/{volume}/export"): "export volume",
     ("POST", "/v1/volume-operations/{operation}/archive"): "upload volume archive",
     ("POST", "/v1/volumes/{volume}/ack"): "acknowledge failover",
+    ("POST", "/v1/volumes/{volume}/salvage"): "salvage files",
     ("POST", "/v1/volume-operations/{operation}/cancel"): "cancel volume operation",
     ("POST", "/v1/nodes/{node}/gc"): "clean up node",
     ("POST", "/v1/apps/{name}"): "change application",

@@ -110,6 +110,7 @@ from cube.model.storage.standbys import (
     AssignStandby,
     EndStandby,
     FenceFailover,
+    RecordSalvage,
     RecordStandbyRound,
 )
 from cube.model.storage.streams import RecordArchive, RecordStream, ReleaseCommits, StartStandbyTask
@@ -225,6 +226,7 @@ Body = (
     | RecordArchive
     | FenceFailover
     | AcknowledgeFailover
+    | RecordSalvage
     | ClaimRepository
     | RecordNewRepository
     | RecordRepositoryCheck

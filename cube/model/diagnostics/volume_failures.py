@@ -238,7 +238,13 @@ def describe_failure(
 
 def describe_export_failure(failure: VolumeFailure, name: str, node: str) -> tuple[str, str]:
     """Return why an export from `node` failed, and what to do about it."""
-    again = f"cube volume export {name} PATH"
+    return describe_command_failure(failure, name, node, f"cube volume export {name} PATH")
+
+
+def describe_command_failure(
+    failure: VolumeFailure, name: str, node: str, again: str
+) -> tuple[str, str]:
+    """Return why the command `again` failed on `node`, and what to do about it."""
     values = {"name": name, "node": node, "again": again, "detail": _detail(failure)}
     why, hint = _TEXTS[failure.code]
     return why.format_map(values), hint.format_map(values)

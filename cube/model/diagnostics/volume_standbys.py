@@ -11,6 +11,10 @@ import re
 
 import msgspec
 
+from cube.model.abandoned_copies import (
+    abandoned_copies,
+    describe_files,
+)
 from cube.model.cluster import ClusterState
 from cube.model.data_names import is_project_path
 from cube.model.diagnostics.volume_failures import describe_round_failure, volumes_named
@@ -430,7 +434,7 @@ def describe_loss(failover: Failover) -> str:
     since = format_time(failover.good_until_ms)
     if failover.is_lossless:
         return "no acknowledged commit was lost, because the standby was in sync"
-    if 0 < failover.stopped_by_ms < failover.good_until_ms:
+    if failover.had_last_copy:
         return f"nothing was lost, because {source} sent a last copy when it shut down at {since}"
     if failover.stopped_by_ms:
         span = f"between {since} and {format_time(failover.stopped_by_ms)}"
@@ -442,10 +446,20 @@ def describe_loss(failover: Failover) -> str:
     )
 
 
-def describe_failover(failover: Failover) -> str:
+def describe_failover(state: ClusterState, failover: Failover) -> str:
     """Describe a finished failover and its loss in one line."""
     how = " automatically" if failover.is_automatic else ""
+    copies = [
+        copy
+        for copy in abandoned_copies(state)
+        if (copy.old.node_id, copy.old.at_ms) == (failover.source, failover.at_ms)
+        if copy.old.name in failover.names and copy.status.files
+    ]
+    files = ""
+    if copies:
+        command = f"cube volume salvage {copies[0].salvage_argument(state)}"
+        files = f"; to bring back {describe_files(state, copies)}: {command}"
     return (
         f"{volumes_named(failover.names)} failed over{how} from {failover.source_name} to "
-        f"{failover.target_name}: {describe_loss(failover)}"
+        f"{failover.target_name} at {format_time(failover.at_ms)}: {describe_loss(failover)}{files}"
     )

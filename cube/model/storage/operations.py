@@ -31,7 +31,7 @@ OWNER_BACKUPS_MAX = 2  # running backups of one application, or of a job without
 ACTIVE_BACKUPS_MAX = 80
 OWNER_ACTIVE_BACKUPS_MAX = 20
 FINISHED_OPERATIONS_MAX = 50  # applies separately to backups, which any deployer can start
-# Beyond this, the oldest records are dropped, except those of failovers. Their data stays on disk.
+# Beyond this, the oldest records are dropped, those of failovers last. Their data stays on disk.
 SET_ASIDE_MAX = 10_000
 # maximum number of volumes that were restored under a new name but never mounted
 UNASSIGNED_MAX = 1_000
@@ -255,6 +255,14 @@ class SetAsideReason(enum.Enum):
     STANDBY = enum.auto()  # it was a standby's copy, which no task has ever had
 
 
+class Abandonment(msgspec.Struct, frozen=True):
+    """What is known of the writes after `since_ms`, which a failover has left in a copy."""
+
+    since_ms: int
+    files: int | None = None  # how many can be salvaged; None until they have been counted
+    is_acknowledged: bool = False
+
+
 class SetAsideCopy(msgspec.Struct, frozen=True, kw_only=True):
     """A Docker volume that holds old data left over from a move or restore (`replaced_by`).
 
@@ -281,6 +289,7 @@ class SetAsideCopy(msgspec.Struct, frozen=True, kw_only=True):
     job_id: JobId = JobId("")
     job_version: int = 0
     beside: str = ""  # a path that the standby lacked when it took over; see Database
+    abandoned: Abandonment | None = None  # None again once its files have been salvaged
 
     @property
     def expires(self) -> bool:

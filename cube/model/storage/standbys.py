@@ -20,12 +20,11 @@ STANDBYS_MAX = 1_000
 OWNER_STANDBYS_MAX = 200  # of one application, or of a job without one
 DISCARDED_MAX = 10_000  # beyond this, the oldest records are dropped, but their data stays on disk
 ACKNOWLEDGED_FAILOVERS_MAX = 50
-FAILOVERS_MAX = (
-    2_000  # no failover starts beyond this, because unacknowledged ones are never dropped
-)
+FAILOVERS_MAX = 2_000  # beyond this, the set with the most records loses its oldest
+UNATTENDED_LEVEL = 6  # from then on, the records of earlier failovers do not prevent another
 # Automatic failovers leave most of ACTIVE_OPERATIONS_MAX and SET_ASIDE_MAX to other applications.
 OWNER_ACTIVE_FAILOVERS_MAX = 20
-APP_SET_ASIDE_MAX = 1_000
+APP_SET_ASIDE_MAX = 1_000  # only before UNATTENDED_LEVEL
 FAILOVER_ATTEMPTS_MAX = 5  # automatic ones; a successful round resets the count
 INTERVAL_MS_MIN = 10_000
 MISSED_ROUNDS_MAX = 3  # a standby that has missed this many rounds is reported as late
@@ -177,6 +176,11 @@ class Failover(msgspec.Struct, frozen=True, kw_only=True):
     is_lossless: bool = False
     fault: ServerFault | None = None
 
+    @property
+    def had_last_copy(self) -> bool:
+        """Return True if the copy was made after the old tasks had stopped for a shutdown."""
+        return 0 < self.stopped_by_ms < self.good_until_ms
+
 
 class AssignStandby(msgspec.Struct, frozen=True, kw_only=True, tag="standby_assign"):
     """A command to give a volume set a standby on `target`, or to move its standby there."""
@@ -232,3 +236,12 @@ class AcknowledgeFailover(msgspec.Struct, frozen=True, tag="failover_ack"):
     """A command to record that an operator has seen a failover's loss."""
 
     id: str
+
+
+class RecordSalvage(msgspec.Struct, frozen=True, tag="failover_salvage"):
+    """A command to record how many files only an abandoned copy has, or that they were copied."""
+
+    node_id: NodeId
+    engine_name: str
+    files: int
+    is_done: bool = False

@@ -97,6 +97,41 @@ class Acknowledged(msgspec.Struct, frozen=True, kw_only=True):
     items: tuple[FailoverView, ...]
 
 
+class AbandonedCopyView(msgspec.Struct, frozen=True, kw_only=True):
+    """A copy that a failover set aside. `files` can be salvaged, and is null until they are counted."""
+
+    volume: str
+    reference: str
+    node: str
+    at: str | None
+    files: int | None
+
+    @property
+    def address(self) -> str:
+        return f"{self.reference}@{self.node}"
+
+
+class AbandonedCopies(msgspec.Struct, frozen=True):
+    items: tuple[AbandonedCopyView, ...]
+
+
+class LeftOutFiles(msgspec.Struct, frozen=True):
+    """Files that a salvage does not copy. `paths` has the first 100."""
+
+    reason: str
+    count: int
+    paths: tuple[str, ...]
+
+
+class SalvageView(msgspec.Struct, frozen=True, kw_only=True):
+    """The files that a salvage copies. `paths` has the first 1,000, with odd characters escaped."""
+
+    count: int = 0
+    size_bytes: int = 0
+    paths: tuple[str, ...] = ()
+    left_out: tuple[LeftOutFiles, ...] = ()
+
+
 class VolumeView(msgspec.Struct, frozen=True, kw_only=True):
     """A slot's volume and the node that holds it.
 

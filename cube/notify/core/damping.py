@@ -54,6 +54,7 @@ DELAYS_MS = {
     FindingCode.TASKS_UNPLACED: 30_000,
     FindingCode.TASKS_UNHEALTHY: 60_000,
     FindingCode.TASKS_WAITING: 60_000,
+    FindingCode.FILES_ABANDONED: 0,
     FindingCode.STANDBY_BEHIND: 60_000,
     FindingCode.MAX_LOSS_UNMET: 600_000,  # outlasts a few slow rounds, and those that clear it
     FindingCode.BACKUP_FAILED: 60_000,

@@ -20,7 +20,7 @@ from cube.model.storage.operations import OperationKind, OperationStep, VolumeOp
 from cube.model.storage.standbys import Standby
 from cube.model.units import format_duration, format_time
 from cube.model.volume_claims import WARNINGS_MAX, volume_reference
-from cube.scheduler.failovers import Blocker, failover_outlook
+from cube.scheduler.failovers import LOSSES_MAX, Blocker, failover_outlook
 from cube.scheduler.move_targets import slots_in_use
 from cube.scheduler.standbys import lasting_obstacles, standby_target
 
@@ -33,6 +33,10 @@ _BLOCKERS = {
     Blocker.NOT_NEEDED: "no task needs the volume",
     Blocker.NO_LEASE: "{detail} has no lease, and may still be running",
     Blocker.UNACKNOWLEDGED: "an earlier failover has not been acknowledged (cube volume ack {name})",
+    Blocker.TOO_OFTEN: (
+        f"{LOSSES_MAX} failovers have lost writes within an hour; "
+        "it waits until {detail}, or for cube volume ack {name}"
+    ),
     Blocker.TOO_OLD: "the copy is more than max_loss ({max_loss}) behind",
     Blocker.SHUT_DOWN: "the host was shut down deliberately and has writes that were not copied",
     Blocker.GAVE_UP: "an attempt failed or was cancelled (cube volume history {name})",
@@ -203,11 +207,11 @@ def standby_warnings(state: ClusterState, now_ms: int) -> list[str]:
         for one, outlook in waiting[:WARNINGS_MAX]
     ]
     unseen = [one for one in state.storage.failovers if not one.is_acknowledged]
-    for failover in unseen[:WARNINGS_MAX]:
+    for failover in unseen[-WARNINGS_MAX:]:
         name = (remaining_names(failover) or failover.names)[0]
         reference = volume_reference(state, present_home(state, failover, name), name)
         warnings.append(
-            f"{describe_failover(failover)}; to dismiss this: cube volume ack {reference}"
+            f"{describe_failover(state, failover)}; to dismiss this: cube volume ack {reference}"
         )
     warnings += troubled[:WARNINGS_MAX]
     if more := len(waiting) + len(unseen) + len(troubled) - len(warnings):

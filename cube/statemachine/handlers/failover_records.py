@@ -1,12 +1,37 @@
-"""Update the records of finished failovers when they are acknowledged or lose a volume."""
+"""Record finished failovers, and update them when they are acknowledged or lose a volume."""
 
 from __future__ import annotations
 
+from collections import Counter
+
 import msgspec
 
-from cube.model.storage.standbys import ACKNOWLEDGED_FAILOVERS_MAX, Failover
+from cube.model.storage.copies import FILE_VOLUME_SUFFIX
+from cube.model.storage.operations import (
+    Abandonment,
+    OperationKind,
+    SetAsideCopy,
+    VolumeData,
+    VolumeOperation,
+)
+from cube.model.storage.standbys import (
+    ACKNOWLEDGED_FAILOVERS_MAX,
+    FAILOVERS_MAX,
+    UNATTENDED_LEVEL,
+    Failover,
+)
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
+
+
+def add_failover(draft: Draft, failover: Failover) -> None:
+    earlier = list(draft.storage.failovers)
+    if len(earlier) >= FAILOVERS_MAX and draft.level >= UNATTENDED_LEVEL:
+        counts = Counter(one.names for one in earlier)
+        earlier.remove(max(earlier, key=lambda one: counts[one.names]))
+    draft.storage = msgspec.structs.replace(draft.storage, failovers=(*earlier, failover))
+    if failover.is_lossless:
+        acknowledge(draft, failover)  # there is no loss for anybody to see
 
 
 def acknowledge(draft: Draft, failover: Failover) -> None:
@@ -23,6 +48,22 @@ def acknowledge(draft: Draft, failover: Failover) -> None:
         announce(draft, "volume_failover_acknowledged", ", ".join(failover.names))
 
 
+def abandonment(draft: Draft, operation: VolumeOperation, old: VolumeData) -> Abandonment | None:
+    """Return a record for the copy that the operation sets aside, if it may have files to salvage."""
+    if operation.request.kind is not OperationKind.FAILOVER or draft.level < UNATTENDED_LEVEL:
+        return None
+    failover = draft.storage.failovers[-1]
+    if failover.is_lossless or failover.had_last_copy or old.lost:
+        return None
+    return None if old.name.endswith(FILE_VOLUME_SUFFIX) else Abandonment(failover.good_until_ms)
+
+
+def set_abandoned(draft: Draft, copy: SetAsideCopy, abandoned: Abandonment | None) -> None:
+    changed = msgspec.structs.replace(copy, abandoned=abandoned)
+    copies = tuple(changed if one is copy else one for one in draft.storage.set_aside)
+    draft.storage = msgspec.structs.replace(draft.storage, set_aside=copies)
+
+
 def detach_volume(draft: Draft, name: str, series: str) -> None:
     """Detach a deleted volume from its failovers, and acknowledge those that have no volume left.
 
@@ -34,6 +75,9 @@ def detach_volume(draft: Draft, name: str, series: str) -> None:
         kept = tuple("" if volume == (name, series) else volume[1] for volume in volumes)
         return msgspec.structs.replace(failover, series=kept)
 
+    for copy in draft.storage.set_aside:
+        if copy.abandoned and (copy.name, copy.series) == (name, series):
+            set_abandoned(draft, copy, None)
     before = draft.storage.failovers
     after = tuple(map(detached, before))
     if after == before:

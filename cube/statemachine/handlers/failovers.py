@@ -4,6 +4,10 @@ from __future__ import annotations
 
 import msgspec
 
+from cube.model.abandoned_copies import (
+    abandoned_copies,
+    find_abandoned,
+)
 from cube.model.cluster import ClusterState
 from cube.model.failovers import given_up_at_ms, lacks_last_copy, leases_of_set, usable_copy
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason, stale_term
@@ -13,16 +17,24 @@ from cube.model.storage.operations import (
     OperationStep,
     VolumeFailure,
 )
-from cube.model.storage.standbys import AcknowledgeFailover, FenceFailover
+from cube.model.storage.standbys import AcknowledgeFailover, FenceFailover, RecordSalvage
+from cube.model.units import plural
 from cube.model.volume_options import options_of_set
 from cube.model.volume_sets import VolumeSet, set_of
+from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
-from cube.statemachine.handlers.failover_records import acknowledge
+from cube.statemachine.handlers.failover_records import acknowledge, set_abandoned
 from cube.statemachine.handlers.volume_operations import fail, late_failure, set_step
 
 
-def change(draft: Draft, body: FenceFailover | AcknowledgeFailover) -> Outcome:
-    return _fence(draft, body) if isinstance(body, FenceFailover) else _acknowledge(draft, body)
+def change(draft: Draft, body: FenceFailover | AcknowledgeFailover | RecordSalvage) -> Outcome:
+    match body:
+        case FenceFailover():
+            return _fence(draft, body)
+        case AcknowledgeFailover():
+            return _acknowledge(draft, body)
+        case RecordSalvage():
+            return _record_salvage(draft, body)
 
 
 def _fence(draft: Draft, body: FenceFailover) -> Outcome:
@@ -84,7 +96,29 @@ def _acknowledge(draft: Draft, body: AcknowledgeFailover) -> Outcome:
     failover = next((one for one in draft.storage.failovers if one.id == body.id), None)
     if failover is None:
         return Rejected(RejectReason.NOT_FOUND, f"there is no failover {body.id}")
+    volumes = set(zip(failover.names, failover.series, strict=False))
+    # Files that have not been counted yet will still be news.
+    reported = [
+        copy
+        for copy in abandoned_copies(draft.base)
+        if copy.needs_attention and (copy.old.name, copy.old.series) in volumes
+    ]
+    for copy in reported:
+        set_abandoned(draft, copy.old, msgspec.structs.replace(copy.status, is_acknowledged=True))
     if failover.is_acknowledged:
-        return Done(changed=False)
+        return Done(changed=bool(reported))
     acknowledge(draft, failover)
+    return Done()
+
+
+def _record_salvage(draft: Draft, body: RecordSalvage) -> Outcome:
+    if body.files < 0:
+        return Rejected(RejectReason.INVALID, "the number of files cannot be negative")
+    if (copy := find_abandoned(draft.base, body.node_id, body.engine_name)) is None:
+        return Done(changed=False)
+    counted = msgspec.structs.replace(copy.status, files=body.files)
+    set_abandoned(draft, copy.old, None if body.is_done else counted)
+    kind = "volume_files_salvaged" if body.is_done else "volume_files_counted"
+    detail = f"{plural(body.files, 'file')} from {draft.base.name_of_node(body.node_id)}"
+    announce(draft, kind, copy.old.name, detail)
     return Done()

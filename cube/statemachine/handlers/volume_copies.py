@@ -8,6 +8,7 @@ empty one.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection
 
 import msgspec
@@ -20,6 +21,7 @@ from cube.model.storage.operations import (
     VolumeData,
     data_key,
 )
+from cube.model.storage.standbys import UNATTENDED_LEVEL
 from cube.model.volume_claims import everywhere_claims
 from cube.statemachine.draft import Draft
 
@@ -51,10 +53,14 @@ def put_placeholder(draft: Draft, node_id: NodeId, name: str, unique: str) -> No
 def set_aside(draft: Draft, copy: SetAsideCopy) -> None:
     copies = [*draft.storage.set_aside, copy]
     if len(copies) > SET_ASIDE_MAX:
-        # The writes that a failover gave up exist nowhere else, so their record is never dropped.
+        # The writes that a failover gave up exist nowhere else, so their record is dropped last.
         others = (one for one in copies if one.replaced_by is not OperationKind.FAILOVER)
         if oldest := next(others, None):
             copies.remove(oldest)
+        elif draft.level >= UNATTENDED_LEVEL:
+            # The record of an original keeps tasks from mounting it under its plain name.
+            counts = Counter(one.name for one in copies)
+            copies.remove(max(copies, key=lambda one: (bool(one.copy_id), counts[one.name])))
     draft.storage = msgspec.structs.replace(draft.storage, set_aside=tuple(copies))
 
 

@@ -63,7 +63,7 @@ from cube.model.volume_sets import (
 )
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
-from cube.statemachine.handlers.failover_records import acknowledge
+from cube.statemachine.handlers.failover_records import abandonment, add_failover
 from cube.statemachine.handlers.removals import forget_run
 from cube.statemachine.handlers.standbys import count_failed_failover, swap_roles
 from cube.statemachine.handlers.tasks import enter, set_desired
@@ -567,10 +567,7 @@ def _record_failover(draft: Draft, operation: VolumeOperation, good_until_ms: in
         is_lossless=operation.is_lossless,
         fault=draft.storage.fault_of(request.source, request.names[0]),
     )
-    failovers = (*draft.storage.failovers, failover)
-    draft.storage = msgspec.structs.replace(draft.storage, failovers=failovers)
-    if failover.is_lossless:
-        acknowledge(draft, failover)  # there is no loss for anybody to see
+    add_failover(draft, failover)
 
 
 def revive_slots(draft: Draft, volume_set: VolumeSet, reason: StopReason) -> None:
@@ -635,6 +632,7 @@ def _replace_copy(
         at_ms=draft.now_ms,
         is_reusable=is_complete and old.is_replicated and not beside,
         beside=beside,
+        abandoned=abandonment(draft, operation, old),
     )
     set_aside(draft, aside)
 

@@ -72,9 +72,17 @@ async def open_shell(
     purpose: Purpose,
     mounts: tuple[ToolMount, ...],
     programs: tuple[str, ...] = ("rsync", "md5sum"),
+    *,
+    has_scratch: bool = False,
 ) -> AsyncIterator[ToolShell]:
     """Start a helper container with a shell, and kill it when the block ends."""
-    tool = Tool(purpose=purpose, argv=("sh", "-c", _SHELL), mounts=mounts, programs=programs)
+    tool = Tool(
+        purpose=purpose,
+        argv=("sh", "-c", _SHELL),
+        mounts=mounts,
+        programs=programs,
+        has_scratch=has_scratch,
+    )
     async with toolbox.attach(tool) as attached:
         yield ToolShell(attached)
 

@@ -1,4 +1,4 @@
-"""Serve volumes to the target node of a move or standby. See cube.volumes.core.transfer."""
+"""Serve volumes to the target node of a move, standby or salvage. See cube.volumes.core.transfer."""
 
 from __future__ import annotations
 
@@ -6,16 +6,25 @@ import asyncio
 import contextlib
 import logging
 import socket
+import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from cube.asyncutil.timeouts import within
 from cube.asyncutil.turns import Turns
 from cube.cluster.state_feed import States, until
+from cube.model.abandoned_copies import (
+    find_abandoned,
+)
 from cube.model.cluster import ClusterState
 from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId
-from cube.model.storage.operations import FailureCode, OperationStep, StartVolumeOperation
+from cube.model.storage.operations import (
+    FailureCode,
+    OperationStep,
+    SetAsideCopy,
+    StartVolumeOperation,
+)
 from cube.model.storage.standbys import Standby
 from cube.model.units import format_duration
 from cube.ports.volumes import VolumeDisk
@@ -26,7 +35,14 @@ from cube.volumes.adapters.toolbox import AttachedTool, Toolbox, ToolMount
 from cube.volumes.adapters.transfer_link import Link
 from cube.volumes.core import transfer as t
 from cube.volumes.core.tools import Purpose
-from cube.volumes.core.transfer_scripts import note_script, result_of, send_script
+from cube.volumes.core.transfer_scripts import (
+    RECEIVE_WANTED,
+    SALVAGED,
+    SEND_LISTING,
+    note_script,
+    result_of,
+    send_script,
+)
 
 HELLO_TIMEOUT_S = 10.0  # includes the time for this node's state to catch up with the target's
 NOTE_TIMEOUT_S = 600.0
@@ -58,6 +74,9 @@ class TransferSource:
             stack.callback(link.close)
             try:
                 purpose = await self._greet(link, caller)
+                if isinstance(purpose, SetAsideCopy):
+                    await _first_of(self._serve_abandoned(purpose, link, stack), link.broken())
+                    return
                 if isinstance(purpose, Standby):
                     session = StandbySession(
                         purpose, link, states=self.states, toolbox=self.toolbox, turns=self.turns
@@ -69,21 +88,51 @@ class TransferSource:
                 _log.debug("volume_transfer_ended caller=%s cause=%s", caller, error)
                 await link.fail(error.failure)
 
-    async def _greet(self, link: Link, caller: NodeId | None) -> StartVolumeOperation | Standby:
+    async def _greet(
+        self, link: Link, caller: NodeId | None
+    ) -> StartVolumeOperation | Standby | SetAsideCopy:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(HELLO_TIMEOUT_S):
                 hello: t.Hello = await link.receive(t.Hello)
                 id_ = hello.operation_id
                 target = caller or hello.node_id
 
+                def abandoned(state: ClusterState) -> SetAsideCopy | None:
+                    copy = find_abandoned(state, self.node_id, hello.abandoned)
+                    return copy.old if copy and copy.current.node_id == target else None
+
                 def is_known(state: ClusterState) -> bool:
+                    if hello.abandoned:
+                        return abandoned(state) is not None
                     return bool(state.storage.operation(id_) or state.storage.standby(id_))
 
                 await until(self.states, is_known)
-                if purpose := _served(self.states.state, id_, self.node_id, target):
+                state = self.states.state
+                if purpose := _served(state, id_, self.node_id, target) or abandoned(state):
                     return purpose
         detail = "the source node has no matching move or standby for this node"
         raise VolumeFailed(FailureCode.TRANSFER, detail)
+
+    async def _serve_abandoned(
+        self, copy: SetAsideCopy, link: Link, stack: contextlib.AsyncExitStack
+    ) -> None:
+        if await self.disk.is_in_use(copy.engine_name):
+            raise VolumeFailed(FailureCode.TRANSFER, "the old task has not stopped yet")
+        mounts = (ToolMount(copy.engine_name, SALVAGED),)
+        opening = open_shell(self.toolbox, Purpose.SEND_ABANDONED, mounts)
+        shell = await stack.enter_async_context(opening)
+        limit = self.states.state.settings.volumes.bandwidth_bytes_per_s
+        scripts = {
+            t.ListFiles: SEND_LISTING,
+            t.WantFiles: RECEIVE_WANTED,
+            t.Send: send_script((), only_changed=True, limit_bytes_per_s=limit),
+        }
+        link.send(t.Reply())
+        while True:
+            request = await link.receive(t.ListFiles | t.WantFiles | t.Send)
+            async with self.toolbox.execute(shell.tool, *scripts[type(request)]) as streams:
+                errors = result_of(await link.relay(streams)).errors
+            link.send(t.Reply(errors=errors, wall_ms=int(time.time() * 1000)))
 
     async def _fail_when_ended(self, purpose: StartVolumeOperation | Standby) -> None:
         await until_ended(self.states, purpose)

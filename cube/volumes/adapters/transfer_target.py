@@ -18,7 +18,13 @@ from cube.volumes.adapters.transfer_sockets import TransferTls, connect
 from cube.volumes.adapters.transfer_source import until_ended
 from cube.volumes.core import transfer as t
 from cube.volumes.core.tools import Purpose
-from cube.volumes.core.transfer_scripts import ScriptResult, has_copied, receive_script, result_of
+from cube.volumes.core.transfer_scripts import (
+    Argv,
+    ScriptResult,
+    has_copied,
+    receive_script,
+    result_of,
+)
 
 REPLY_TIMEOUT_S = 1800.0  # a last resort, because the source limits each of its own steps
 PROGRESS_INTERVAL_S = 0.25
@@ -91,7 +97,26 @@ class Receiver:
     async def copy(self, volumes: Mapping[str, str], begun: t.Reply, *, is_final: bool) -> None:
         """Receive the pass that the source began with the reply `begun`, and flush it to disk."""
         for only_changed in (True, False) if begun.has_changes else (False,):
-            await self._receive(volumes, only_changed=only_changed, is_final=is_final)
+            shell = await self.shell(volumes)
+            argv = receive_script(tuple(volumes), only_changed=only_changed)
+            await self.exchange(t.Send(only_changed), shell, argv, is_final=is_final)
+
+    async def exchange(
+        self, request: t.Request, shell: ToolShell, argv: Argv, *, is_final: bool = True
+    ) -> t.Reply:
+        """Run a script whose streams are connected to the one that `request` starts on the source."""
+        link = self._link
+        assert link is not None
+        link.send(request)
+        async with self._toolbox.execute(shell.tool, *argv) as streams:
+            result = result_of(await link.relay(streams))
+        reply = await _reply(link)
+        if has_copied(result, is_final=is_final):
+            return reply
+        if DISK_FULL in result.errors:
+            raise VolumeFailed(FailureCode.NO_SPACE)
+        both = ScriptResult(result.exit_code, f"{reply.errors}\n{result.errors}")
+        raise VolumeFailed(FailureCode.TRANSFER, both.message)
 
     async def _connect(self) -> None:
         state = self._states.state
@@ -105,24 +130,6 @@ class Receiver:
         if link is not None:
             link.close()
         await self._stack.aclose()
-
-    async def _receive(
-        self, volumes: Mapping[str, str], *, only_changed: bool, is_final: bool
-    ) -> None:
-        link = self._link
-        shell = await self.shell(volumes)
-        assert link is not None
-        link.send(t.Send(only_changed))
-        argv = receive_script(tuple(volumes), only_changed=only_changed)
-        async with self._toolbox.execute(shell.tool, *argv) as streams:
-            result = result_of(await link.relay(streams))
-        errors = (await _reply(link)).errors
-        if has_copied(result, is_final=is_final):
-            return
-        if DISK_FULL in result.errors:
-            raise VolumeFailed(FailureCode.NO_SPACE)
-        both = ScriptResult(result.exit_code, f"{errors}\n{result.errors}")
-        raise VolumeFailed(FailureCode.TRANSFER, both.message)
 
 
 class RsyncTransfer:

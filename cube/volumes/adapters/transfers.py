@@ -13,14 +13,20 @@ from typing import TYPE_CHECKING
 
 from cube.asyncutil.turns import Turns
 from cube.cluster.state_feed import States
+from cube.model.abandoned_copies import (
+    AbandonedCopy,
+)
 from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId
 from cube.model.storage.operations import ACTIVE_OPERATIONS_MAX, StartVolumeOperation
 from cube.model.storage.standbys import STANDBYS_MAX, Standby
+from cube.ports.clock import Clock
 from cube.ports.standbys import StandbyTransfer
 from cube.ports.volumes import VolumeTransfer
 from cube.volumes.adapters.transfer_sockets import TransferTls, accept
+from cube.volumes.core.salvage import Selection
 from cube.volumes.core.standby_rounds import OWNER_ROUNDS_MAX, RECENT_ROUNDS_MAX, ROUNDS_MAX, TURN_S
+from cube.volumes.core.transfer import Hello
 
 if TYPE_CHECKING:
     from cube.volumes.adapters.staging import EngineStaging
@@ -78,6 +84,17 @@ class Transfers:
         from cube.volumes.adapters.standby_target import RsyncStandbyTransfer
 
         return RsyncStandbyTransfer(standby, states=self._states, toolbox=toolbox, tls=self._tls)
+
+    async def salvage(self, clock: Clock, copy: AbandonedCopy, is_dry_run: bool) -> Selection:
+        """Pull the files that only the abandoned copy has. `clock` gives cluster time."""
+        toolbox = self._toolbox()
+        from cube.volumes.adapters.salvage import salvage
+        from cube.volumes.adapters.transfer_target import Receiver
+
+        hello = Hello("", self._node_id, abandoned=copy.old.engine_name)
+        source = copy.old.node_id
+        receiver = Receiver(hello, source, states=self._states, toolbox=toolbox, tls=self._tls)
+        return await salvage(copy, receiver, toolbox, clock, is_dry_run=is_dry_run)
 
     def is_serving(self, operation_id: str) -> bool:
         """Return True while this node is handling a request from the move's target node."""

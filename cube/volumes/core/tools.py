@@ -51,6 +51,8 @@ class Purpose(enum.Enum):
     STAGE = "fill a staging copy, and send it to a standby", Mounts.ANY_VOLUME, Trust.PLAIN
     SEND = "send a move's volumes through the agent", Mounts.ANY_VOLUME, Trust.PLAIN
     RECEIVE = "receive a move or a round through the agent", Mounts.ANY_VOLUME, Trust.PLAIN
+    SEND_ABANDONED = "list and send an abandoned copy's files", Mounts.ANY_VOLUME, Trust.PLAIN
+    SALVAGE = "add abandoned files to the current copy", Mounts.ANY_VOLUME, Trust.PLAIN
     PACK = "pack an export", Mounts.ANY_VOLUME, Trust.PLAIN
     UNPACK = "unpack an import or a base backup", Mounts.ANY_VOLUME, Trust.PLAIN
     EDIT_DATABASE = "arrange or detach a database's files", Mounts.ANY_VOLUME, Trust.PLAIN

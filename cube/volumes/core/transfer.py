@@ -4,7 +4,8 @@ The target sends Hello and then one request at a time. The source answers each w
 the connection with a VolumeFailure. A copy pass consists of four requests: BeginPass, a Send for
 the changed files, a Send for everything else, and EndPass. A standby's round consists of Measure,
 a live BeginPass, Freeze, and the two Sends, which read the source's staging copy. It ends after
-Measure if the spare already has the digest in that reply.
+Measure if the spare already has the digest in that reply. A salvage consists of ListFiles,
+WantFiles and one Send.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
 
     operation_id: str  # or the id of a standby
     node_id: NodeId
+    abandoned: str = ""  # instead of an id, the Docker name of a copy to salvage
 
 
 class Measure(msgspec.Struct, frozen=True, tag="measure"):
@@ -59,7 +61,15 @@ class Freeze(msgspec.Struct, frozen=True, tag="freeze"):
     copy_id: str
 
 
-Request = Hello | Measure | BeginPass | Send | EndPass | Freeze
+class ListFiles(msgspec.Struct, frozen=True, tag="list"):
+    """A request to stream the listing of an abandoned copy."""
+
+
+class WantFiles(msgspec.Struct, frozen=True, tag="want"):
+    """A request to read, from the stream that follows, the paths for the next Send."""
+
+
+Request = Hello | Measure | BeginPass | Send | EndPass | Freeze | ListFiles | WantFiles
 
 
 class Reply(msgspec.Struct, frozen=True, kw_only=True):
@@ -74,6 +84,7 @@ class Reply(msgspec.Struct, frozen=True, kw_only=True):
     digest: str = (
         ""  # identifies the volumes' contents on this connection, unless they are changing
     )
+    wall_ms: int = 0  # in a salvage, the time on the clock that stamps the source's files
 
 
 def served_move(

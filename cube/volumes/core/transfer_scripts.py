@@ -170,3 +170,70 @@ def _unexplained(errors: str) -> list[str]:
 
 def _script(text: str, *arguments: str) -> Argv:
     return ("sh", "-c", _REPORTING, text, *arguments)
+
+
+# A salvage mounts one volume on each node. See cube.volumes.core.salvage.
+
+SALVAGED = "data"
+_TOP = f"/volumes/{SALVAGED}"
+_ARRIVALS = f"{_TOP}/.cube-salvage"  # in the volume, because a rename cannot cross mounts
+# Each record is `CTIME MTIME VERSION PATH`. Equal files have equal versions.
+_LIST = rf"""find {_TOP} -mindepth 1 -ignore_readdir_race -type d -printf '%C@ %T@ d0 %P\0' \
+    -o '(' -type f -o -type l ')' -printf '%C@ %T@ %y%s@%T@ %P\0'"""
+SEND_LISTING = _script(_LIST + r"; printf 'end\0'")
+RECEIVE_LISTING = _script(
+    "cd /scratch; cat >sent; grep -qzx end sent; head -z -n -1 sent >old; rm sent"
+)
+# Print the old copy's records that the current copy lacks, those that differ in any way, and the
+# paths whose names match $1. Each section ends with a record that is a slash. Git's packed
+# references count as files, because a loose one would override them.
+COMPARE = rf"""
+cd {_TOP}
+{_LIST} >/scratch/current || [ $? = 1 ]  # a task may remove a directory meanwhile
+grep -rao --include=packed-refs ' refs/.*' . |
+    sed 's,^\./,0 0 r0 ,; s,packed-refs: refs/,refs/,' | tr '\n' '\0' >>/scratch/current
+cd /scratch
+for skipped in 3 2; do
+    sort -z -S 64M -T . -t ' ' -k $((skipped + 1)) -o sorted old current current
+    uniq -z -u -f $skipped sorted
+    printf '/\0'
+done
+cut -z -d ' ' -f 4- old current | grep -zxE "(.*/)?($1)" | sort -zu
+printf '/\0'
+"""
+STORE_WANTED = 'head -c "$1" >/scratch/wanted'
+SEND_WANTED = _script("cat /scratch/wanted")
+RECEIVE_WANTED = _script(f"cat >{CHANGED}")
+REMOVE_ARRIVALS = f"rm -rf {_ARRIVALS}"
+
+# Rename each path into place, unless it has gone there with its directory. The working directory
+# and descriptor 5 stay the same directories, even if a task replaces their paths with links.
+_PLACE = """
+for path; do
+    from=/proc/self/fd/5/$path parent=/volumes/${path%/*} name=./${path##*/}
+    [ -e "$from" ] || [ -L "$from" ] || continue
+    cd -P "$parent" && [ "$PWD" = "$parent" ] || { echo 'a directory has changed' >&2; exit 255; }
+    mv -nT "$from" "$name" || [ -e "$name" ] || [ -L "$name" ] || exit 255
+done
+"""
+_FETCH = f"""
+printf %s "$1" >/tmp/remote-shell
+place=$2 count=$3
+shift 3
+{REMOVE_ARRIVALS}
+mkdir -m 700 {_ARRIVALS}
+cd -P {_ARRIVALS}
+[ "$PWD" = {_ARRIVALS} ]
+[ -O . ]
+rsync --rsh='sh /tmp/remote-shell' --blocking-io "$@" source:/volumes/ . 3<&0 4>&1 >&2
+[ "$(find . ! -type d -printf x | wc -c)" = "$count" ] || {{ echo 'files are missing' >&2; exit 1; }}
+sync -f .
+xargs -0 sh -c "$place" place </scratch/wanted 5<.
+sync -f .
+"""
+
+
+def fetch_script(count: int) -> Argv:
+    """Return the command that receives `count` wanted files, and adds them once all are on disk."""
+    options = (*_RECEIVER_OPTIONS, "--ignore-times", f"--files-from=:{CHANGED}", *_LISTED)
+    return _script(_FETCH, _REMOTE_SHELL, _PLACE, str(count), *options)

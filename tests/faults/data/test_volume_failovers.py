@@ -71,6 +71,8 @@ def test_operator_fails_over_a_volume_only_after_its_host_has_died(tmp_path: Pat
 
         team.command_host = home.number % len(cluster.agents) + 1
         home.kill()
+        with engine(home.number) as client:  # without the agent, no round copies this
+            Path(client.inspect_volume("diary_data")["Mountpoint"], "late").write_text("dear diary")
         cluster.network.crash(home.number)
         wait_for("the home is down", lambda: volume()["node_status"] == "down")
         standby = volume()["standby"]
@@ -87,6 +89,16 @@ def test_operator_fails_over_a_volume_only_after_its_host_has_died(tmp_path: Pat
         assert "cube volume ack diary_data" in team.cube("status")
         team.cube("volume", "ack", "diary_data")
         assert printed not in team.cube("status")
+
+        assert f"{home.name} is down" in team.cube("volume", "salvage", "diary", code=5)
+        cluster.network.start_engine(home.number)
+        cluster.start(home)
+        wait_for("the file is reported", lambda: "cube volume salvage diary" in team.cube("status"))
+        assert "  late\n" in team.cube("volume", "salvage", "diary", "--yes")
+        assert "dear diary" in team.cube("exec", "diary.pen.0", "--", "cat", "/data/late")
+        team.cube("exec", "diary.pen.0", "--", "rm", "/data/late")
+        assert "no files to salvage" in team.cube("volume", "salvage", "diary", "--yes")
+        assert "salvage" not in team.cube("status")
         cluster.check_logs()
 
 

@@ -98,6 +98,7 @@ DOES_NOT_ASK = {
     "it removes only caches and keys that Cube replaces by itself": "cluster rotate-keys, node gc",
     "it asks, but needs hosts to get that far; the tests with sshd check that": """
         host add, host reboot, host upgrade""",
+    "it asks, although it only adds files; test_cli_salvage.py checks that": "volume salvage",
     "it only ends a warning, and deletes nothing": "volume ack",
     "it only relays the connections of other programs": "port-forward",
     "the user names the program that it runs": "exec, task run",
@@ -149,7 +150,7 @@ HARMLESS_ROUTES = """
     PATCH /v2/{name}/blobs/uploads/{upload}, PUT /v2/{name}/blobs/uploads/{upload},
     DELETE /v2/{name}/blobs/uploads/{upload}, POST /v1/volumes/{volume}/move,
     POST /v1/volumes/{volume}/backup, POST /v1/volume-operations/{operation}/cancel,
-    POST /v1/volumes/{volume}/ack, POST /v1/volumes/{volume}/export"""
+    POST /v1/volumes/{volume}/ack, POST /v1/volumes/{volume}/salvage, POST /v1/volumes/{volume}/export"""
 
 
 def names_in(text: str) -> list[str]:

@@ -40,7 +40,7 @@ token ls | token create | token rm nix
 cluster settings | cluster new-secret
 context ls | context show | context use - | context rm nix
 volume history nix | volume move nix n2 | volume backup nix | volume restore nix | volume cancel nix
-volume failover nix | volume ack nix | volume undo nix | volume import nix /nix/none
+volume salvage nix | volume failover nix | volume ack nix | volume undo nix | volume import nix /nix/none
 volume ls | image ls | image show nix
 stop shop --detach | rm shop --detach | rm nix
 version | ui

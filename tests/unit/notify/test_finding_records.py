@@ -19,6 +19,7 @@ CASES = [
     (f.RolloutFailed("shop", 3), "rollout_failed/shop.v3", "", 3),
     (f.RunFailed("tidy", 7), "run_failed/tidy", "", 7),
     (f.FailoverPossible("db@n1", "f1"), "failover_possible/db@n1", "f1", 0),
+    (f.FilesAbandoned("db", "shop", 3), "files_abandoned/db", "shop", 3),
     (f.FailedOver("db", "f1", is_lossless=True), "failed_over/db.f1", "f1", 1),
     (f.StandbyBehind("db", is_out_of_sync=True), "standby_behind/db", "", 1),
     (f.BackupLate("db"), "backup/db", "", 0),

@@ -53,6 +53,7 @@ from tests.support.command_line import cube
 from tests.support.volume_operations import start
 from tests.unit.api.test_metrics import sample_key, scrape
 from tests.unit.cli.test_cli_failover import copy_to_n1, fail_over, mark, shop
+from tests.unit.cli.test_cli_salvage import abandon_files
 from tests.unit.notify.test_outages import CHECKED
 from tests.unit.volumes.test_freeze_budget import too_busy
 
@@ -206,6 +207,7 @@ CASES: dict[FindingCode, tuple[Callable[[], Machine], str, str]] = {
     CODE.FAILOVER_POSSIBLE: (
         lambda: with_standby(lambda world: mark(world, "n2")), "shop", "volume data is unavailable",
     ),
+    CODE.FILES_ABANDONED: (lambda: with_standby(abandon_files), "shop", "volume data lacks 3 files"),
     CODE.FAILED_OVER: (lambda: with_standby(fail_over), "shop", "volume data failed over"),
     CODE.SITE_DOWN: (
         lambda: pointed_at_n2(lambda world: world.down("n2")), "web",

@@ -69,7 +69,6 @@ def test_volume_that_a_group_mounts_on_every_node_gets_no_standby() -> None:
     ("event", "at_once", "later"),
     [
         (lambda cluster: None, "b", "b"),
-        (lambda cluster: cluster.down("b"), "b", "c"),
         (fail_rounds(FailureCode.NO_SPACE), "b", "c"),
         (fail_rounds(FailureCode.FREEZE_TOO_LONG), "b", "b"),
         (lambda cluster: cluster.do(c.SetDrain(cluster.node("b"), 1_000)), "c", "c"),
@@ -91,6 +90,37 @@ def test_standby_is_replaced_at_once_or_after_ten_minutes(
     assert targets(cluster) == list(at_once)
     cluster.now_ms += 10_001
     assert targets(cluster) == list(later)
+
+
+@pytest.mark.parametrize(
+    ("options", "size_bytes", "wait_ms"),
+    [
+        (MANUAL, 1, TEN_MINUTES_MS),
+        (AUTOMATIC, 1, 60_000),
+        (AUTOMATIC, 2 * 10**9, 200_000),
+        (AUTOMATIC, 10**12, TEN_MINUTES_MS),
+    ],
+)
+def test_dead_target_is_replaced_sooner_if_max_loss_depends_on_it(
+    options: VolumeOptions, size_bytes: int, wait_ms: int
+) -> None:
+    cluster = StandbyCluster(database(options=options))
+    record = cluster.next_round()
+    assert record.copy is not None
+    copy = msgspec.structs.replace(record.copy, size_bytes=size_bytes)
+    cluster.do(msgspec.structs.replace(record, copy=copy))
+    cluster.down("b")
+    cluster.now_ms += wait_ms - 1
+    assert targets(cluster) == ["b"]
+    cluster.now_ms += 1
+    assert targets(cluster) == ["c"]
+
+
+def test_target_that_dies_before_its_first_copy_is_replaced_at_once() -> None:
+    cluster = StandbyCluster(target="")
+    assert targets(cluster) == ["b"]
+    cluster.down("b")
+    assert targets(cluster) == ["c"]
 
 
 def test_set_that_has_grown_keeps_its_target_and_its_old_copy() -> None:
@@ -149,8 +179,67 @@ def test_task_from_before_max_loss_was_set_prevents_an_automatic_failover() -> N
     assert outlook(cluster) == Outlook(Blocker.NO_LEASE, "db.g.0")
 
 
-def test_second_automatic_failover_waits_for_the_first_to_be_acknowledged() -> None:
+def lose_homes(cluster: StandbyCluster, times: int) -> str:
+    """Let the set's home die and return repeatedly, with no operator. Return its last home."""
+    home = "a"
+    for _ in range(times):
+        old = cluster.node(home)
+        cluster.down(home)
+        wait(cluster, 60_000)
+        request = next_step(
+            cluster.state, cluster.now_ms, cluster.term, str(cluster.now_ms), {old: 60_000}
+        )
+        assert isinstance(request, StartVolumeOperation)
+        assert cluster.do(request) == Done()
+        cluster.fence(60_000, request.id)
+        advance(cluster, "done", request.id)
+        cluster.down(home, NodeStatus.READY)
+        for task in cluster.state.tasks_of_node(old):
+            cluster.report(task.id, "completed", released=True)
+        cluster.settle()
+        home = cluster.state.name_of_node(request.target)
+        change = next_change(cluster.state, request.target, cluster.now_ms, request.id)
+        assert change is not None
+        assert (cluster.do(change), cluster.round()) == (Done(), Done())
+    return home
+
+
+@pytest.mark.parametrize("is_acknowledged", [False, True])
+def test_seventh_loss_in_an_hour_waits_for_the_hour_or_an_operator(is_acknowledged: bool) -> None:
     cluster = StandbyCluster()
+    home = lose_homes(cluster, 6)
+    failovers = cluster.state.storage.failovers
+    assert [one.is_acknowledged for one in failovers] == [False] * 6
+    cluster.down(home)
+    cluster.now_ms = failovers[0].at_ms + 3_599_999
+    assert outlook(cluster, home).blocker is Blocker.TOO_OFTEN
+    if is_acknowledged:
+        cluster.do(AcknowledgeFailover(failovers[0].id))
+    else:
+        wait(cluster, 1)
+    assert outlook(cluster, home).blocker is None
+
+
+def test_limits_on_records_do_not_prevent_a_failover(monkeypatch: pytest.MonkeyPatch) -> None:
+    for limit in (
+        "model.failovers.FAILOVERS_MAX",
+        "model.failovers.SET_ASIDE_MAX",
+        "model.failovers.APP_SET_ASIDE_MAX",
+        "statemachine.handlers.failover_records.FAILOVERS_MAX",
+        "statemachine.handlers.volume_copies.SET_ASIDE_MAX",
+    ):
+        monkeypatch.setattr(f"cube.{limit}", 2)
+    cluster = StandbyCluster()
+    lose_homes(cluster, 4)
+    storage = cluster.state.storage
+    assert (len(storage.failovers), len(storage.set_aside)) == (2, 2)
+    assert storage.set_aside[0].engine_name == "data"
+    assert storage.set_aside[1].at_ms == storage.failovers[1].at_ms
+
+
+def test_second_automatic_failover_at_level_5_waits_for_an_acknowledgement() -> None:
+    cluster = StandbyCluster()
+    cluster.state = msgspec.structs.replace(cluster.state, level=5)
     cluster.down("a")
     cluster.fail_over()
     cluster.settle()

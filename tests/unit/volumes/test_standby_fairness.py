@@ -93,7 +93,7 @@ def test_one_owner_cannot_use_up_the_operations_with_automatic_failovers() -> No
     assert start(cluster, "failover", "a", "b", ("crowd9",)) == Done()
 
 
-def test_one_application_cannot_use_up_the_records_of_data_that_was_set_aside() -> None:
+def test_one_application_cannot_use_up_the_records_of_set_aside_data_at_level_5() -> None:
     cluster = crowded(1)
     cluster.do(ChangeApp("crowd", AppAction.ASSIGN, ("volume=crowd0",)))
     cluster.do(ChangeApp("crowd", AppAction.GRANT, ("registry=local", "network=crowd")))
@@ -103,7 +103,7 @@ def test_one_application_cannot_use_up_the_records_of_data_that_was_set_aside() 
     copy = SetAsideCopy(node_id=home, name="crowd0", copy_id="old", replaced_by=kind, at_ms=0)
     for count, blocker in ((999, None), (1_000, Blocker.REFUSED)):
         storage = replace(cluster.state.storage, set_aside=(copy,) * count)
-        state = replace(cluster.state, storage=storage)
+        state = replace(cluster.state, storage=storage, level=5)
         outlooks = [failover_outlook(state, one, cluster.now_ms) for one in sets_on(state, home)]
         assert [one.blocker for one in outlooks] == [blocker, None]
 

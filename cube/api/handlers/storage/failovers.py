@@ -216,7 +216,7 @@ def _find_failovers(state: ClusterState, name: str, node: str) -> list[Failover]
 async def acknowledge_failovers(call: Call) -> Reply[Acknowledged]:
     """Acknowledge the data loss from a volume's failovers, which clears their warnings.
 
-    No data is deleted. Until then, the volume does not fail over automatically again.
+    No data is deleted.
     """
     data = await read_empty_body(call)
     await call.catch_up()
@@ -231,5 +231,7 @@ async def acknowledge_failovers(call: Call) -> Reply[Acknowledged]:
         _ = await call.api.cluster.propose(AcknowledgeFailover(id_), actor=call.actor)
     ids = unseen or [found[-1].id]
     _ = await call.propose(AcknowledgeFailover(ids[-1]), data)
-    views = (failover_view(one) for one in call.state.storage.failovers if one.id in ids)
+    views = (
+        failover_view(call.state, one) for one in call.state.storage.failovers if one.id in ids
+    )
     return call.json(Acknowledged(items=tuple(views)))

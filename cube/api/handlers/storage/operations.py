@@ -291,6 +291,8 @@ async def show_history(call: Call) -> Reply[VolumeHistory]:
         else (),
         repository_failure=failure,
         standby=standbys[0] if standbys else None,
-        failovers=tuple(map(failover_view, failovers_of(state, data.node_id, name))),
+        failovers=tuple(
+            failover_view(state, one) for one in failovers_of(state, data.node_id, name)
+        ),
     )
     return call.json(history)

@@ -49,6 +49,8 @@ const VOLUME = {
   volume_restore_copying: "is being restored", volume_restore_done: "was restored", volume_restore_failed: "could not be restored",
   volume_failover_copying: "is failing over", volume_failover_holding: "is switching to its standby", volume_failover_done: "failed over", volume_failover_failed: "did not fail over",
   volume_failover_acknowledged: "had its failover acknowledged",
+  volume_files_counted: "was compared with an abandoned copy",
+  volume_files_salvaged: "got its abandoned files back",
   volume_import_copying: "is being imported", volume_import_done: "was imported", volume_import_failed: "could not be imported",
   volume_check_copying: "is being compared with a new image", volume_check_done: "can be read by its new image", volume_check_failed: "did not get its new image",
   volume_upgrade_holding: "is being upgraded to a new version of PostgreSQL", volume_upgrade_done: "was upgraded", volume_upgrade_failed: "could not be upgraded",

@@ -336,9 +336,7 @@ def _print_history(history: VolumeHistory, reference: str, *, may_restore: bool)
     for failover in history.failovers:
         out()
         seen = "acknowledged" if failover.acknowledged else "not acknowledged"
-        out(
-            f"{utc_time(failover.at)}{'' if failover.lossless else f' ({seen})'}: {failover.summary}"
-        )
+        out(failover.summary if failover.lossless else f"{failover.summary} ({seen})")
     if history.set_aside:
         out()
         rows = [_set_aside_row(copy) for copy in history.set_aside]

@@ -62,8 +62,7 @@ def volume_failover(settings: Settings, name: str, dry_run: bool, yes: bool) -> 
 def volume_ack(settings: Settings, name: str) -> None:
     """Acknowledge the data loss caused by a volume's failover, and clear its warning.
 
-    Until then, the volume does not fail over automatically again. No data is deleted. Use
-    VOLUME@NODE if several nodes have a volume of that name.
+    No data is deleted. Use VOLUME@NODE if several nodes have a volume of that name.
     """
     with explaining(f"cannot acknowledge the failover of volume {name}"):
         acknowledged = settings.client.acknowledge_failovers(name)

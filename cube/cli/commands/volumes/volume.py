@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import click
 
 from cube.cli.backup_time import diverged_warnings, restore_hints
-from cube.cli.commands.volumes import archives, data, failover
+from cube.cli.commands.volumes import archives, data, failover, salvage
 from cube.cli.commands.volumes.listing import read_disks, volume_ls
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command, group
@@ -259,6 +259,7 @@ for item in (
     archives.volume_import,
     archives.volume_export,
     failover.volume_failover,
+    salvage.volume_salvage,
     failover.volume_ack,
     data.volume_cancel,
     volume_rm,

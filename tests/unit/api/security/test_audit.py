@@ -66,6 +66,7 @@ def test_every_write_route_has_an_audit_action() -> None:
     streams = (
         "/v1/raft/snapshot",
         "/v1/volumes/{volume}/export",
+        "/v1/volumes/{volume}/salvage",
         "/v1/volume-operations/{operation}/archive",
     )
     assert writes | {("POST", path) for path in streams} == set(ACTIONS)

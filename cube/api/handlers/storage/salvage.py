@@ -1,0 +1,93 @@
+"""Handlers that bring back the files that failovers have abandoned.
+
+The names of files are data, so only operators see them, and they never enter the log.
+"""
+
+from __future__ import annotations
+
+import aiohttp
+
+from cube.api import forwarding
+from cube.api.bodies import read_empty_body
+from cube.api.call import Call, Reply
+from cube.api.errors import Problem
+from cube.api.handlers.storage.lookup import find_set_aside, find_volume
+from cube.api.handlers.storage.space import local_volumes_of
+from cube.api.lookup import shown
+from cube.api.render import rfc3339
+from cube.model.abandoned_copies import abandoned_copies, find_abandoned
+from cube.model.diagnostics.volume_failures import describe_command_failure
+from cube.model.errors import VolumeFailed
+from cube.model.failovers import is_gone
+from cube.model.views.volumes import AbandonedCopies, AbandonedCopyView, SalvageView
+from cube.model.volume_claims import all_volumes, records_named
+
+
+async def list_abandoned(call: Call) -> Reply[AbandonedCopies]:
+    """List the copies that failovers of a volume or project have abandoned, newest first.
+
+    Those that have been salvaged are left out.
+    """
+    state = call.state
+    name = call.path("volume")
+    places = {(one.node_id, one.name) for one in all_volumes(state) if one.job == name}
+    if records_named(state, name) or not (places or state.job_named(name)):
+        data, _ = find_volume(state, name)
+        places = {(data.node_id, data.name)}
+    views = (
+        AbandonedCopyView(
+            volume=copy.old.name,
+            reference=copy.old.reference,
+            node=state.name_of_node(copy.old.node_id),
+            at=rfc3339(copy.old.at_ms),
+            files=copy.status.files,
+        )
+        for copy in abandoned_copies(state)
+        if (copy.current.node_id, copy.current.name) in places
+    )
+    return call.json(AbandonedCopies(tuple(views)))
+
+
+async def plan_salvage(call: Call) -> Reply[SalvageView]:
+    """List the files that only an abandoned copy has. The path names it as `REFERENCE@NODE`."""
+    return await _salvage(call, is_dry_run=True)
+
+
+async def salvage_files(call: Call) -> Reply[SalvageView]:
+    """Add the files that only an abandoned copy has to its volume. Nothing is overwritten.
+
+    Once this has succeeded, repeating it does nothing.
+    """
+    await read_empty_body(call)
+    await call.catch_up()
+    return await _salvage(call, is_dry_run=False)
+
+
+async def _salvage(call: Call, *, is_dry_run: bool) -> Reply[SalvageView]:
+    state = call.state
+    reference = call.path("volume")
+    if (old := find_set_aside(state, reference, "")) is None:
+        detail = f"no data was set aside as {shown(reference)}"
+        raise Problem("not_found", detail, hint="cube volume ls")
+    if (copy := find_abandoned(state, old.node_id, old.engine_name)) is None:
+        return call.json(SalvageView())
+    again = f"cube volume salvage {copy.salvage_argument(state)}"
+    for node_id in old.node_id, copy.current.node_id:
+        if is_gone(state, node_id):
+            name = state.name_of_node(node_id)
+            raise Problem(
+                "refused", f"node {name} is down", hint=f"bring {name} back, then: {again}"
+            )
+    home = state.nodes[copy.current.node_id]
+    try:
+        if forwarding.is_here(call, home):
+            return call.json(await local_volumes_of(call, home).salvage(old, is_dry_run=is_dry_run))
+        request = call.request
+        async with forwarding.opened(call, home, request.path, request.method, lasts=True) as reply:
+            return await forwarding.relay_response(reply)
+    except VolumeFailed as error:
+        why, hint = describe_command_failure(error.failure, old.name, home.name, again)
+        hint += f"\ncube volume export {reference} DIRECTORY    (to pick the files yourself)"
+        raise Problem("driver_failed", why, hint=hint) from None
+    except aiohttp.ClientError as error:
+        raise forwarding.unreachable(home, error) from None
