@@ -94,7 +94,10 @@ class NodeBackups:
         return await self.repository(address).ensure()
 
     def runners(
-        self, outside: Outside, base_backup: backup_runners.BaseBackup
+        self,
+        outside: Outside,
+        base_backup: backup_runners.BaseBackup,
+        extend: backup_runners.ExtendBackup,
     ) -> dict[OperationKind, Runner]:
         async def execute(task: Task, argv: tuple[str, ...], timeout_ms: int) -> ExecResult:
             driver = outside.drivers["docker"]
@@ -108,7 +111,7 @@ class NodeBackups:
             staging = self.staging
             if not request.uses_standby:
                 return await backup_runners.back_up(
-                    operation, repository, staging, execute, base_backup
+                    operation, repository, staging, execute, base_backup, extend
                 )
             if self.standbys is None:
                 raise VolumeFailed(FailureCode.NO_DATA, request.names[0])

@@ -311,7 +311,11 @@ class NodeVolumes:
         failover = FailoverRunner(
             disk=lambda: self.disk, pull_image=pull_image, promoter=lambda: self.databases.target
         )
-        backups = self.backups.runners(outside, lambda name: self.databases.base_backup(name))
+        backups = self.backups.runners(
+            outside,
+            lambda name: self.databases.base_backup(name),
+            lambda name, id_: self.archives.extend(name, id_),
+        )
 
         async def undo(operation: RunningOperation) -> None:
             await backup_runners.undo(operation, self.disk, pull_image)

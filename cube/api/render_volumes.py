@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 
 from cube.api.render import rfc3339
 from cube.model.cluster import ClusterState
-from cube.model.diagnostics.volume_failures import describe_failure, describe_missing_set_aside
+from cube.model.diagnostics.volume_failures import (
+    cannot,
+    describe_failure,
+    describe_missing_set_aside,
+)
 from cube.model.diagnostics.volume_standbys import (
     WatchedSet,
     describe_failover,
@@ -26,6 +30,7 @@ from cube.model.storage.operations import (
     ORIGINAL_SUFFIX,
     FailureCode,
     OperationKind,
+    OperationStep,
     SetAsideCopy,
     SetAsideReason,
     VolumeData,
@@ -56,13 +61,20 @@ def operation_view(state: ClusterState, operation: VolumeOperation) -> Operation
     target = _name_of(state, request.target, operation.target_name)
     at = rfc3339(request.until_ms) or request.snapshot[:8]
     options = at and f" --at {at} --node {target}"
+    parts = state.storage.parts_with(request)
+    if parts:
+        at = at if all(part.request.until_ms for part in parts) else request.snapshot[:8]
+        options = at and f" --at {at}"
     options += request.as_name and f" --as {request.as_name}"
     if request.set_aside:  # the retry command names the old data, not the volume
         copy = state.storage.set_aside_with(request.target, request.set_aside).get(name)
         name = request.set_aside + ORIGINAL_SUFFIX * (request.set_aside == name)
         name = name if copy is None else copy.reference
     kind = request.kind
-    why = None if failure is None else describe_failure(failure, kind, name, target, options)
+    why = None
+    if failure is not None:
+        why = describe_failure(failure, kind, request.project or name, target, options)
+        why = msgspec.structs.replace(why, what=cannot(kind, name, target))
     if request.set_aside and failure is not None and failure.code is FailureCode.NO_DATA:
         why = describe_missing_set_aside(name, request.set_aside, target)
     elif why is not None and (hint := _missing_data_hint(state, operation)):
@@ -82,7 +94,26 @@ def operation_view(state: ClusterState, operation: VolumeOperation) -> Operation
         snapshot=request.snapshot,
         as_name=request.as_name,
         failure=why,
+        project=request.project,
+        parts=tuple(part.id for part in parts),
+        warnings=tuple(_backup_warnings(state, parts)) if kind is OperationKind.BACKUP else (),
     )
+
+
+def _backup_warnings(state: ClusterState, parts: Sequence[VolumeOperation]) -> Iterator[str]:
+    """Yield what a finished backup of a project does not promise."""
+    if not parts or any(part.step is not OperationStep.DONE for part in parts):
+        return
+    if (job := state.job_named(parts[0].request.project)) is None:
+        return
+    names = {record.name for record in state.volumes.get(job.id, {}).values()}
+    for name in sorted(names.difference(*(part.request.names for part in parts))):
+        yield f"{name} is not included, because it is not backed up as a volume of this project"
+    frozen = [part.request.names[0] for part in parts if part.backup is None]
+    if len(frozen) > 1 and not job.stopped:
+        text = f"{', '.join(frozen)} were not copied at one instant, and may disagree"
+        advice = "; to change that, set max_loss for the whole project (docs/guides/backups.md)"
+        yield text if job.spec.max_loss_ms else text + advice
 
 
 def _missing_data_hint(state: ClusterState, operation: VolumeOperation) -> str:

@@ -350,10 +350,11 @@ EXAMPLES: dict[str, str] = {
         cube volume move blog_blog-db n2
         cube volume move blog_blog-db@n1 n2  # if it is on several nodes
     """,
-    "volume backup": "cube volume backup blog_blog-db",
+    "volume backup": "cube volume backup shop",
     "volume history": "cube volume history blog_blog-db",
     "volume restore": """
-        cube volume restore shop_db  # the newest saved data
+        cube volume restore shop  # the whole project, from its newest backup
+        cube volume restore shop --as staging  # as a new project
         cube volume restore shop_db --at 2h  # as it was two hours ago
         cube volume restore shop_db --at 02:00 --as check  # into a new volume
         cube volume restore shop_db.cube-original --as old  # set-aside data

@@ -73,12 +73,15 @@ class VolumeClient(BaseClient):
         query = given(snapshot=snapshot, at=at, node=node, as_name=as_name)
         return self._get(_volume(volume, "restore"), RestorePlan, query)
 
-    def restore_volume(self, volume: str, plan: RestorePlan) -> OperationView:
+    def restore_volume(self, volume: str, plan: RestorePlan, node: str = "") -> OperationView:
         """Start the restore described by `plan`. It is rejected if the volume has since moved."""
         body = {"snapshot": plan.backup.snapshot, "node": plan.target, "as_name": plan.as_name}
         if plan.until is not None:
             body |= {"snapshot": "", "at": plan.until}
         path = _volume(f"{volume.partition('@')[0]}@{plan.source_id}", "restore")
+        if plan.project:  # unless `node` is given, each of its sets has its own
+            body["node"] = node
+            path = _volume(plan.project, "restore")
         return self._write_json("POST", path, OperationView, body)
 
     def plan_failover(self, volume: str) -> FailoverPlan:

@@ -44,6 +44,7 @@ SINCE: dict[str, int] = {
     "FailureCode.NEEDS_UPGRADE": 6,
     "FailureCode.OLDER_IMAGE": 6,
     "FailureCode.OTHER_MAJOR": 6,
+    "FailureCode.OTHER_PART": 6,
     "FailureCode.REFUSED": 6,
     "FailureCode.ROWS_DIFFER": 6,
     "FailureCode.TASK_FAILED": 6,
@@ -65,6 +66,7 @@ SINCE: dict[str, int] = {
     "NodeFacts.sites": 6,
     "OperationKind.CHECK": 6,
     "OperationKind.UPGRADE": 6,
+    "OperationStep.READY": 6,
     "ProjectDatabase": 6,
     "RecordSalvage": 6,
     "RecordStream.fault": 6,
@@ -80,7 +82,12 @@ SINCE: dict[str, int] = {
     "SetAsideCopy.job_version": 6,
     "SiteReport": 6,
     "Standby.freezes": 6,
+    "StartProjectOperation": 6,
+    "StartVolumeOperation.batch": 6,
+    "StartVolumeOperation.is_scheduled": 6,
     "StartVolumeOperation.may_upgrade": 6,
+    "StartVolumeOperation.project": 6,
+    "StartVolumeOperation.snapshots": 6,
     "Stream.fault": 6,
     "Stream.fault_since_ms": 6,
     "StreamStep.PROBED": 6,
@@ -99,12 +106,14 @@ SINCE: dict[str, int] = {
     "VolumeData.emptied_at_ms": 6,
     "VolumeData.identity": 6,
     "VolumeData.is_suspicious": 6,
+    "VolumeOperation.backup": 6,
 }
 BESIDE_LEVEL = SINCE["Database.beside"]
 CHECKOUT_LEVEL = SINCE["Checkout"]
 FREEZES_LEVEL = SINCE["Freezes"]
 EXTEND_LEVEL = 6  # from then on, a standby keeps its Docker volumes when its set grows
 LOCK_OUT_LEVEL = SINCE["LockOut"]
+PROJECT_BACKUPS_LEVEL = SINCE["StartProjectOperation"]
 NAMES_LEVEL = 6  # from then on, an anonymous volume's name is claimed like any other
 
 # Commands that nodes send automatically. Until the level rises, their new fields are stripped

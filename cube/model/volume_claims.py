@@ -91,7 +91,7 @@ def _is_used_by(
     if node_id == request.target and request.set_aside:
         copies = storage.set_aside_with(node_id, request.set_aside)
         used |= {copy.engine_name for copy in copies.values() if copy.name in request.names}
-    if node_id == request.source and not request.reads_only_set_aside:
+    if node_id == request.source and not request.spares_current_data:
         used |= {storage.data_of(node_id, one).engine_name for one in request.names}
     if node_id == request.target:
         used |= {engine_name(one, request.id) for one in written_names(request)}

@@ -187,6 +187,8 @@ class VolumeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     size_bytes: int = 0  # the total size of the volumes, or 0 if it is unknown
     apps: dict[str, str] = {}  # the application that owned each volume, if any did, by volume name
     wal: WalSpan = WalSpan()
+    clock_ahead_ms: int = 0  # the least by which the times in `wal` are ahead of cluster time
+    batch: str = ""  # the same for the snapshots of one backup of a project
 
     @property
     def reach_ms(self) -> int:
@@ -248,6 +250,7 @@ class LocalVolumes(Protocol):
     async def snapshots(self, name: str, id_: str = "") -> list[VolumeSnapshot]:
         """Return the backups of all volumes with this name, oldest first.
 
+        `name` may list several names, separated by commas.
         If `id_` is set, read only that snapshot, which is quick however many others there are.
         """
         ...

@@ -199,7 +199,8 @@ class _Archiver:
         """Upload any new commits. Return the server's position, or None if it is not archived."""
         async with self._uploading:
             backup = self._loop.states.state.storage.data_of(self._loop.node_id, self._name).backup
-            if backup != self._backup:  # the next piece may have to reach back to its start
+            # The next piece may have to reach back to the start of a new backup.
+            if is_forced or backup != self._backup:
                 self._archive = None
                 is_forced = True
             last = self._uploaded

@@ -234,8 +234,8 @@ class NodeDatabases:
         whole = await self.disk().usage(current) if connection.beside else None
         size_bytes = whole.size_bytes if whole else await primary.size_bytes()
         await check_space(self.disk(), size_bytes)
-        at_ms = self.clock.now_ms()
         before = await wal_position(primary.psql)
+        at_ms = self.clock.now_ms()  # read last, so that VolumeSnapshot.clock_ahead_ms errs low
         standby = self.states.state.storage.standby_of(self.node_id, name)
         password = self._password(standby.id) if standby else ""
         async with contextlib.aclosing(primary.base_backup(password)) as chunks:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from cube.model.cluster import ClusterState, Job
 from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId
-from cube.model.levels import SINCE
+from cube.model.levels import PROJECT_BACKUPS_LEVEL, SINCE
 from cube.model.projects import asks_for_stream
 from cube.model.sessions import one_line
 from cube.model.storage.operations import (
@@ -103,10 +103,20 @@ class NodeArchives:
             names=(name,),
             source=node_id,
             target=node_id,
+            is_scheduled=self.databases.states.state.level >= PROJECT_BACKUPS_LEVEL,
         )
         return await is_accepted(self.databases.propose, node_id, request)
 
-    async def restore(self, operation: RunningOperation) -> BackupRecord:
+    async def extend(self, name: str, snapshot: str) -> None:
+        """Upload the volume's WAL, and check that its base backup can be replayed up to now."""
+        now_ms = self.databases.clock.now_ms()
+        is_uploaded = await self.loop.flush(name)
+        for backup in await list_backups(self.repository(), name, ""):
+            if backup.id == snapshot and backup.wal.last_ms >= now_ms + backup.clock_ahead_ms:
+                return
+        raise VolumeFailed(FailureCode.WAL_GAP if is_uploaded else FailureCode.WAL_STALLED)
+
+    async def restore(self, operation: RunningOperation) -> BackupRecord | None:
         """Fill the operation's new copy with the database as it was at the requested time."""
         request = operation.request
         databases = self.databases
@@ -114,7 +124,12 @@ class NodeArchives:
         name = request.names[0]
         at_ms = request.until_ms
         is_uploaded = request.source != request.target or await self.loop.flush(name)
-        found = await _read(restic, _owner_tag(operation.state, request.source, name))
+        owner_tag = _owner_tag(operation.state, request.source, name)
+        # The user may have chosen a project's backup from before the volume was recreated.
+        for backup in await restic.backups(request.snapshot_of(name)) if request.project else ():
+            base = backup.snapshot
+            owner_tag = archive.owner_tag(name, base.series[name], base.apps.get(name, ""))
+        found = await _read(restic, owner_tag)
         if (replay := archive.replay_to(found, at_ms)) is None:
             is_pending = not is_uploaded and all(one.at_ms <= at_ms for one in found.pieces)
             code = FailureCode.NOT_UPLOADED if is_pending else FailureCode.NOT_ARCHIVED
@@ -183,11 +198,13 @@ def _users(
 
     Earlier versions count only for a restore under a new name, whose data no task gets.
     """
-    jobs = jobs_of_set(state, set_or_alone(state, request.source, name))
+    volume_set = set_or_alone(state, request.source, name)
+    jobs = jobs_of_set(state, volume_set)
+    anonymous = {one.group for one in volume_set.records if one.target and one.name == name}
     for job in sorted(jobs, key=lambda job: not asks_for_stream(job, name)):
         for entry in reversed(job.versions if request.as_name else job.versions[-1:]):
             for group, spec in entry.spec.groups.items():
-                if name in written_by(spec):
+                if name in written_by(spec) or group in anonymous:
                     yield job, group, entry.version
 
 
@@ -263,23 +280,31 @@ async def download(restic: Restic, pieces: Sequence[Piece], volume: str) -> None
         await restic.run(*arguments, access=access, script=_DOWNLOAD)
 
 
-async def list_backups(restic: Restic, name: str, id_: str) -> list[VolumeSnapshot]:
+async def list_backups(restic: Restic, names: str, id_: str) -> list[VolumeSnapshot]:
     """Return what LocalVolumes.snapshots does. One listing yields the backups and their WAL."""
-    backups = BackupList(name)
+    backups = BackupList(*names.split(","))
     by_owner: dict[str, list[tuple[str, Sequence[str]]]] = {}
 
     def add(listed: ListedSnapshot) -> None:
         backups.add(listed)
-        if listed.tags and (owner := archive.owner_in(listed.tags, name)):
-            by_owner.setdefault(owner, []).append((listed.id, listed.tags))
+        for name in names.split(","):
+            if listed.tags and (owner := archive.owner_in(listed.tags, name)):
+                by_owner.setdefault(owner, []).append((listed.id, listed.tags))
 
     if await restic.identify():  # this has a shorter timeout than the listing
         await restic.list_snapshots(add, id_)
     spans: dict[str, WalSpan] = {}
-    for own in by_owner.values():
-        spans |= archive.spans(archive.archive_of(own))
+    began_ms: dict[str, int] = {}
+    for own in map(archive.archive_of, by_owner.values()):
+        spans |= archive.spans(own)
+        began_ms |= {base.snapshot: base.began_at_ms for base in own.bases}
     snapshots = (backup.snapshot for backup in backups.oldest_first())
-    return [replace(one, wal=spans.get(one.id, one.wal)) for one in snapshots]
+    return [
+        replace(one, wal=spans[one.id], clock_ahead_ms=began_ms[one.id] - one.at_ms)
+        if one.id in spans
+        else one
+        for one in snapshots
+    ]
 
 
 def _owner_tag(state: ClusterState, node_id: NodeId, name: str) -> str:
@@ -289,10 +314,13 @@ def _owner_tag(state: ClusterState, node_id: NodeId, name: str) -> str:
 
 async def _read(restic: Restic, owner_tag: str) -> Archive:
     own: list[tuple[str, Sequence[str]]] = []
+    backups = BackupList()
 
     def add(listed: ListedSnapshot) -> None:
+        backups.add(listed)
         if listed.tags and owner_tag in listed.tags:
             own.append((listed.id, listed.tags))
 
     await restic.list_snapshots(add)
-    return archive.archive_of(own)
+    snapshots = [backup.snapshot for backup in backups.oldest_first()]
+    return archive.with_pins(archive.archive_of(own), snapshots)

@@ -24,6 +24,7 @@ from cube.scheduler.locality import pin_to_containers, pin_to_partners, pin_to_v
 from cube.scheduler.one_offs import reconcile_one_off
 from cube.scheduler.projects import pin_to_project
 from cube.scheduler.pulls import wait_for_images
+from cube.scheduler.restores import wait_for_restore
 from cube.scheduler.slots import Slot, reap_surplus, reap_unwanted_slot, slots_of
 from cube.scheduler.volume_drains import spare_moving_tasks
 from cube.scheduler.work import (
@@ -82,6 +83,7 @@ def reconcile(
             passes.append(reconcile_group(draft, name, group, tasks, is_behind))
     peers.take_turns(draft, by_group)
     spare_moving_tasks(draft)
+    wait_for_restore(draft, by_group)
     pin_to_volumes(draft)
     pin_to_containers(draft, by_group)
     pin_to_project(draft)

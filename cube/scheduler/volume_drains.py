@@ -32,7 +32,8 @@ from cube.model.volume_sets import (
 from cube.scheduler.move_targets import best_target, running_batch_task
 from cube.scheduler.peer_moves import awaited_turn
 from cube.scheduler.work import WorkDraft
-from cube.statemachine.handlers.volume_operations import displaced_backups, refusal
+from cube.statemachine.handlers.running_backups import displaced_backups
+from cube.statemachine.handlers.volume_operations import refusal
 
 # Delay before a failed move is tried again. It doubles with each failure.
 RETRY_MS = 10_000

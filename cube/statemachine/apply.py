@@ -27,6 +27,7 @@ from cube.model.storage.operations import (
     ForgetVolumeCopy,
     RecordNewRepository,
     RecordRepositoryCheck,
+    StartProjectOperation,
     StartVolumeOperation,
 )
 from cube.model.storage.standbys import (
@@ -66,6 +67,7 @@ from cube.statemachine.handlers import (
     notifications,
     one_offs,
     plans,
+    project_operations,
     proxy_job,
     purge,
     repositories,
@@ -153,6 +155,7 @@ _ClusterCommand = (
     | c.StartRebalance
     | c.Noop
     | c.LockOut
+    | StartProjectOperation
     | c.StoreVersion
     | c.RemoveStored
     | c.AdvanceCertificate
@@ -230,7 +233,7 @@ def _dispatch(draft: Draft, body: c.Body) -> Outcome:
         case RelocateVolume() | ReportVolumes() | AdoptVolume():
             return volume_contents.change(draft, body)
         case AdvanceVolumeOperation():
-            return major_upgrades.advance(draft, body)
+            return project_operations.advance(draft, body) or major_upgrades.advance(draft, body)
         case StartVolumeOperation() | ForgetVolumeCopy():
             return volume_operations.change(draft, body)
         case ClaimRepository() | RecordNewRepository() | RecordRepositoryCheck():
@@ -284,6 +287,8 @@ def _dispatch_cluster_command(draft: Draft, body: _ClusterCommand) -> Outcome:
             return streams.change(draft, body)
         case FenceFailover() | AcknowledgeFailover() | RecordSalvage():
             return failovers.change(draft, body)
+        case StartProjectOperation():
+            return project_operations.start(draft, body)
         case LeaseAddress():
             return floating.lease(draft, body)
         case c.LockOut():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 import msgspec
 
@@ -12,6 +13,7 @@ from cube.model.cluster import ClusterState
 from cube.model.errors import DriverFailed, VolumeFailed
 from cube.model.launch import ExecResult
 from cube.model.lifecycle import TaskState
+from cube.model.project_backups import are_all_copied, is_replayable, may_copy
 from cube.model.storage.operations import BackupRecord, FailureCode, engine_name, written_names
 from cube.model.task import Task
 from cube.model.volume_options import before_commands, options_of_set
@@ -20,7 +22,13 @@ from cube.ports.volume_backups import BackupRepository, StagedCopy, Staging
 from cube.ports.volumes import OnProgress, VolumeDisk
 from cube.volumes.core.backup_schedule import series_of
 from cube.volumes.core.moves import app_of_volume
-from cube.volumes.core.restic_output import app_tags, retention_tag, size_tags, volume_tags
+from cube.volumes.core.restic_output import (
+    BATCH_TAG,
+    app_tags,
+    retention_tag,
+    size_tags,
+    volume_tags,
+)
 from cube.volumes.core.retention import retention_of
 from cube.volumes.moves import PullImage, check_space, pull_images
 from cube.volumes.operation_loop import RunningOperation
@@ -32,6 +40,8 @@ ROUND_TIMEOUT_S = 1_800.0  # how long a backup waits for the standby's round
 Execute = Callable[[Task, tuple[str, ...], int], Awaitable[ExecResult]]
 # Copies a volume's database without a freeze, or yields None if it cannot.
 BaseBackup = Callable[[str], contextlib.AbstractAsyncContextManager[StagedCopy | None]]
+# Uploads a volume's newest WAL, and checks that it continues the base backup with the given id.
+ExtendBackup = Callable[[str, str], Awaitable[None]]
 
 
 async def back_up(
@@ -40,9 +50,13 @@ async def back_up(
     staging: Staging,
     execute: Execute,
     base_backup: BaseBackup | None = None,
+    extend: ExtendBackup | None = None,
 ) -> BackupRecord:
     """Store a point-in-time copy of the operation's volumes in the repository."""
     await repository.ensure()  # check the repository before freezing any task
+    request = operation.request
+    if request.batch:
+        await operation.wait_until(partial(may_copy, request))
     for task, command in before_commands(operation.state, _set_of(operation)):
         if task.state is TaskState.RUNNING:
             await _run_before(execute, task, command)
@@ -55,12 +69,20 @@ async def back_up(
         copy = None
         if base_backup is not None and options.is_postgres and len(volumes) == 1:
             copy = await stack.enter_async_context(base_backup(volume_set.named_volumes[0]))
+        is_base = copy is not None and is_replayable(state, volume_set)
         if copy is None:
             frozen = staging.copy(volumes, tasks, options.pause_max_ms)
             copy = await stack.enter_async_context(frozen)
         if missing := operation.state.storage.missing(volume_set.node_id, volumes):
             raise VolumeFailed(FailureCode.NO_DATA, missing[0])
-        return await _upload(state, volume_set, copy, repository, operation.report)
+        if request.batch:
+            copy = msgspec.structs.replace(copy, tags=(*copy.tags, BATCH_TAG + request.batch))
+        record = await _upload(state, volume_set, copy, repository, operation.report)
+    if request.batch and is_base and extend is not None:
+        await operation.announce_ready(record)
+        await operation.wait_until(partial(are_all_copied, request))
+        await extend(request.names[0], record.snapshot)
+    return record
 
 
 async def back_up_standby(
@@ -119,14 +141,21 @@ async def _upload(
 
 async def restore(
     operation: RunningOperation, repository: BackupRepository, disk: VolumeDisk, id_: str = ""
-) -> BackupRecord:
-    """Restore the snapshot `id_`, or the operation's, into new Docker volumes. Return its record."""
+) -> BackupRecord | None:
+    """Restore the snapshot `id_`, or the operation's, into new Docker volumes.
+
+    Return the record of the oldest snapshot that was read.
+    """
     request = operation.request
-    found = await repository.backups(id_ or request.snapshot)
-    sizes = found[0].sizes if found else {}
-    if missing := [name for name in request.names if name not in sizes]:
-        raise VolumeFailed(FailureCode.NO_DATA, missing[0])
-    await check_space(disk, sum(sizes[name] for name in request.names))
+    ids = {name: id_ or request.snapshot_of(name) for name in request.names}
+    backups = []
+    for wanted in sorted(set(ids.values()) - {""}):
+        names = [name for name in ids if ids[name] == wanted]
+        found = await repository.backups(wanted)
+        if missing := [name for name in names if not found or name not in found[0].sizes]:
+            raise VolumeFailed(FailureCode.NO_DATA, missing[0])
+        backups.append((found[0], names))
+    await check_space(disk, sum(backup.sizes[name] for backup, names in backups for name in names))
     existing = await disk.names()
     copies = {}
     for name, written in zip(request.names, written_names(request), strict=True):
@@ -135,8 +164,12 @@ async def restore(
         if copies[name] in existing:
             raise VolumeFailed(FailureCode.NAME_TAKEN, copies[name])
         await disk.create(copies[name], app_of_volume(operation.state, written))
-    snapshot = found[0].snapshot
-    await repository.restore(snapshot.id, copies, operation.report)
+    for backup, names in backups:
+        volumes = {name: copies[name] for name in names}
+        await repository.restore(backup.snapshot.id, volumes, operation.report)
+    if not backups:
+        return None
+    snapshot = min((backup.snapshot for backup, _ in backups), key=lambda read: read.at_ms)
     return BackupRecord(snapshot=snapshot.id, at_ms=snapshot.at_ms, size_bytes=snapshot.size_bytes)
 
 

@@ -14,9 +14,7 @@ from cube.model.ids import NodeId
 from cube.model.storage.operations import (
     CheckStage,
     FailureCode,
-    OperationKind,
     RecordRepositoryCheck,
-    StartVolumeOperation,
     VolumeFailure,
 )
 from cube.ports.clock import Clock
@@ -70,14 +68,7 @@ class BackupScheduleLoop:
             now_ms = self._clock.now_ms()
             due = schedule.next_backup(state, self._node_id, now_ms)
             if due is not None:
-                request = StartVolumeOperation(
-                    id=self._new_id(),
-                    kind=OperationKind.BACKUP,
-                    names=due.named_volumes,
-                    source=self._node_id,
-                    target=self._node_id,
-                )
-                await self._try_to_propose(request)
+                await self._try_to_propose(schedule.command_for(state, due, self._new_id()))
 
     async def run_checks(self) -> None:
         while True:

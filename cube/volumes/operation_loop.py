@@ -94,6 +94,12 @@ class RunningOperation:
         if not await self._steps.advance(body):
             raise VolumeFailed(FailureCode.CANCELLED)
 
+    async def announce_ready(self, backup: BackupRecord) -> None:
+        """Let the other parts of a project's backup begin."""
+        body = AdvanceVolumeOperation(self.request.id, OperationStep.READY, backup=backup)
+        if not await self._steps.advance(body):
+            raise VolumeFailed(FailureCode.CANCELLED)
+
     async def wait_until(self, is_true: Callable[[ClusterState], bool]) -> None:
         await until(self._states, is_true)
 

@@ -86,7 +86,8 @@ class FakeLocalVolumes:
         if name in self.hanging:
             await self._hang()
         await self.check_repository("")
-        return [one for one in self.backups if name in one.series and id_ in ("", one.id)]
+        names = set(name.split(","))
+        return [one for one in self.backups if names & one.series.keys() and id_ in ("", one.id)]
 
     async def check_repository(self, address: str) -> str:
         if self.repository_failure is not None:

@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from cube.model import commands as c
 from cube.model.autoscaling import Autoscale, ScaleDecision, ScaleReason
@@ -35,6 +36,7 @@ from cube.model.lifecycle import Health, NodeStatus, TaskState
 from cube.model.network.addressing import Mesh, MeshKind, NetworkSettings
 from cube.model.network.certificates import CertificateSettings, CertificateStage, SiteCertificate
 from cube.model.network.floating import LeaseAddress
+from cube.model.project_backups import backups_of, project_sets
 from cube.model.resources import Resources
 from cube.model.restarts import AnnounceRestart, AnnounceShutdown, ShutdownStep
 from cube.model.security.apps import AppAction, ChangeApp
@@ -413,6 +415,7 @@ def volume_bodies() -> st.SearchStrategy[c.Body]:
             st.sampled_from([None, v.VolumeFailure(v.FailureCode.CANCELLED)]),
             st.sampled_from([None, v.BackupRecord(snapshot="snapshot", at_ms=1000)]),
         ),
+        st.builds(v.StartProjectOperation, st.just("web"), st.just(())),
         st.builds(v.ForgetVolumeCopy, NODES, VOLUMES | ANONYMOUS),
         st.builds(c.ReportImage, NODES, st.just(JobId("job-a")), GROUPS, st.integers(1, 3)),
         st.builds(
@@ -471,6 +474,8 @@ def likely_operation(draw: Draw, state: ClusterState) -> c.Body | None:
     if not sets:
         return None
     found, kind = draw(st.sampled_from(sets)), draw(st.sampled_from(v.OperationKind))
+    if kind in (v.OperationKind.BACKUP, v.OperationKind.RESTORE) and draw(st.booleans()):
+        return _project_operation(draw, state, found.records[0].job, kind)
     earlier = [one for one in state.storage.set_aside if one.name in found.names]
     if kind is v.OperationKind.UNDO and earlier:
         copy = draw(st.sampled_from(earlier))
@@ -491,6 +496,26 @@ def likely_operation(draw: Draw, state: ClusterState) -> c.Body | None:
         target=found.node_id if kind is v.OperationKind.BACKUP else draw(_nodes(state)),
         snapshot="snapshot" if kind is v.OperationKind.RESTORE else "",
     )
+
+
+def _project_operation(
+    draw: Draw, state: ClusterState, project: str, kind: v.OperationKind
+) -> c.Body:
+    parts = backups_of(project_sets(state, project), f"operation{state.index}x")
+    if kind is v.OperationKind.RESTORE:
+        other = draw(st.sampled_from(["", "", "staging"]))
+        parts = [
+            replace(
+                part,
+                kind=kind,
+                target=draw(_nodes(state)),
+                snapshot="snapshot",
+                snapshots=((part.names[0], "snapshot"),),
+                as_name=other,
+            )
+            for part in parts
+        ]
+    return v.StartProjectOperation(project, tuple(parts))
 
 
 def _nodes(state: ClusterState) -> st.SearchStrategy[NodeId]:

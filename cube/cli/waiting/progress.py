@@ -231,6 +231,8 @@ def _row(task: TaskView, behind: Container[str]) -> _Row:
 _OPERATION_STEPS = {
     ("check", "copying"): "comparing the database with its new image",
     ("upgrade", "holding"): "stopped; copying the database into the new version",
+    ("backup", "ready"): "waiting to upload the WAL",
+    ("restore", "ready"): "waiting for the other volumes",
     ("move", "holding"): "copying the last changes",
     ("failover", "copying"): "checking the copy, and waiting for the old tasks' leases to expire",
     ("failover", "holding"): "switching to the copy",

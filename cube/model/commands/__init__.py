@@ -103,6 +103,7 @@ from cube.model.storage.operations import (
     ForgetVolumeCopy,
     RecordNewRepository,
     RecordRepositoryCheck,
+    StartProjectOperation,
     StartVolumeOperation,
 )
 from cube.model.storage.standbys import (
@@ -215,6 +216,7 @@ Body = (
     | AnnounceShutdown
     | LeaseAddress
     | StartVolumeOperation
+    | StartProjectOperation
     | AdvanceVolumeOperation
     | ForgetVolumeCopy
     | AssignStandby

@@ -67,6 +67,7 @@ _TEXTS = {
         "the archive cannot be unpacked: {detail}",
         "check it with tar -tvf; it must be complete, without device files, absolute paths or ..",
     ),
+    FailureCode.OTHER_PART: ("it was abandoned together with volume {detail}", "{again}"),
     FailureCode.UPLOAD_BROKEN: ("the upload was interrupted", "{again}"),
     FailureCode.FREEZE_TOO_LONG: (
         "the tasks would have been frozen for more than {detail}",

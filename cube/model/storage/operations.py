@@ -30,6 +30,7 @@ OWNER_BACKUPS_MAX = 2  # running backups of one application, or of a job without
 # for the backups of other applications.
 ACTIVE_BACKUPS_MAX = 80
 OWNER_ACTIVE_BACKUPS_MAX = 20
+PARTS_MAX = 20  # the volume sets in one operation on a project
 FINISHED_OPERATIONS_MAX = 50  # applies separately to backups, which any deployer can start
 # Beyond this, the oldest records are dropped, those of failovers last. Their data stays on disk.
 SET_ASIDE_MAX = 10_000
@@ -78,6 +79,7 @@ class OperationStep(enum.StrEnum):
 
     COPYING = "copying"  # the data is being copied while the volumes' tasks keep running
     HOLDING = "holding"  # the source node keeps the tasks stopped while the last changes are copied
+    READY = "ready"  # a part of a project has been copied, and waits for the other parts
     DONE = "done"
     FAILED = "failed"  # the operation was abandoned, and the volumes still have their original data
 
@@ -122,6 +124,7 @@ class FailureCode(enum.StrEnum):
     REPOSITORY = "repository"  # the output of restic
     BAD_ARCHIVE = "bad_archive"  # the output of tar, or nothing if the archive is truncated
     UPLOAD_BROKEN = "upload_broken"
+    OTHER_PART = "other_part"  # the name of the project's volume whose operation failed
     # These are for major upgrades.
     NEEDS_UPGRADE = "needs_upgrade"  # "DATA_MAJOR IMAGE_MAJOR BYTES"; the user has not agreed yet
     OLDER_IMAGE = "older_image"  # "DATA_MAJOR IMAGE_MAJOR"
@@ -338,6 +341,10 @@ class StartVolumeOperation(msgspec.Struct, frozen=True, kw_only=True, tag="volum
     Docker volume `set_aside` on the same node, instead of reading a snapshot. An undo goes back to
     `set_aside` on `target`, and to the copies that were set aside together with it. A restore with
     `until_ms` replays a database's WAL up to that time, from a base backup that it chooses itself.
+
+    The parts of a StartProjectOperation have its `project`, and the first part's id as their `batch`.
+    Their `as_name` is that of another project. A restore then reads `snapshots`, which pairs volumes
+    with snapshot ids, and leaves its other volumes empty.
     """
 
     id: str
@@ -352,16 +359,44 @@ class StartVolumeOperation(msgspec.Struct, frozen=True, kw_only=True, tag="volum
     set_aside: str = ""
     until_ms: int = 0
     may_upgrade: bool = False  # the user has agreed that a check may become an upgrade
+    is_scheduled: bool = False  # Cube started this backup by itself
+    project: str = ""
+    batch: str = ""
+    snapshots: tuple[tuple[str, str], ...] = ()
+
+    def snapshot_of(self, name: str) -> str:
+        return dict(self.snapshots).get(name, "") if self.project else self.snapshot
 
     @property
-    def reads_only_set_aside(self) -> bool:
+    def spares_current_data(self) -> bool:
         """Return True if the operation leaves the current data of `names` alone."""
-        return bool(self.set_aside and self.as_name)
+        return bool(self.as_name and (self.set_aside or self.project))
 
     @property
     def uses_standby(self) -> bool:
         """Return True for a backup that is being made from the standby's copy."""
         return self.kind is OperationKind.BACKUP and self.target != self.source
+
+
+class StartProjectOperation(msgspec.Struct, frozen=True, tag="project_start"):
+    """A command to start a backup, a restore or an undo of several volume sets of a job.
+
+    Restores and undos wait at READY until one entry finishes them all, and they also fail together.
+    A backup goes on if another fails, because it is still better than none.
+    """
+
+    project: str
+    parts: tuple[StartVolumeOperation, ...]
+
+    def requests(self) -> list[StartVolumeOperation]:
+        """Return the parts as they are recorded. Their ids are derived from that of the first."""
+        batch = self.parts[0].id if self.parts else ""
+        return [
+            msgspec.structs.replace(
+                part, id=f"{batch}{number or ''}", project=self.project, batch=batch
+            )
+            for number, part in enumerate(self.parts)
+        ]
 
 
 class VolumeOperation(msgspec.Struct, frozen=True, kw_only=True):
@@ -382,6 +417,7 @@ class VolumeOperation(msgspec.Struct, frozen=True, kw_only=True):
     stopped_by_ms: int = 0
     # From HOLDING on, True if a move or failover promotes a standby that has every commit.
     is_lossless: bool = False
+    backup: BackupRecord | None = None  # what a part had stored or read when it became READY
 
     @property
     def id(self) -> str:
@@ -389,14 +425,14 @@ class VolumeOperation(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_active(self) -> bool:
-        return self.step in (OperationStep.COPYING, OperationStep.HOLDING)
+        return self.step not in (OperationStep.DONE, OperationStep.FAILED)
 
     def uses(self, node_id: NodeId, name: str) -> bool:
         """Return True if the operation reads or replaces the named volume on this node."""
         request = self.request
         if request.kind is OperationKind.CHECK:
             return False  # it must not delay a failover or a backup
-        if node_id == request.source and name in request.names and not request.reads_only_set_aside:
+        if node_id == request.source and name in request.names and not request.spares_current_data:
             return True
         return node_id == request.target and name in written_names(request)
 
@@ -508,4 +544,13 @@ def written_names(request: StartVolumeOperation) -> tuple[str, ...]:
     """Return the volumes for which the operation creates a Docker volume on the target node."""
     if request.kind is OperationKind.BACKUP:
         return ()
+    if request.project and request.as_name:
+        return tuple(copied_name(name, request.project, request.as_name) for name in request.names)
     return (request.as_name,) if request.as_name else request.names
+
+
+def copied_name(name: str, project: str, other: str) -> str:
+    """Return the name that a project's volume has when its file is deployed as `other`."""
+    prefix = name[: len(project)].replace("_", "-")  # a job's name has no underscores
+    rest = name[len(project) :]
+    return other + rest if prefix == project and rest.startswith(("_", ".")) else f"{other}_{name}"

@@ -16,6 +16,7 @@ from cube.model.storage.operations import (
     RepositoryCheck,
     RepositoryClaim,
     SetAsideCopy,
+    StartVolumeOperation,
     VolumeData,
     VolumeOperation,
     data_key,
@@ -68,6 +69,11 @@ class Storage(msgspec.Struct, frozen=True, kw_only=True):
 
     def operation(self, id_: str) -> VolumeOperation | None:
         return next((operation for operation in self.operations if operation.id == id_), None)
+
+    def parts_with(self, request: StartVolumeOperation) -> list[VolumeOperation]:
+        """Return all parts of the operation on a project to which the request belongs, if any."""
+        found = (part for part in self.operations if part.request.batch == request.batch)
+        return sorted(found, key=lambda part: part.id) if request.batch else []
 
     def standby(self, id_: str) -> Standby | None:
         return next((standby for standby in self.standbys if standby.id == id_), None)

@@ -19,13 +19,15 @@ class BackupView(msgspec.Struct, frozen=True, kw_only=True):
 
     `size_bytes` covers all volumes that were backed up together, and is 0 if it is unknown.
     `foreign` is true if the backup belongs to another volume with the same name, or was made
-    while the volume had another owner.
+    while the volume had another owner. A project's volumes were copied up to `spread` seconds
+    before `at`; if that is 0, they are from one instant.
     """
 
     snapshot: str
     at: str | None
     size_bytes: int = 0
     foreign: bool = False
+    spread: float = 0.0
 
 
 class StandbyView(msgspec.Struct, frozen=True, kw_only=True):
@@ -239,6 +241,9 @@ class OperationView(msgspec.Struct, frozen=True, kw_only=True):
     `done_bytes` and `total_bytes` describe the current pass.
     They are 0 if unknown, and are always 0 in list responses. `source_removed` is true if the
     source node has been removed, in which case its name may now belong to another node.
+
+    An operation on a `project` has one part for each set of volumes, and `parts` has all their ids.
+    A part is at the step ready while it waits for the others.
     """
 
     id: str
@@ -256,6 +261,9 @@ class OperationView(msgspec.Struct, frozen=True, kw_only=True):
     done_bytes: int = 0
     total_bytes: int = 0
     awaits_lock: bool = False  # a backup is waiting for somebody else's lock on the repository
+    project: str = ""
+    parts: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
 
     @property
     def is_active(self) -> bool:
@@ -308,6 +316,7 @@ class VolumeHistory(msgspec.Struct, frozen=True, kw_only=True):
     standby: StandbyView | None = None
     failovers: tuple[FailoverView, ...] = ()
     restorable: tuple[TimeRange, ...] = ()
+    project: str = ""  # set if this is the history of a whole project
 
 
 class MovePlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -338,7 +347,8 @@ class RestorePlan(msgspec.Struct, frozen=True, kw_only=True):
     `volumes` lists all volumes that are restored together, and `tasks` the tasks that restart.
     `source` is the node that holds the current data, and `target` is the node to restore to. If
     `set_aside` names old data, that is copied instead, and `backup.at` is when it was set aside.
-    If `until` is set, a database's WAL is replayed up to that time.
+    If `until` is set, a database's WAL is replayed up to that time. For a whole `project`,
+    `source` and `target` may list several nodes.
     """
 
     volumes: tuple[str, ...]
@@ -352,6 +362,7 @@ class RestorePlan(msgspec.Struct, frozen=True, kw_only=True):
     warnings: tuple[str, ...] = ()
     set_aside: str = ""
     until: str | None = None
+    project: str = ""
 
 
 class FailoverPlan(msgspec.Struct, frozen=True, kw_only=True):

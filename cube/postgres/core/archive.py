@@ -20,7 +20,7 @@ from typing import Annotated, NamedTuple
 
 import msgspec
 
-from cube.ports.volumes import WalSpan
+from cube.ports.volumes import VolumeSnapshot, WalSpan
 
 WINDOW_MS = 7 * 86_400_000
 # A piece repeats the files of the previous one until it is this large, so that few need to be kept.
@@ -81,10 +81,14 @@ class Base(NamedTuple):
 
 
 class Archive(NamedTuple):
-    """The base backups and pieces of one volume, oldest first."""
+    """The base backups and pieces of one volume, oldest first.
+
+    `pinned_ms` has the times of its project's backups, which stay restorable beyond the window.
+    """
 
     bases: Sequence[Base] = ()
     pieces: Sequence[Piece] = ()
+    pinned_ms: Sequence[int] = ()
 
 
 class Replay(NamedTuple):
@@ -118,6 +122,18 @@ def archive_of(snapshots: Iterable[tuple[str, Sequence[str]]]) -> Archive:
     return Archive(
         sorted(bases, key=lambda one: one.at_ms), sorted(pieces, key=lambda one: one.at_ms)
     )
+
+
+def with_pins(archive: Archive, backups: Sequence[VolumeSnapshot]) -> Archive:
+    """Pin the last freeze of each project backup that has one of the bases. `backups` is sorted."""
+    ends_ms = {backup.batch: backup.at_ms for backup in backups}
+    began_ms = {base.snapshot: base.began_at_ms for base in archive.bases}
+    pinned_ms = [
+        began_ms[backup.id] + ends_ms[backup.batch] - backup.at_ms
+        for backup in backups
+        if backup.batch and backup.id in began_ms
+    ]
+    return archive._replace(pinned_ms=pinned_ms)
 
 
 def next_piece(archive: Archive, lineage: str, position: Position) -> tuple[Piece, list[str]]:
@@ -207,6 +223,10 @@ def expired_pieces(archive: Archive, now_ms: int) -> list[str]:
         for piece in _pieces_of(archive, chain)
     }
     kept = {one for one in longest.values() if one.at_ms >= oldest_ms}
+    distinct = Archive(archive.bases, sorted(longest.values(), key=lambda piece: piece.at_ms))
+    for at_ms in archive.pinned_ms:
+        if replay := replay_to(distinct, at_ms):
+            kept.update(replay.pieces)
     return [one.snapshot for one in archive.pieces if one not in kept]
 
 

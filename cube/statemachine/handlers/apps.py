@@ -41,7 +41,12 @@ from cube.model.security.apps import (
     split_name,
 )
 from cube.model.security.trust import TokenRole
-from cube.model.storage.operations import OperationKind, StartVolumeOperation, written_names
+from cube.model.storage.operations import (
+    OperationKind,
+    StartProjectOperation,
+    StartVolumeOperation,
+    written_names,
+)
 from cube.model.units import listed
 from cube.model.volume_claims import records_named, unassigned_copies
 from cube.model.volume_sets import set_of
@@ -173,6 +178,9 @@ def _changed_names(draft: Draft, body: c.Body, app: str) -> list[str] | None:
             return [NameKind(body.kind.value).of(body.name)]
         case c.PushImage() | c.RemoveImage():
             return [NameKind.IMAGE.of(body.repository)]
+        case StartProjectOperation():
+            parts = [_changed_names(draft, part, app) for part in body.parts]
+            return None if None in parts else [name for names in parts for name in names or ()]
         case StartVolumeOperation(kind=OperationKind.BACKUP):
             # A backup freezes every task that mounts one of the volumes.
             sets = filter(None, (set_of(draft.base, body.source, name) for name in body.names))

@@ -212,8 +212,7 @@ def _hold(
         return VolumeFailure(FailureCode.REFUSED, problem)
     if rejection := volume_operations.refusal(draft.base, request):
         return VolumeFailure(FailureCode.REFUSED, rejection.message)
-    for backup in volume_operations.displaced_backups(draft.base, request):
-        volume_operations.fail(draft, backup, VolumeFailure(FailureCode.CANCELLED))
+    volume_operations.make_way(draft, request)
     working = working_version(draft.base, job, record.group)
     _start_task(draft, job, record, request.id, upgrade_tasks(request.id).old, working, waiting)
     volume_operations.set_step(draft, replace(operation, request=request), OperationStep.HOLDING)

@@ -20,15 +20,13 @@ from cube.model.reasons import StopReason
 from cube.model.resources import NOTHING
 from cube.model.standby_backups import backup_node
 from cube.model.standby_tasks import newest_task
+from cube.model.storage.copies import is_copy_name
 from cube.model.storage.operations import (
-    ACTIVE_BACKUPS_MAX,
     ACTIVE_OPERATIONS_MAX,
     COPY_SEPARATOR,
     DETAIL_CHARS_MAX,
     FINISHED_OPERATIONS_MAX,
     ID_PATTERN,
-    OWNER_ACTIVE_BACKUPS_MAX,
-    OWNER_BACKUPS_MAX,
     STAGING_PREFIX,
     UNASSIGNED_MAX,
     UPGRADE_KINDS,
@@ -52,11 +50,9 @@ from cube.model.storage.volumes import volumes_of
 from cube.model.volume_claims import node_name, records_named, unassigned_copies
 from cube.model.volume_sets import (
     VolumeSet,
-    active_backups,
     have_stopped,
     is_tied_to_node,
     jobs_of_set,
-    owners_of_set,
     set_of,
     set_or_alone,
     tasks_of_set,
@@ -65,6 +61,7 @@ from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers.failover_records import abandonment, add_failover
 from cube.statemachine.handlers.removals import forget_run
+from cube.statemachine.handlers.running_backups import backup_limit, displaced_backups
 from cube.statemachine.handlers.standbys import count_failed_failover, swap_roles
 from cube.statemachine.handlers.tasks import enter, set_desired
 from cube.statemachine.handlers.volume_copies import (
@@ -104,17 +101,28 @@ def change(
 def _start(draft: Draft, request: StartVolumeOperation) -> Outcome:
     if request.kind in UPGRADE_KINDS:
         return Rejected(RejectReason.INVALID, "only a new version of a job starts an upgrade")
+    if request.project or request.batch:
+        return Rejected(RejectReason.INVALID, "a part of a project cannot start alone")
     rejection = refusal(draft.base, request)
     if rejection is not None:
         return rejection
-    for backup in displaced_backups(draft.base, request):
-        fail(draft, backup, VolumeFailure(FailureCode.CANCELLED))
+    make_way(draft, request)
     volume_set = set_of(draft.base, request.source, request.names[0])
     if request.kind is OperationKind.BACKUP and volume_set is not None:
         target = backup_node(draft.base, volume_set, draft.now_ms)
         request = msgspec.structs.replace(request, target=target)
     add(draft, request)
     return Done()
+
+
+def make_way(draft: Draft, request: StartVolumeOperation) -> None:
+    """Cancel the backups that the request displaces. A scheduled one is then simply due again."""
+    failure = VolumeFailure(FailureCode.CANCELLED)
+    for backup in () if request.as_name else displaced_backups(draft.base, request):
+        if backup.request.is_scheduled:
+            set_step(draft, msgspec.structs.replace(backup, failure=failure), OperationStep.FAILED)
+        else:
+            fail(draft, backup, failure)
 
 
 def add(draft: Draft, request: StartVolumeOperation) -> None:
@@ -158,7 +166,9 @@ def refusal(state: ClusterState, request: StartVolumeOperation) -> Rejected | No
         return Rejected(RejectReason.REFUSED, problem)
     if problem := _conflict(state, request) or _obstacle(state, request, volume_set):
         return Rejected(RejectReason.REFUSED, problem)
-    if request.kind is OperationKind.BACKUP and (problem := _backup_limit(state, volume_set)):
+    if request.kind is OperationKind.BACKUP and (
+        problem := backup_limit(state, request, volume_set)
+    ):
         return Rejected(RejectReason.LIMIT, problem)
     return None
 
@@ -179,43 +189,6 @@ def _set_of_request(state: ClusterState, request: StartVolumeOperation) -> Volum
     return VolumeSet(node_id=request.source, names=request.names, slots=(), records=())
 
 
-def _backup_limit(state: ClusterState, volume_set: VolumeSet) -> str:
-    """Describe the limit that another backup of the volume set would exceed, or return ""."""
-    owners = owners_of_set(state, volume_set)
-    backups = [one for one in state.storage.active() if one.request.kind is OperationKind.BACKUP]
-    nodes = dict.fromkeys(one.request.source for one in backups)
-    running = [one for node_id in nodes for _, one in active_backups(state, node_id)]
-    own = [one.node_id for one in running if not owners.isdisjoint(owners_of_set(state, one))]
-    if own.count(volume_set.node_id) >= OWNER_BACKUPS_MAX:
-        return (
-            "too many backups of its job or application are running on its node (the limit is "
-            f"{OWNER_BACKUPS_MAX})"
-        )
-    if len(own) >= OWNER_ACTIVE_BACKUPS_MAX:
-        return (
-            "too many backups of its job or application are running (the limit is "
-            f"{OWNER_ACTIVE_BACKUPS_MAX})"
-        )
-    return (
-        f"too many backups are running (the limit is {ACTIVE_BACKUPS_MAX})"
-        if len(backups) >= ACTIVE_BACKUPS_MAX
-        else ""
-    )
-
-
-def displaced_backups(state: ClusterState, request: StartVolumeOperation) -> list[VolumeOperation]:
-    """Return the backups to cancel for a drain's move, a failover, an upgrade or an undo."""
-    urgent = OperationKind.FAILOVER, OperationKind.UPGRADE, OperationKind.UNDO
-    is_urgent = request.kind in urgent and state.level >= FAULTS_LEVEL
-    return [
-        other
-        for other in state.storage.active()
-        if (request.for_drain or is_urgent)
-        and other.request.kind is OperationKind.BACKUP
-        and any(other.uses(request.source, name) for name in request.names)
-    ]
-
-
 def _malformed(request: StartVolumeOperation) -> str:
     if not ID_PATTERN.fullmatch(request.id) or not request.names:
         return "an operation needs an id and at least one volume"
@@ -230,6 +203,10 @@ def _malformed(request: StartVolumeOperation) -> str:
         request.as_name and not is_restore
     ):
         return "a restore needs a snapshot, and only a restore takes a snapshot or a new name"
+    if request.as_name and request.project:
+        are_valid = all(map(_NAME.fullmatch, written_names(request)))
+        is_reserved = any(map(is_copy_name, written_names(request)))
+        return "" if are_valid and not is_reserved else "that name is too long or is reserved"
     if request.as_name and len(request.names) > 1:
         return "only one volume can be restored under a new name"
     new_name = request.names[0] if request.kind is OperationKind.IMPORT else request.as_name
@@ -255,7 +232,7 @@ def _conflict(state: ClusterState, request: StartVolumeOperation) -> str:
     is_new = request.kind is not OperationKind.UPGRADE  # an upgrade continues its check
     if is_new and (state.storage.operation(request.id) or request.id in used):
         return f"operation {request.id} already exists"
-    wanted = [(request.source, name) for name in request.names if not request.reads_only_set_aside]
+    wanted = [(request.source, name) for name in request.names if not request.spares_current_data]
     wanted += [(request.target, name) for name in written_names(request)]
     displaced = displaced_backups(state, request)
     for other in state.storage.active():
@@ -391,9 +368,7 @@ def _advance(draft: Draft, body: AdvanceVolumeOperation) -> Outcome:
         if body.is_swap:
             operation = msgspec.structs.replace(operation, is_lossless=True)
         if body.step is OperationStep.DONE:
-            _switch(draft, operation)
-            if body.backup is not None and not request.as_name:
-                _record_backup(draft, request, backup=body.backup)
+            switch(draft, operation, body.backup)
         set_step(draft, operation, body.step)
     prune_copies(draft)
     return Done()
@@ -475,6 +450,13 @@ def _shortage(state: ClusterState, volume_set: VolumeSet, target: Node) -> Obsta
         if amount > max(available, 0):
             return obstacle
     return None
+
+
+def switch(draft: Draft, operation: VolumeOperation, backup: BackupRecord | None) -> None:
+    """Make the operation's copies current. `backup` is the one that a restore has read."""
+    _switch(draft, operation)
+    if backup is not None and not operation.request.as_name:
+        _record_backup(draft, operation.request, backup=backup)
 
 
 def _switch(draft: Draft, operation: VolumeOperation) -> None:
@@ -695,6 +677,10 @@ def fail(draft: Draft, operation: VolumeOperation, failure: VolumeFailure) -> No
     elif operation.step is OperationStep.HOLDING:
         _restart_held(draft, request)
     set_step(draft, msgspec.structs.replace(operation, failure=failure), OperationStep.FAILED)
+    cause = VolumeFailure(FailureCode.OTHER_PART, request.names[0])
+    for part in draft.storage.parts_with(request):
+        if part.is_active and request.kind is not OperationKind.BACKUP:
+            set_step(draft, msgspec.structs.replace(part, failure=cause), OperationStep.FAILED)
 
 
 def _restart_held(draft: Draft, request: StartVolumeOperation) -> None:

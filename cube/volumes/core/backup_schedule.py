@@ -6,15 +6,20 @@ from collections.abc import Sequence
 
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
+from cube.model.levels import PROJECT_BACKUPS_LEVEL
 from cube.model.lifecycle import NodeStatus
+from cube.model.project_backups import backups_of, scheduled_with
+from cube.model.storage.operations import StartProjectOperation, StartVolumeOperation, id_from_seed
 from cube.model.volume_options import options_of_set
 from cube.model.volume_sets import VolumeSet, active_backups, owners_of_set, sets_on
 from cube.ports.volume_backups import StoredBackup
+from cube.statemachine.handlers.project_operations import refusal
 
 MINUTE_MS = 60_000
 NEW_VOLUME_MS = 5 * MINUTE_MS  # a new volume gets this long to be filled before its first backup
 RETRY_MS_MIN = MINUTE_MS  # doubles with each further failure
 RETRY_MS_MAX = 60 * MINUTE_MS
+PROJECT_ATTEMPTS_MAX = 2  # after this many failures, a set is backed up without its project
 TURN_MS = 30_000
 NODE_BACKUPS_MAX = 8  # with this many running, a node starts no scheduled backup
 CHECK_INTERVAL_MS = 7 * 24 * 60 * MINUTE_MS
@@ -64,6 +69,20 @@ def next_backup(state: ClusterState, node_id: NodeId, now_ms: int) -> VolumeSet 
         and not any(one.uses(node_id, name) for one in active for name in volume_set.names)
     ]
     return min(due, key=lambda pair: pair[0])[1] if due else None
+
+
+def command_for(
+    state: ClusterState, due: VolumeSet, id_: str
+) -> StartVolumeOperation | StartProjectOperation:
+    """Return the command that backs up the set, together with its project if that is possible."""
+    project, sets = scheduled_with(state, due)
+    failures = state.storage.data_of(due.node_id, due.named_volumes[0]).backup_failures
+    whole = StartProjectOperation(
+        project, tuple(backups_of(sets, id_from_seed(id_), is_scheduled=True))
+    )
+    if sets and failures < PROJECT_ATTEMPTS_MAX and refusal(state, whole) is None:
+        return whole
+    return backups_of([due], id_, is_scheduled=state.level >= PROJECT_BACKUPS_LEVEL)[0]
 
 
 def is_check_due(state: ClusterState, node_id: NodeId, now_ms: int) -> bool:

@@ -16,6 +16,7 @@ from cube.volumes.core.restic_listing import ListedSnapshot
 
 HIDDEN = "***"
 SECRET_CHARS_MIN = 4  # hiding a shorter value would only garble the message
+BATCH_TAG = "batch:"
 RETRY = "returned error, retrying"
 
 _EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
@@ -107,14 +108,14 @@ def restore_options(version_output: bytes) -> list[str]:
 
 
 class BackupList:
-    """A collector of the volume backups in a listing, or of those that hold the volume `name`.
+    """A collector of the volume backups in a listing, or of those that hold one of `names`.
 
     A listing can be long, so the backups of a volume set share their dicts of series and
     applications, and the sizes of single volumes are kept only if `keeps_sizes` is True.
     """
 
-    def __init__(self, name: str = "", *, keeps_sizes: bool = False) -> None:
-        self._name = name
+    def __init__(self, *names: str, keeps_sizes: bool = False) -> None:
+        self._names = set(filter(None, names))
         self._keeps_sizes = keeps_sizes
         self._shared: dict[frozenset[tuple[str, str]], dict[str, str]] = {}
         self._backups: list[StoredBackup] = []
@@ -122,7 +123,7 @@ class BackupList:
     def add(self, found: ListedSnapshot) -> None:
         tags = found.tags or ()
         series = _tagged(_VOLUME_TAG, tags)
-        if not series or (self._name and self._name not in series):
+        if not series or (self._names and self._names.isdisjoint(series)):
             return
         apps, tagged = _tagged(_APP_TAG, tags), _tagged(_SIZE_TAG, tags)
         sizes = {name: whole_number(tagged.get(name, "")) or 0 for name in series}
@@ -133,6 +134,7 @@ class BackupList:
             series=self._shared.setdefault(frozenset(series.items()), series),
             apps=self._shared.setdefault(frozenset(apps.items()), apps),
             size_bytes=sum(sizes.values()),
+            batch=next((tag for tag in tags if tag.startswith(BATCH_TAG)), ""),
         )
         kept = sizes if self._keeps_sizes else {}
         self._backups.append(StoredBackup(snapshot, kept, _retention(tags)))

@@ -9,7 +9,7 @@ policy keeps the *last* backup of each period, so new backups would displace exi
 from __future__ import annotations
 
 import datetime
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 
 from cube.model.cluster import ClusterState
@@ -35,6 +35,7 @@ def expired_backups(state: ClusterState, backups: Sequence[StoredBackup]) -> lis
 
     A volume set's backups never expire while its node is not ready or no job mounts it, because
     they may then be the only data. Neither do backups that were made for another application.
+    The parts of a project's backup expire together.
     """
     by_series: dict[frozenset[tuple[str, str]], list[StoredBackup]] = defaultdict(list)
     for backup in backups:
@@ -48,12 +49,19 @@ def expired_backups(state: ClusterState, backups: Sequence[StoredBackup]) -> lis
         if has_options(state, volume_set)
         for pair in series_of(state, volume_set).items()
     }
-    return [
-        id_
-        for series, group in by_series.items()
-        if series <= in_use.keys()
-        for id_ in expired(group, _longest(*(in_use[pair] for pair in series)))
-    ]
+    parts = Counter(backup.snapshot.batch for backup in backups if backup.snapshot.batch)
+    ids = []
+    for series, group in by_series.items():
+        if series <= in_use.keys():
+            retention = _longest(*(in_use[pair] for pair in series))
+            # A backup of one set must not take the place of the period's first whole one.
+            whole = [backup for backup in group[:-1] if parts[backup.snapshot.batch] > 1]
+            needed = {backup.snapshot.id for backup in whole}
+            needed.difference_update(expired([*whole, group[-1]], retention))
+            ids += [id_ for id_ in expired(group, retention) if id_ not in needed]
+    batches = {backup.snapshot.id: backup.snapshot.batch for backup in backups}
+    kept = {batches[id_] for id_ in batches.keys() - ids} - {""}
+    return [id_ for id_ in ids if batches[id_] not in kept]
 
 
 def expired(backups: Sequence[StoredBackup], present: Retention) -> list[str]:

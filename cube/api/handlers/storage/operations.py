@@ -20,7 +20,7 @@ from cube.api.call import Call, Reply
 from cube.api.errors import Problem
 from cube.api.forwarding import read_from
 from cube.api.handlers.forecast import standby_views
-from cube.api.handlers.storage import plans
+from cube.api.handlers.storage import plans, projects
 from cube.api.handlers.storage.lookup import find_any_volume, find_volume, require_repository
 from cube.api.handlers.storage.snapshots import read_snapshots
 from cube.api.lookup import shown
@@ -35,11 +35,13 @@ from cube.model.cluster import ClusterState
 from cube.model.diagnostics.volume_failures import describe_failure
 from cube.model.diagnostics.volume_standbys import failovers_of, watched_set
 from cube.model.errors import VolumeFailed
+from cube.model.project_backups import backups_of, is_project, project_sets
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
     FailureCode,
     OperationKind,
     OperationStep,
+    StartProjectOperation,
     StartVolumeOperation,
     VolumeFailure,
     VolumeOperation,
@@ -58,6 +60,8 @@ from cube.ports.volumes import CopyProgress
 
 ID_CHARS = 10
 PROGRESS_TIMEOUT_S = 1.0  # after this time, an operation is shown without its progress
+
+Start = StartVolumeOperation | StartProjectOperation
 
 
 class MoveBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -80,6 +84,8 @@ class RestoreBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `at`, an RFC 3339 time, chooses the newest backup that is not after it. A database with
     `standby = "postgres"` is restored to exactly that time, or by default to its last archived
     commit. `snapshot` takes precedence, and replays no WAL.
+
+    If the path names a project, all of its volumes are restored, and `as_name` is a new project.
     """
 
     snapshot: str = ""
@@ -106,19 +112,18 @@ async def move_volume(call: Call) -> Reply[OperationView]:
 
 
 async def back_up_volume(call: Call) -> Reply[OperationView]:
-    """Start backing up a volume, together with the other volumes of its tasks."""
+    """Start backing up a project, or a volume together with the other volumes of its tasks."""
     data = await read_empty_body(call)
 
-    async def make_request(id_: str) -> StartVolumeOperation:
-        _, found = find_volume(call.state, call.path("volume"))
+    async def make_request(id_: str) -> Start:
+        name = call.path("volume")
+        if is_project(call.state, name):
+            require_repository(call.state)
+            parts = backups_of(project_sets(call.state, name), id_)
+            return projects.checked(call.state, name, parts)
+        _, found = find_volume(call.state, name)
         require_repository(call.state)
-        request = StartVolumeOperation(
-            id=id_,
-            kind=OperationKind.BACKUP,
-            names=found.named_volumes,
-            source=found.node_id,
-            target=found.node_id,
-        )
+        (request,) = backups_of([found], id_)
         plans.check_start(call.state, request)
         return request
 
@@ -134,8 +139,16 @@ async def plan_restore(call: Call) -> Reply[RestorePlan]:
         node=call.query.get("node", ""),
         as_name=call.query.get("as_name", ""),
     )
-    _, plan = await plans.plan_restore(call, new_operation_id(call), choice)
+    _, plan = await _plan_restore(call, new_operation_id(call), choice)
     return call.json(plan)
+
+
+async def _plan_restore(
+    call: Call, id_: str, choice: plans.RestoreChoice
+) -> tuple[Start, RestorePlan]:
+    if is_project(call.state, choice.reference):
+        return await projects.plan_restore(call, id_, choice)
+    return await plans.plan_restore(call, id_, choice)
 
 
 def _parse_time_ms(text: str) -> int:
@@ -157,8 +170,8 @@ async def restore_volume(call: Call) -> Reply[OperationView]:
         as_name=body.as_name,
     )
 
-    async def make_request(id_: str) -> StartVolumeOperation:
-        return (await plans.plan_restore(call, id_, choice))[0]
+    async def make_request(id_: str) -> Start:
+        return (await _plan_restore(call, id_, choice))[0]
 
     return await start_operation(call, data, make_request)
 
@@ -170,7 +183,7 @@ def new_operation_id(call: Call) -> str:
 
 
 async def start_operation(
-    call: Call, data: bytes, make_request: Callable[[str], Awaitable[StartVolumeOperation]]
+    call: Call, data: bytes, make_request: Callable[[str], Awaitable[Start]]
 ) -> Reply[OperationView]:
     id_ = new_operation_id(call)
     await call.catch_up()
@@ -250,8 +263,10 @@ async def list_set_aside(call: Call) -> Reply[Page[SetAsideView]]:
 
 
 async def show_history(call: Call) -> Reply[VolumeHistory]:
-    """Show a volume's backups, standby, recent operations and old copies that were set aside."""
+    """Show the backups, standby, recent operations and old copies of a volume or a project."""
     state = call.state
+    if is_project(state, call.path("volume")):
+        return call.json(await projects.history(call, call.path("volume")))
     now_ms = call.api.now_ms()
     data, volume_set = find_any_volume(state, call.path("volume"))
     name = data.name

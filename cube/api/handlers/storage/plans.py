@@ -24,13 +24,14 @@ from cube.api.render_volumes import snapshot_view
 from cube.api.slots import SlotState, state_of_slot
 from cube.model.cluster import TIME_OFF_MS, ClusterState, Node
 from cube.model.diagnostics.dry_run import JobEffect
-from cube.model.diagnostics.volume_failures import describe_failure
+from cube.model.diagnostics.volume_failures import describe_failure, volumes_named
 from cube.model.diagnostics.volume_standbys import describe_copy, describe_fault, describe_rescue
 from cube.model.errors import VolumeFailed
 from cube.model.failovers import is_gone, is_stranded, usable_copy
 from cube.model.job import DriverName, JobType, MountType
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import RejectReason
+from cube.model.project_backups import is_project, project_sets
 from cube.model.storage.operations import (
     FailureCode,
     OperationKind,
@@ -108,7 +109,7 @@ async def plan_move(
         id=id_, kind=OperationKind.MOVE, names=names, source=source.id, target=target.id
     )
     check_start(state, request)
-    _check_fit(state, volume_set, target, f"cube volume move {reference}")
+    check_fit(state, volume_set, target, f"cube volume move {reference}")
     copy = usable_copy(state, volume_set)
     is_swap = copy is not None and copy.in_sync and copy.node_id == target.id
     fault = describe_fault(state, state.storage.standby_of(source.id, data.name))
@@ -167,7 +168,7 @@ class RestoreChoice(msgspec.Struct, frozen=True, kw_only=True):
         return not self.snapshot and self.at_ms is None
 
 
-def _replay_until_ms(newest: VolumeSnapshot, choice: RestoreChoice, now_ms: int) -> int:
+def replay_until_ms(newest: VolumeSnapshot, choice: RestoreChoice, now_ms: int) -> int:
     """Return the time up to which a restore replays WAL, or 0 if it only uses a backup."""
     if choice.at_ms is None:
         return newest.wal.last_ms
@@ -187,7 +188,7 @@ async def plan_restore(
     data, volume_set = find_volume(state, choice.reference)
     _require_repository(state, volume_set, choice.reference)
     source = state.nodes.get(data.node_id)
-    target = _restore_target(state, volume_set, choice)
+    target = restore_target(state, volume_set, choice)
     try:
         snapshots = await read_snapshots(call, data.name, choice.snapshot)
     except VolumeFailed as error:
@@ -206,7 +207,7 @@ async def plan_restore(
     newest = max([snapshot, *own], key=lambda one: one.reach_ms)
     until_ms = 0
     if not choice.snapshot and archives_wal(state, volume_set):
-        until_ms = _replay_until_ms(newest, choice, call.api.now_ms())
+        until_ms = replay_until_ms(newest, choice, call.api.now_ms())
     relocates = target is not source and not choice.as_name
     names = tuple(name for name in volume_set.named_volumes if name in snapshot.series)
     if relocates and (missing := sorted(set(volume_set.named_volumes) - set(names))):
@@ -225,7 +226,7 @@ async def plan_restore(
         until_ms=until_ms,
         as_name=choice.as_name,
     )
-    warnings = _owner_warnings(state, snapshot, request.names)
+    warnings = owner_warnings(state, snapshot, request.names)
     if warnings and not choice.snapshot:
         # Falling back to an older backup would silently lose data if the volume was only reassigned.
         options = f" --node {target.name}" if choice.node else ""
@@ -233,12 +234,14 @@ async def plan_restore(
         command = f"cube volume restore {choice.reference} --at {snapshot.id}{options}"
         raise Problem("refused", warnings[0], hint=f"{command}    (if it is the right data)")
     check_start(state, request)
-    warnings += _standby_warnings(state, volume_set, until_ms or snapshot.at_ms, choice)
+    warnings += standby_warnings(state, volume_set, until_ms or snapshot.at_ms, choice)
     if choice.is_default and not choice.as_name:
-        warnings += tuple(_wal_warnings(state, volume_set, newest.wal))
+        warnings += tuple(wal_warnings(state, volume_set, newest.wal))
+    if not choice.as_name:
+        warnings += tuple(project_warnings(state, volume_set, "restore"))
     if relocates:
         warnings += bind_mount_warnings(state, volume_set, target)
-        _check_fit(state, volume_set, target, f"cube volume restore {choice.reference} --node")
+        check_fit(state, volume_set, target, f"cube volume restore {choice.reference} --node")
     is_whole = len(request.names) == len(snapshot.series)  # only the backup's total size is known
     check_free_space(await space_of(call, target, []), snapshot.size_bytes if is_whole else 0)
     return request, RestorePlan(
@@ -253,6 +256,17 @@ async def plan_restore(
         warnings=warnings,
         until=rfc3339(until_ms) if until_ms else None,
     )
+
+
+def project_warnings(state: ClusterState, volume_set: VolumeSet, verb: str) -> Iterator[str]:
+    """Yield a warning for each project that has other data besides the set."""
+    for project in sorted({record.job for record in volume_set.records}):
+        names = {name for found in project_sets(state, project) for name in found.named_volumes}
+        if (others := sorted(names.difference(volume_set.names))) and is_project(state, project):
+            yield (
+                f"this data may then disagree with {volumes_named(tuple(others))}; for the whole "
+                f"project, use cube volume {verb} {project}"
+            )
 
 
 def _plan_opening(
@@ -304,7 +318,7 @@ def _rescue(state: ClusterState, volume_set: VolumeSet) -> str:
     return describe_rescue(state, node_id, name) if is_missing else ""
 
 
-def _wal_warnings(state: ClusterState, volume_set: VolumeSet, wal: WalSpan) -> Iterator[str]:
+def wal_warnings(state: ClusterState, volume_set: VolumeSet, wal: WalSpan) -> Iterator[str]:
     """Yield what may surprise someone who restores a database without choosing a time."""
     if not archives_wal(state, volume_set):
         if wal.last_ms:
@@ -321,7 +335,7 @@ def _wal_warnings(state: ClusterState, volume_set: VolumeSet, wal: WalSpan) -> I
         )
 
 
-def _standby_warnings(
+def standby_warnings(
     state: ClusterState, volume_set: VolumeSet, at_ms: int, choice: RestoreChoice
 ) -> tuple[str, ...]:
     """Return a warning if a failover would lose less than the restore."""
@@ -343,7 +357,7 @@ def _newer_standby(state: ClusterState, volume_set: VolumeSet, at_ms: int) -> St
     return copy if copy is not None and (copy.in_sync or copy.at_ms > at_ms) else None
 
 
-def _owner_warnings(
+def owner_warnings(
     state: ClusterState, snapshot: VolumeSnapshot, names: tuple[str, ...]
 ) -> tuple[str, ...]:
     """Return a warning for each volume that would get the data of another application."""
@@ -364,7 +378,7 @@ def status_of(node: Node | None) -> str:
     return NodeStatus.DOWN.value if node.is_braked else node.status.value
 
 
-def _restore_target(state: ClusterState, volume_set: VolumeSet, choice: RestoreChoice) -> Node:
+def restore_target(state: ClusterState, volume_set: VolumeSet, choice: RestoreChoice) -> Node:
     """Return the node on which to restore the volume.
 
     Prefer the requested node, then the volume's current node, then any suitable node.
@@ -405,7 +419,7 @@ def has_engine(node: Node) -> bool:
     return DriverName.DOCKER in node.facts.drivers
 
 
-def _check_fit(state: ClusterState, volume_set: VolumeSet, target: Node, command: str) -> None:
+def check_fit(state: ClusterState, volume_set: VolumeSet, target: Node, command: str) -> None:
     """Raise Problem if the volume set's tasks cannot run on the target node.
 
     The hint suggests `command`, followed by the name of a suitable node.

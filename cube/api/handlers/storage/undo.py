@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from cube.api.bodies import read_empty_body
 from cube.api.call import Call, Reply
 from cube.api.errors import Problem
+from cube.api.handlers.storage import projects
 from cube.api.handlers.storage.lookup import find_any_volume, find_set_aside
-from cube.api.handlers.storage.operations import new_operation_id, start_operation
-from cube.api.handlers.storage.plans import replace_plan, status_of
+from cube.api.handlers.storage.operations import Start, new_operation_id, start_operation
+from cube.api.handlers.storage.plans import project_warnings, replace_plan, status_of
 from cube.model.cluster import ClusterState
 from cube.model.lifecycle import NodeStatus
 from cube.model.major_upgrades import version_for
+from cube.model.project_backups import is_project, project_records
 from cube.model.storage.operations import (
     OperationKind,
     SetAsideCopy,
@@ -20,7 +24,7 @@ from cube.model.storage.operations import (
 from cube.model.units import format_time
 from cube.model.views.volumes import OperationView, ReplacePlan
 from cube.model.volume_claims import records_named
-from cube.model.volume_sets import set_of
+from cube.model.volume_sets import set_of, set_or_alone
 
 
 async def plan_undo(call: Call) -> Reply[ReplacePlan]:
@@ -31,17 +35,72 @@ async def plan_undo(call: Call) -> Reply[ReplacePlan]:
 async def undo_replacement(call: Call) -> Reply[OperationView]:
     """Start reverting a volume to its state before the last restore, import or failover.
 
-    The path may also name the data that was set aside. The current data is set aside in turn.
+    The path may also name a project, or set-aside data. The current data is set aside in turn.
     """
     data = await read_empty_body(call)
 
-    async def make_request(id_: str) -> StartVolumeOperation:
+    async def make_request(id_: str) -> Start:
         return _plan(call.state, id_, call.path("volume"))[0]
 
     return await start_operation(call, data, make_request)
 
 
-def _plan(
+def _plan(state: ClusterState, id_: str, reference: str) -> tuple[Start, ReplacePlan]:
+    if is_project(state, reference):
+        return _plan_project(state, id_, reference)
+    request, plan = _plan_volume(state, id_, reference)
+    volume_set = set_or_alone(state, request.source, request.names[0])
+    jobs = {record.job for record in volume_set.records}
+    restored = {copy.engine_name for job in jobs for copy in _last_restored(state, job)}
+    warnings = project_warnings(state, volume_set, "undo") if request.set_aside in restored else ()
+    lines = (*plan.consequences, *(f"warning: {warning}" for warning in warnings))
+    return request, replace(plan, consequences=lines)
+
+
+def _last_restored(state: ClusterState, project: str) -> list[SetAsideCopy]:
+    """Return the copies that the project's last restore or undo set aside."""
+    series = {
+        (record.name, state.storage.data_of(record.node_id, record.name).series)
+        for record in project_records(state, project)
+    }
+    copies = [
+        copy
+        for copy in state.storage.set_aside
+        if (copy.name, copy.series) in series
+        and copy.replaced_by in (OperationKind.RESTORE, OperationKind.UNDO)
+        and copy.reason is SetAsideReason.REPLACED
+    ]
+    return [copy for copy in copies if copy.at_ms == copies[-1].at_ms]
+
+
+def _plan_project(state: ClusterState, id_: str, project: str) -> tuple[Start, ReplacePlan]:
+    parts: list[StartVolumeOperation] = []
+    lines: list[str] = []
+    for copy in _last_restored(state, project):
+        if copy.job_id:
+            detail = f"the previous data of {copy.name} needs another major version of PostgreSQL"
+            raise Problem("refused", detail, hint=f"cube volume undo {copy.name}")
+        if not any(part.target == copy.node_id and copy.name in part.names for part in parts):
+            request, plan = _plan_volume(state, id_, f"{copy.reference}@{copy.node_id}")
+            parts.append(request)
+            lines += plan.consequences
+    if not parts:
+        detail = "there is no set-aside data left from a restore"
+        hint = f"cube volume history {project}    (to undo anything else, name its volume)"
+        raise Problem("refused", detail, hint=hint)
+    lines += [f"warning: {warning}" for warning in projects.left_out(state, project, parts)]
+    if tasks := projects.restarted_tasks(state, project):
+        lines.append(f"all services of {project} will restart")
+    return projects.checked(state, project, parts), ReplacePlan(
+        volumes=tuple(name for part in parts for name in part.names),
+        reference=project,
+        target=", ".join(sorted({state.name_of_node(part.target) for part in parts})),
+        tasks=tasks,
+        consequences=tuple(dict.fromkeys(lines)),
+    )
+
+
+def _plan_volume(
     state: ClusterState, id_: str, reference: str
 ) -> tuple[StartVolumeOperation, ReplacePlan]:
     copy = find_set_aside(state, reference, "") or _last_replaced(state, reference)

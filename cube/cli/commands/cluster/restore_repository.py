@@ -146,20 +146,51 @@ def restore_images(
 
 
 def volume_steps(state: ClusterState, address: str) -> list[str]:
-    """Return the commands that restore the cluster's volumes, one for each volume set in use."""
+    """Return the commands that restore the cluster's volumes, for each project or other set."""
+    from cube.model.project_backups import project_sets
     from cube.model.volume_claims import all_volumes
     from cube.model.volume_sets import jobs_of_set, sets_on
 
     volumes = all_volumes(state)
     homes = Counter(name for name, _ in {(volume.name, volume.node_id) for volume in volumes})
-    steps = []
+    projects = _whole_projects(state)
+    covered = {found for name in projects for found in project_sets(state, name)}
+    steps = [f"cube volume restore {name}" for name in projects]
     for node_id in sorted({volume.node_id for volume in volumes}):
         for volume_set in sets_on(state, node_id):
             is_used = any(not job.deleted for job in jobs_of_set(state, volume_set))
-            if is_used and volume_set.named_volumes:
+            if is_used and volume_set.named_volumes and volume_set not in covered:
                 name = volume_set.named_volumes[0]
                 where = f"@{node_id}" if homes[name] > 1 else ""
                 steps.append(f"cube volume restore {name}{where}")
     if address != state.settings.volumes.repository:
         return [f"cube cluster settings volume_repository={address}", *sorted(steps)]
     return sorted(steps)
+
+
+def _whole_projects(state: ClusterState) -> list[str]:
+    from cube.model.levels import PROJECT_BACKUPS_LEVEL
+    from cube.model.project_backups import is_project, project_records
+
+    return [
+        name
+        for name in sorted(state.job_names)
+        if state.level >= PROJECT_BACKUPS_LEVEL and is_project(state, name)
+        if len({record.name for record in project_records(state, name)}) > 1
+    ]
+
+
+def newer_commits(state: ClusterState) -> Iterator[str]:
+    """Say what each project's restore gives up, so that its rows and files agree."""
+    from cube.model.project_backups import project_sets
+    from cube.model.volume_options import archives_wal
+
+    for project in _whole_projects(state):
+        sets = project_sets(state, project)
+        databases = [found.names[0] for found in sets if archives_wal(state, found)]
+        for name in databases if len(databases) < len(sets) else ():
+            yield (
+                f"{project} goes back to the last backup of its files, and loses the commits since "
+                f"then; to get those too, without their files, run this afterwards: "
+                f"cube volume restore {name}"
+            )

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import click
 
 from cube.cli.backup_time import SNAPSHOT_CHARS, local_time, parse_at, utc_time
-from cube.cli.commands.volumes.progress import LOCKED, source_of, starting, wait_for
+from cube.cli.commands.volumes.progress import LOCKED, source_of, starting, subject, wait_for
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command
 from cube.cli.errors import to_command_error
@@ -19,8 +19,9 @@ from cube.cli.waiting.progress import state_of
 from cube.client.clustertime import now
 from cube.client.errors import ApiProblem
 from cube.model.diagnostics.volume_failures import volumes_named
-from cube.model.units import format_duration, format_size
+from cube.model.units import format_duration, format_size, listed
 from cube.model.views.volumes import (
+    BackupView,
     MovePlan,
     OperationView,
     RestorePlan,
@@ -29,6 +30,7 @@ from cube.model.views.volumes import (
 )
 
 volume_argument = click.argument("name", metavar="VOLUME")
+data_argument = click.argument("name", metavar="PROJECT|VOLUME")
 
 _SWAP = "the standby takes over, so nothing is copied unless the database has unlogged tables"
 
@@ -105,18 +107,20 @@ def _print_move_plan(plan: MovePlan, apply_command: str) -> None:
 
 
 @command("backup", waits=True)
-@volume_argument
+@data_argument
 def volume_backup(settings: Settings, name: str) -> None:
-    """Back up a volume now, together with the other volumes of its tasks.
+    """Back up a project now, or a volume and the others of its tasks.
 
-    The tasks are frozen briefly, so that the backup captures a single point in time. If the volume
+    The tasks are frozen briefly, so that the backup captures a single point in time. If VOLUME
     has a standby, its node makes the backup. With `standby: postgres`, nothing is frozen.
     """
-    with explaining(f"cannot back up volume {name}"):
+    with explaining(f"cannot back up {name}"):
         operation = _start_backup(settings, name)
-    note(f"backing up {volumes_named(operation.volumes)} on {operation.target}")
-    wait_for(settings, operation)
-    backed_up = f"backed up {volumes_named(operation.volumes)}"
+    what = f"project {name}" if operation.project else volumes_named(operation.volumes)
+    note(f"backing up {what}" + ("" if operation.project else f" on {operation.target}"))
+    for warning in wait_for(settings, operation).warnings:
+        note(f"warning: {warning}")
+    backed_up = f"backed up {what}"
     settings.report.done(backed_up)
     note(f"{backed_up}. next: cube volume history {name}")
 
@@ -131,7 +135,7 @@ def _start_backup(settings: Settings, name: str) -> OperationView:
             raise
     volume, _, node = name.partition("@")
     for other in settings.client.volume_operations():
-        is_of_volume = volume in other.volumes and node in ("", other.source)
+        is_of_volume = volume in (*other.volumes, other.project) and node in ("", other.source)
         if is_of_volume and other.kind == "backup" and other.is_active:
             note(f"waiting for a running backup of {volumes_named(other.volumes)} to finish")
             wait_for(settings, other)
@@ -141,7 +145,7 @@ def _start_backup(settings: Settings, name: str) -> OperationView:
 
 
 @command("restore", waits=True)
-@volume_argument
+@data_argument
 @click.option(
     "--at",
     metavar="TIME",
@@ -150,14 +154,17 @@ def _start_backup(settings: Settings, name: str) -> OperationView:
     "the exact second instead of the last archived commit.",
 )
 @click.option(
-    "--as", "as_name", metavar="NAME", default="", help="Restore into a new volume of this name."
+    "--as", "as_name", metavar="NAME", default="", help="Restore into a new project or volume."
 )
 @click.option("--node", "node_name", metavar="NODE", default="", help="The node to restore on.")
 @yes_option
 def volume_restore(
     settings: Settings, name: str, at: str | None, as_name: str, node_name: str, yes: bool
 ) -> None:
-    """Restore a volume from its newest backup, and restart its tasks with that data.
+    """Restore a project or a volume from its newest backup, and restart its tasks.
+
+    A project's volumes are replaced all at once or not at all, and PostgreSQL is recovered to the
+    instant of the other data. With --as, they are copied for `cube run --project NAME`.
 
     The current data is set aside, not deleted. If the volume's node is down or removed, the volume
     and its tasks move to another node. With --as, the backup is restored to a new volume, and the
@@ -167,7 +174,7 @@ def volume_restore(
     client = settings.client
     wanted = "" if at is None else parse_at(at, now())
     snapshot, latest = (wanted, "") if isinstance(wanted, str) else ("", wanted.isoformat())
-    with explaining(f"cannot restore volume {name}"):
+    with explaining(f"cannot restore {name}"):
         plan = client.plan_restore(
             name, snapshot=snapshot, at=latest, node=node_name, as_name=as_name
         )
@@ -176,7 +183,8 @@ def volume_restore(
             origin = f"from the data that was set aside at {utc_time(plan.backup.at)}"
         elif plan.until is not None:
             origin = f"as it was at {local_time(plan.until)} ({age(plan.until)} ago)"
-        what = f"{volumes_named(plan.volumes)}{as_name and f' as {as_name}'} on {plan.target}"
+        what = f"project {name}" if plan.project else volumes_named(plan.volumes)
+        what += f"{as_name and f' as {as_name}'} on {plan.target}"
         if consequences := restore_consequences(plan):
             confirm(f"restore {what}{settings.at_cluster} {origin}", consequences, yes=yes)
             for line in consequences if yes else ():
@@ -184,21 +192,24 @@ def volume_restore(
         # The tasks may not become healthy until their database is restored too.
         lost = _other_lost_volumes(settings, plan) if plan.source_status == "removed" else []
         with starting("restore", plan.volumes[0] if plan.set_aside else name):
-            operation = client.restore_volume(name, plan)
+            operation = client.restore_volume(name, plan, node_name)
     note(f"restoring {what} {origin}")
     wait_for(settings, operation, () if lost else plan.tasks)
     settings.report.done(f"restored {what}")
-    if as_name:
+    if as_name and plan.project:
+        note(f"restored {what}. next: cube run compose.yaml --project {as_name}")
+    elif as_name:
         note(f"restored {what}. next: mount it in a job on {plan.target}")
     elif lost:
         note(f"restored {what}; volume {lost[0]} is lost too. next: cube volume restore {lost[0]}")
     else:
-        note(f"restored {what}. next: cube volume history {plan.volumes[0]}")
+        note(f"restored {what}. next: cube volume history {plan.project or plan.volumes[0]}")
 
 
 def _other_lost_volumes(settings: Settings, plan: RestorePlan) -> list[str]:
     """Return the sorted names of the lost volumes that the restore does not bring back."""
-    lost = {volume.name for volume in settings.client.volumes() if volume.lost}
+    volumes = settings.client.volumes()
+    lost = {volume.name for volume in volumes if volume.lost and plan.project in ("", volume.job)}
     return sorted(name for name in lost.difference(plan.volumes) if not name.startswith("/"))
 
 
@@ -220,27 +231,28 @@ def restore_consequences(plan: RestorePlan) -> list[str]:
         lines.append(
             f"{plan.source} is {plan.source_status}; if you wait and it comes back, nothing is lost"
         )
-    if plan.source_status != "ready" and tasks:
+    if plan.source_status != "ready" and tasks and not plan.project:
         source = f"the former {plan.source}" if plan.source_status == "removed" else plan.source
         lines.append(
             f"warning: {tasks} may still be running on {source} and accepting writes; "
             "turn that host off if you can"
         )
     if tasks:
-        lines.append(f"{tasks} will restart on {plan.target}")
+        lines.append(f"{tasks} will restart" + ("" if plan.project else f" on {plan.target}"))
     return [*lines, *warnings]
 
 
 @command("undo", waits=True)
-@volume_argument
+@data_argument
 @yes_option
 def volume_undo(settings: Settings, name: str, yes: bool) -> None:
     """Revert to the data that a volume had before its last restore, import, failover or upgrade.
 
     The tasks restart on the node that has that data. The current data is set aside in turn, so a
-    second undo brings it back. VOLUME may also name any data that was set aside.
+    second undo brings it back. VOLUME may also name any data that was set aside. For a project,
+    the last restore is undone in all of its volumes at once.
     """
-    with explaining(f"cannot revert to the previous data of volume {name}"):
+    with explaining(f"cannot revert to the previous data of {name}"):
         plan = settings.client.plan_undo(name)
         what = f"the previous data of {volumes_named(plan.volumes)}"
         confirm(f"revert to {what}{settings.at_cluster}", plan.consequences, yes=yes)
@@ -254,35 +266,36 @@ def volume_undo(settings: Settings, name: str, yes: bool) -> None:
 
 
 @command("cancel")
-@volume_argument
+@data_argument
 def volume_cancel(settings: Settings, name: str) -> None:
     """Cancel a volume's move, backup, restore, import or failover. Its data is unchanged."""
     volume, _, node = name.partition("@")
     running = [
         operation
         for operation in settings.client.volume_operations()
-        if operation.is_active and volume in (*operation.volumes, operation.as_name or None)
+        if operation.is_active
+        if volume in (*operation.volumes, operation.as_name or None, operation.project or None)
         if node in ("", operation.source)
     ]
     if not running:
         what = f"volume {name} is not being moved, backed up or restored"
         raise CommandError(NOT_FOUND, what, hint="cube volume ls")
-    if len(running) > 1:
+    if len({operation.parts or operation.id for operation in running}) > 1:
         hints = [f"cube volume cancel {volume}@{operation.source}" for operation in running]
         what = f"{len(running)} volumes named {volume} are being copied; choose one"
         raise CommandError(USAGE, what, hint="\n".join(hints))
-    operation = settings.client.cancel_volume_operation(running[0].id)
+    for part in running:
+        operation = settings.client.cancel_volume_operation(part.id)
+    volumes = tuple(name for part in running for name in part.volumes)
     print_json_result(settings, operation)
-    note(
-        f"cancelled the {operation.kind} of {volumes_named(operation.volumes)}. next: cube volume ls"
-    )
+    note(f"cancelled the {operation.kind} of {volumes_named(volumes)}. next: cube volume ls")
 
 
 @command("history")
-@volume_argument
+@data_argument
 def volume_history(settings: Settings, name: str) -> None:
-    """List a volume's backups, standby, recent operations, and old copies that were set aside."""
-    with explaining(f"cannot show the history of volume {name}"):
+    """List the backups, recent operations and old copies of a project or a volume."""
+    with explaining(f"cannot show the history of {name}"):
         history = settings.client.volume_history(name)
     print_json_result(settings, history)
     if settings.output == "name":
@@ -297,7 +310,7 @@ def volume_history(settings: Settings, name: str) -> None:
         if any(operation.awaits_lock for operation in running):
             note(LOCKED)
     if (failure := history.repository_failure) is not None:
-        what = f"cannot list the backups of volume {name}"
+        what = f"cannot list the backups of {subject(name, history.project)}"
         raise CommandError(FAILED, what, failure.why, failure.hint)
 
 
@@ -309,15 +322,13 @@ def _print_history(history: VolumeHistory, reference: str, *, may_restore: bool)
                 local_time(backup.at),
                 age(backup.at),
                 format_size(backup.size_bytes) if backup.size_bytes else "–",
-                "from an earlier volume with this name, or a different owner"
-                if backup.foreign
-                else "",
+                _remark(backup),
             ]
             for backup in history.backups
         ]
         table(["BACKUP", "TIME", "AGE", "SIZE", ""], rows)
     elif history.repository_failure is None:
-        out(f"volume {history.name} has no backups")
+        out(f"{subject(history.name, history.project)} has no backups")
     if history.restorable:
         out()
         rows = [[local_time(one.first), local_time(one.last)] for one in history.restorable]
@@ -332,6 +343,8 @@ def _print_history(history: VolumeHistory, reference: str, *, may_restore: bool)
     if history.operations:
         out()
         rows = [_operation_row(operation) for operation in history.operations]
+        for row, operation in zip(rows, history.operations, strict=True) if history.project else ():
+            row[0] += f" of {listed(operation.volumes, 1)}"
         table(["OPERATION", "STARTED", "NODE", "STATE", "DETAIL"], rows, below="DETAIL")
     for failover in history.failovers:
         out()
@@ -350,6 +363,13 @@ def _print_history(history: VolumeHistory, reference: str, *, may_restore: bool)
         note(f"{lead}: cube volume restore {reference} --at {at}")
     elif history.repository_failure is None:
         note(f"next: cube volume backup {reference}")
+
+
+def _remark(backup: BackupView) -> str:
+    if backup.foreign:
+        return "from an earlier volume with this name, or a different owner"
+    spread = format_duration(math.ceil(backup.spread) * 1000)
+    return f"not from one instant: up to {spread} apart" if backup.spread else ""
 
 
 def _operation_row(operation: OperationView) -> list[str]:

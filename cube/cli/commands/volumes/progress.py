@@ -58,7 +58,7 @@ def wait_for(
     shown = display(settings)
     retry_during_outages(settings, settings.client, shown.pause)
     deadline = None if settings.timeout_s is None else time.monotonic() + settings.timeout_s
-    name = operation.volumes[0]
+    name = operation.project or operation.volumes[0]
     try:
         operation = _until_done(settings, shown, operation, deadline, expected)
         _until_running(settings, shown, operation, tasks, deadline)
@@ -93,18 +93,20 @@ def _until_done(
     deadline: float | None,
     expected: str,
 ) -> OperationView:
-    name = operation.volumes[0]
+    name = operation.project or operation.volumes[0]
     is_lock_shown = False
     while True:
-        if operation.awaits_lock and not is_lock_shown:
+        parts = [settings.client.volume_operation(id_) for id_ in operation.parts] or [operation]
+        operation = max(reversed(parts), key=_urgency)
+        if any(part.awaits_lock for part in parts) and not is_lock_shown:
             is_lock_shown = True
             shown.pause()
             note(LOCKED)
-        shown.set_operations([operation])
+        shown.set_operations(parts)
         shown.update(())
         if (failure := operation.failure) is not None and failure.code != expected:
             shown.pause()
-            if operation.kind == "import":  # the volume may not exist
+            if operation.kind == "import" or operation.project:  # an import's volume may not exist
                 note("nothing was changed")
             elif not operation.source_removed:
                 note(f"volume {name} is unchanged on {operation.source}")
@@ -114,11 +116,21 @@ def _until_done(
         if deadline is not None and time.monotonic() > deadline:
             raise CommandError(
                 TIMED_OUT,
-                f"timed out: the {operation.kind} of volume {name} is still running",
+                f"timed out: the {operation.kind} of {subject(name, operation.project)} is still running",
                 hint=f"cube volume history {name}\ncube volume cancel {name}",
             )
         time.sleep(POLL_S)
         operation = settings.client.volume_operation(operation.id)
+
+
+def _urgency(part: OperationView) -> tuple[bool, bool, bool]:
+    """Rank a project's parts, so that the highest stands for the whole operation."""
+    failure = part.failure
+    return part.is_active, bool(failure and failure.code != "other_part"), bool(failure)
+
+
+def subject(name: str, project: str) -> str:
+    return f"project {project}" if project else f"volume {name}"
 
 
 def _until_running(

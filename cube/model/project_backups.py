@@ -1,0 +1,108 @@
+"""Decide which volume sets make up a project's backup, and in which order they are copied.
+
+A database's base backup comes first. The other sets are frozen after it, and its WAL is uploaded
+after that, so that it can be replayed to the instant of the freeze.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from cube.model.cluster import ClusterState
+from cube.model.projects import Exemption, parts_of
+from cube.model.security.apps import NameKind
+from cube.model.storage.operations import OperationKind, OperationStep, StartVolumeOperation
+from cube.model.storage.volumes import Volume, retired_id
+from cube.model.volume_claims import records_named
+from cube.model.volume_options import archives_wal, options_of_set
+from cube.model.volume_sets import VolumeSet, app_of, jobs_of_set, set_or_alone
+
+
+def project_records(state: ClusterState, project: str) -> list[Volume]:
+    """Return the records of the volumes that a job owns, even if it has been removed."""
+    job = state.job_named(project)
+    records = state.volumes.get(retired_id(project) if job is None else job.id, {})
+    return [records[key] for key in sorted(records) if _is_own(state, records[key])]
+
+
+def _is_own(state: ClusterState, record: Volume) -> bool:
+    if record.is_dropped or record.name.startswith("/"):
+        return False
+    app = app_of(state.apps, NameKind.VOLUME.of(record.name))
+    if app not in ("", app_of(state.apps, NameKind.JOB.of(record.job))):
+        return False
+    others = (other for other in records_named(state, record.name) if other.job != record.job)
+    return not record.is_external or all(other.is_external or other.is_retired for other in others)
+
+
+def project_sets(state: ClusterState, project: str) -> list[VolumeSet]:
+    """Return the project's sets that have backups turned on, or all of them if none has."""
+    records = project_records(state, project)
+    found = {set_or_alone(state, record.node_id, record.name) for record in records}
+    sets = sorted(found, key=lambda volume_set: (volume_set.names, volume_set.node_id))
+    return [found for found in sets if options_of_set(state, found).backup_ms] or sets
+
+
+def is_project(state: ClusterState, name: str) -> bool:
+    """Return True if the name stands for a project's volumes. A volume of that name comes first."""
+    is_volume = records_named(state, name) or any(
+        data.name == name and data.must_exist for data in state.storage.data.values()
+    )
+    return not is_volume and bool(project_records(state, name))
+
+
+def is_replayable(state: ClusterState, volume_set: VolumeSet) -> bool:
+    """Return True if the set is a database that can be recovered to any instant."""
+    data = state.storage.data_of(volume_set.node_id, volume_set.names[0])
+    return bool(data.lineage) and archives_wal(state, volume_set)
+
+
+def scheduled_with(state: ClusterState, due: VolumeSet) -> tuple[str, list[VolumeSet]]:
+    """Return the project and the sets of a scheduled backup, or no sets if `due` goes alone.
+
+    No set is backed up more often than it asks, and peers are never frozen at the same time.
+    """
+    interval_ms = options_of_set(state, due).backup_ms
+    for job in jobs_of_set(state, due):
+        parts = parts_of(job.spec)
+        peers = {name for name, part in parts.items() if part.exemption is Exemption.PEERS}
+        sets = [
+            found
+            for found in (project_sets(state, job.name) if parts else ())
+            if options_of_set(state, found).backup_ms <= interval_ms
+            and peers.isdisjoint(group for _, group, _ in found.slots)
+        ]
+        if due in sets and len(sets) > 1:
+            return job.name, sets
+    return "", []
+
+
+def backups_of(
+    sets: Iterable[VolumeSet], id_: str, *, is_scheduled: bool = False
+) -> list[StartVolumeOperation]:
+    return [
+        StartVolumeOperation(
+            id=id_,
+            kind=OperationKind.BACKUP,
+            names=volume_set.named_volumes,
+            source=volume_set.node_id,
+            target=volume_set.node_id,
+            is_scheduled=is_scheduled,
+        )
+        for volume_set in sets
+    ]
+
+
+def may_copy(request: StartVolumeOperation, state: ClusterState) -> bool:
+    """Return False while a part of a project's backup must wait for a base backup."""
+    databases = [
+        part.id
+        for part in state.storage.parts_with(request)
+        if part.step is OperationStep.COPYING
+        and is_replayable(state, set_or_alone(state, part.request.source, part.request.names[0]))
+    ]
+    return not databases or request.id in databases
+
+
+def are_all_copied(request: StartVolumeOperation, state: ClusterState) -> bool:
+    return all(part.step is not OperationStep.COPYING for part in state.storage.parts_with(request))
