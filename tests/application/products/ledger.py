@@ -55,12 +55,9 @@ def since_first_loss(writes: Sequence[Write]) -> Sequence[Write]:
     return next((writes[at:] for at, write in enumerate(writes) if not write.is_whole), ())
 
 
-def check_rows_have_files(writes: Sequence[Write], interrupted: Sequence[Write]) -> None:
-    """Assert that no row lacks its file, unless a crash during `interrupted` would do the same."""
-    excused = [(write.kind, write.key) for write in interrupted if write.kind.is_row_first]
-    broken = [
-        write for write in writes if write.is_broken and (write.kind, write.key) not in excused
-    ]
+def _check_rows_have_files(affected: Sequence[Write]) -> None:
+    is_excused = bool(affected) and affected[0].kind.is_row_first
+    broken = [write for write in affected[is_excused:] if write.is_broken]
     assert not broken, f"rows without their files: {broken}"
 
 
@@ -79,7 +76,7 @@ def check_failover(writes: Sequence[Write], cut_at: float, *, has_postgres: bool
         lost = [write for write in affected if write.lacks_row]
         assert not lost, f"PostgreSQL lost rows: {lost}"
     else:
-        check_rows_have_files(writes, affected[:1])
+        _check_rows_have_files(affected)
 
 
 def check_restore(writes: Sequence[Write], began_at: float, ended_at: float) -> None:
@@ -92,4 +89,4 @@ def check_restore(writes: Sequence[Write], began_at: float, ended_at: float) -> 
     assert not late, f"kept, although written after the backup: {late}"
     kept = [write for write in affected[1:] if write.keeps_row]
     assert not kept, f"not from one instant: lost {affected[0]}, but kept {kept}"
-    check_rows_have_files(writes, affected[:1])
+    _check_rows_have_files(affected)

@@ -87,8 +87,9 @@ class Client:
         """Return the project's volumes that hold data, or nothing if the agent is not responding."""
         team = self.product.team
         agent = team.cluster.agents[team.command_host - 1]
-        found = agent.try_get(f"/v1/volumes?job={self.product.project}", API_TIMEOUT_S)
-        return [item for item in found["items"] if not item["unchanged"]] if found else []
+        found = agent.try_get("/v1/volumes", API_TIMEOUT_S) or {"items": []}
+        own = (item for item in found["items"] if item["job"] == self.product.project)
+        return [item for item in own if not item["unchanged"]]
 
     def wait_for_protection(self) -> None:
         """Wait until all data would fail over automatically, to a copy from the current step."""
@@ -139,7 +140,10 @@ class Scenario:
         """Cut the power of `count` hosts in turn, each time of the one with most projects' data."""
         remaining = {agent.name: agent for agent in self.cluster.agents}
         for _ in range(count):
-            homes = Counter(item["node_name"] for one in self.clients for item in one.volumes())
+            volumes = (item for client in self.clients for item in client.volumes())
+            homes = Counter(
+                node for _, node in {(item["job"], item["node_name"]) for item in volumes}
+            )
             if self.clients:
                 self._cut_power_of(remaining.pop(max(remaining, key=homes.__getitem__)))
 
@@ -192,7 +196,8 @@ class Scenario:
                 product.team.cube("volume", "salvage", product.project, "--yes")
                 writes = client.inspect(writes)
                 self.say(f"{client.name}: salvaged; {_count(writes)}")
-                ledger.check_rows_have_files(writes, first_loss)
+                missing = [write for write in writes if not write.is_whole]
+                assert not missing, f"still missing after the salvage: {missing}"
         with self._noting_failure(client):
             product.check_integrity()
         client.kept += [write for write in writes if write.is_whole]
