@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from cube.model.job import GroupSpec, JobSpec, JobType, MountType, OnPartition
+from cube.model.job import TIME_ZONE_PATH, GroupSpec, JobSpec, JobType, MountType, OnPartition
 from cube.model.parsing.tree_reader import Errors, Table, join
 from cube.model.projects import Exemption, parts_of
 from cube.model.spelling import COMPOSE_FILE
@@ -118,7 +118,7 @@ def _tie_to_host(job: JobSpec, group: GroupSpec) -> tuple[str, str] | None:
         return "runs on every node, but shares a volume or network", "give it a volume of its own"
     remote = {plain_path(mount.source) for mount in group.mounts if mount.is_network}
     for path in (*volumes_of(group), *written_by(group)):
-        if path.startswith("/") and path not in remote:
+        if path.startswith("/") and path not in remote and not TIME_ZONE_PATH.fullmatch(path):
             return (
                 f"keeps {path} on its host",
                 "copy the data into a named volume with `cube volume import` and mount that "

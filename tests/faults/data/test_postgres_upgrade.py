@@ -10,6 +10,7 @@ import pytest
 
 from tests.application.base_images import POSTGRES, import_image
 from tests.application.newest_postgres import IMAGES, NEWEST, VOLUME_PATH
+from tests.faults.cluster import Agent
 from tests.faults.data.postgres import VOLUME, Bank, new_bank
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark.timeout(900)]
@@ -90,17 +91,35 @@ def test_old_version_runs_again_after_a_failure(
     bank.check_ledger()
 
 
+def is_loading(agent: Agent) -> bool:
+    id_ = agent.get("/v1/volume-operations")["items"][-1]["id"]
+    return bool(agent.get(f"/v1/volume-operations/{id_}")["done_bytes"])
+
+
+def test_old_version_runs_again_when_its_agent_restarts_midway(bank: Bank) -> None:
+    bank.sql(TRAP.format("perform pg_sleep(900)"))
+    home, _, other = bank.wait_until_in_sync()
+    with bank.writing(), ThreadPoolExecutor() as pool:
+        output = pool.submit(bank.deploy, code=1)
+        bank.wait(
+            "the dump is being loaded", lambda: bank.volume()["operation"] and is_loading(other)
+        )
+        home.kill()
+        bank.team.cluster.wait_ready(bank.team.cluster.start(home))
+        output.result()
+        bank.wait_for_commit()
+    assert bank.sql(NO_TRAP, MAJOR) == "15"
+    bank.check_ledger()
+
+
 def test_old_version_fails_over_when_its_host_dies_midway(bank: Bank) -> None:
     bank.sql(TRAP.format("perform pg_sleep(900)"))
     home, target, other = bank.wait_until_in_sync()
-
-    def is_loading() -> bool:
-        id_ = other.get("/v1/volume-operations")["items"][-1]["id"]
-        return bool(other.get(f"/v1/volume-operations/{id_}")["done_bytes"])
-
     with bank.writing(), ThreadPoolExecutor() as pool:
         output = pool.submit(bank.deploy, code=1)
-        bank.wait("the dump is being loaded", lambda: bank.volume()["operation"] and is_loading())
+        bank.wait(
+            "the dump is being loaded", lambda: bank.volume()["operation"] and is_loading(other)
+        )
         bank.pull_plug(home)
         assert f"node {home.name} went down" in output.result()
         bank.wait_for_commit()

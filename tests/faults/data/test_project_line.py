@@ -1,0 +1,86 @@
+"""Tests of adding `max_loss` to a running project, and of removing it again."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.application.base_images import POSTGRES
+from tests.e2e.harness import Json
+from tests.faults.data.postgres import new_bank
+
+pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark.timeout(900)]
+
+LINE = "x-cube: {max_loss: 10m}"
+# Only the image says where db keeps its data, and only the server of `old` knows that it is unsuitable.
+COMPOSE = f"""
+name: bank
+x-service: &service
+  image: {POSTGRES}
+  environment: {{POSTGRES_USER: bank, POSTGRES_PASSWORD: secret}}
+  x-cube: {{update: {{min_healthy: 1s}}}}
+x-idle: &idle {{<<: *service, entrypoint: [sleep, 1d], init: true}}
+services:
+  db: {{<<: *service, ports: ["5432:5432"]}}
+  old:
+    <<: *service
+    command: postgres -c max_wal_senders=1
+    volumes: ["old:/var/lib/postgresql/data"]
+  web: {{<<: *idle, volumes: ["./uploads:/files"]}}
+  queue: {{<<: *idle, volumes: [/files]}}
+volumes: {{old: null}}
+"""
+JOINED = "bank.uploads", "bank_queue-files", "bank_old"
+
+
+def test_running_project_gains_and_loses_the_line_without_losing_data(tmp_path: Path) -> None:
+    with new_bank(tmp_path) as bank:
+        team = bank.team
+        bank.volume_name = "bank_db-var-lib-postgresql-data"
+
+        def deploy(line: str, *options: str, code: int = 0) -> str:
+            (team.checkout / "compose.yaml").write_text(COMPOSE + line)
+            return team.cube("run", *options, "compose.yaml", code=code)
+
+        def volumes() -> dict[str, Json]:
+            agent = team.cluster.agents[team.command_host - 1]
+            return {one["name"]: one for one in agent.get("/v1/volumes")["items"]}
+
+        def is_one_copy() -> bool:
+            found = volumes()
+            times = {(found[name]["standby"] or {}).get("good_until") for name in JOINED}
+            return len(times) == 1 and None not in times
+
+        deploy("")
+        for name in "web", "queue":
+            team.cube("exec", f"bank/{name}", "--", "sh", "-c", f"echo {name} >/files/own")
+        bank.wait("all volumes are known", lambda: len(volumes()) == 4)
+        for name, agent in zip(JOINED, team.cluster.agents, strict=True):
+            if volumes()[name]["node_name"] != agent.name:
+                team.cube("volume", "move", name, agent.name)
+
+        with bank.writing():
+            assert "will move from" in deploy(LINE, code=2)
+            assert len({volumes()[name]["node_name"] for name in JOINED}) == 3
+            output = deploy(LINE, "--yes")
+            assert "max_wal_senders=1" in output
+            [command] = set(re.findall(r"run: cube (volume move \S+ \S+)", deploy(LINE)))
+            team.cube(*command.split())
+            bank.wait("the other data is copied at one instant", is_one_copy)
+            home, _, _ = bank.wait_until_in_sync()
+            bank.pull_plug(home)
+            bank.wait_for_commit()
+            bank.wait(
+                "all data has left the dead host",
+                lambda: all(one["node_name"] != home.name for one in volumes().values()),
+            )
+            deploy("")
+            bank.wait(
+                "no standby is left", lambda: not any(one["standby"] for one in volumes().values())
+            )
+            bank.wait_for_commit()
+        bank.check_ledger()
+        for name in "web", "queue":
+            assert team.cube("exec", f"bank/{name}", "--", "cat", "/files/own").strip() == name

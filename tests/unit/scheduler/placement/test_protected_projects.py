@@ -1,0 +1,260 @@
+"""Tests of what `x-cube: {max_loss: 1m}` covers, where it puts the data, and what it refuses."""
+
+from __future__ import annotations
+
+import pytest
+
+from cube.compose.project import Composed, parse_compose
+from cube.model import commands as c
+from cube.model.commands.storage import ReportVolumes, SeenVolume
+from cube.model.errors import BadConfig
+from cube.model.job import VERSIONS_MAX, JobSpec
+from cube.model.outcome import Done, Rejected
+from cube.model.spelling import COMPOSE
+from cube.model.storage.operations import Contents, DataDirectory, FailureCode, VolumeFailure
+from cube.model.storage.streams import Database, RecordStream, StreamStep
+from cube.model.volume_options import options_of_set
+from cube.model.volume_sets import sets_on
+from cube.scheduler import project_plans
+from tests.fakes.scheduler_cluster import Cluster
+from tests.support.volume_operations import assign_standby, complete, data_on
+from tests.unit.scheduler.test_scheduler_anonymous_volumes import write
+
+LINE = "x-cube: {max_loss: 1m}"
+WEB = "web: {image: web, volumes: ['files:/files']}"
+SQL = "sql: {image: mariadb, volumes: ['rows:/var/lib/mysql']}"
+POSTGRES = "sql: {image: own, volumes: ['rows:/var/lib/postgresql/data']}"
+CACHE = "cache: {image: redis}"
+ETCD = [f"etcd{n}: {{image: etcd, volumes: ['v{n}:/data']}}" for n in (1, 2, 3)]
+JOINED = {"files rows": "loses 60s"}
+STREAMED = {"files": "loses 60s", "rows": "streams"}
+
+
+def with_keys(service: str, keys: str) -> str:
+    return f"{service[:-1]}, {keys}}}"
+
+
+def reserving(service: str, memory: str) -> str:
+    return with_keys(service, f"deploy: {{resources: {{reservations: {{memory: {memory}}}}}}}")
+
+
+def project(*services: str, rows: str = "", line: str = LINE) -> JobSpec:
+    """Return the project "wiki". `rows` holds the options of the volume of that name."""
+    own = f"{{x-cube: {{{rows}}}}}" if rows else "null"
+    volumes = f"volumes: {{files: null, rows: {own}, v1: null, v2: null, v3: null}}"
+    text = f"name: wiki\n{line}\nservices: {{{', '.join(services)}}}\n{volumes}"
+    composed = parse_compose(text.encode())
+    assert isinstance(composed, Composed)
+    return composed.spec
+
+
+class Hosts(Cluster):
+    """Three nodes with 8 GiB each."""
+
+    def __init__(self, spec: JobSpec | None = None) -> None:
+        super().__init__("a", "b", "c")
+        if spec is not None:
+            self.deploy(spec)
+
+    def deploy(self, spec: JobSpec) -> None:
+        assert not isinstance(self.submit(spec), Rejected)
+        self.roll()
+
+    def host_of(self, group: str) -> str:
+        return self.state.name_of_node(self.live("wiki", group)[0].node_id)
+
+    def protection(self) -> dict[str, str]:
+        """Map the volumes of each set to what happens when its host dies."""
+        found = {}
+        for one in (one for node_id in self.state.nodes for one in sets_on(self.state, node_id)):
+            options = options_of_set(self.state, one)
+            outcome = f"loses {options.max_loss_ms // 1000}s" if options.max_loss_ms else "waits"
+            names = " ".join(name.removeprefix("wiki_") for name in one.names)
+            found[names] = "streams" if options.is_postgres else outcome
+        return found
+
+    def warnings(self, spec: JobSpec) -> str:
+        return "\n".join(project_plans.warnings(self.state, spec, spec.spelling(COMPOSE)))
+
+    def obstacle(self, spec: JobSpec) -> str:
+        return "; ".join(project_plans.obstacle(self.state, spec, spec.spelling(COMPOSE)) or ())
+
+    def find_database(self, name: str) -> None:
+        data = data_on(self, self.host_of("sql"), name)
+        found = (DataDirectory("", 17),)
+        seen = SeenVolume(name, data.engine_name, Contents.FILLED, databases=found)
+        self.do(ReportVolumes(data.node_id, seen=(seen,)))
+
+    def check_server(self, refusal: FailureCode | None = None, beside: str = "") -> None:
+        home = self.host_of("sql")
+        id_ = assign_standby(self, home, "c" if home != "c" else "b", "wiki_rows").id
+        if refusal is None:
+            database = Database(
+                system_id="1", directory="/", owner="1:1", port=5432, version=1, beside=beside
+            )
+            verdict = RecordStream(id=id_, step=StreamStep.PREPARED, database=database)
+        else:
+            failure = VolumeFailure(refusal)
+            verdict = RecordStream(id=id_, step=StreamStep.REFUSED, number=1, failure=failure)
+        assert self.do(verdict) == Done()
+
+
+@pytest.mark.parametrize(
+    ("others", "rows", "expected", "warning"),
+    [
+        ([SQL], "", JOINED, ""),
+        ([SQL.replace("mariadb", "web")], "", JOINED, ""),
+        ([SQL.replace("mariadb", "postgres")], "", JOINED, ""),
+        ([with_keys(SQL, "depends_on: [web]")], "", JOINED, ""),
+        ([SQL], "backup: 1h", JOINED, ""),
+        ([SQL], "max_loss: 30s", {"files rows": "loses 30s"}, ""),
+        ([SQL], "standby: 'off'", {"files": "loses 60s", "rows": "waits"}, ""),
+        ([SQL], "standby: 1h", {"files": "loses 60s", "rows": "waits"}, "its own options"),
+        ([SQL], "max_loss: 5m", {"files": "loses 60s", "rows": "loses 300s"}, "its own options"),
+        (
+            [with_keys(SQL, "x-cube: {disposable: true}")],
+            "",
+            {"files": "loses 60s", "rows": "waits"},
+            "",
+        ),
+        ([POSTGRES], "", STREAMED, ""),
+        ([POSTGRES], "standby: postgres", STREAMED, ""),
+        ([POSTGRES], "standby: 10s", JOINED, ""),
+        ([with_keys(SQL, "environment: {PGDATA: /var/lib/mysql/x}")], "", STREAMED, ""),
+        ([with_keys(POSTGRES, "command: -c fsync=off")], "", JOINED, "fsync=off"),
+        ([POSTGRES, "dump: {image: x, volumes: ['rows:/r']}"], "", JOINED, "may lose commits"),
+        (ETCD, "", {"files": "loses 60s", "v1": "waits", "v2": "waits", "v3": "waits"}, "quorum"),
+        (ETCD[:2], "", {"files v1 v2": "loses 60s"}, ""),
+    ],
+)
+def test_line_covers_all_data_without_options_of_its_own(
+    others: list[str], rows: str, expected: dict[str, str], warning: str
+) -> None:
+    spec = project(WEB, *others, rows=rows)
+    hosts = Hosts(spec)
+    assert hosts.protection() == expected
+    assert warning in hosts.warnings(spec) if warning else not hosts.warnings(spec)
+
+
+def test_image_volume_joins_the_set_once_it_is_written() -> None:
+    hosts = Hosts(project(WEB, CACHE))
+    write(hosts, hosts.live("wiki", "cache")[0])
+    assert hosts.protection() == {"cache-data files": "loses 60s"}
+
+
+def test_replicas_without_data_stay_spread() -> None:
+    hosts = Hosts(project(SQL, "web: {image: web, deploy: {replicas: 3}}"))
+    assert len({task.node_id for task in hosts.live("wiki", "web").values()}) == 3
+
+
+def test_service_without_data_leaves_room_for_those_that_wait_for_it() -> None:
+    waiting = with_keys(reserving(WEB, "5G"), "depends_on: [cache]")
+    hosts = Hosts(project(SQL, waiting, reserving(CACHE, "5G")))
+    assert hosts.protection() == JOINED
+
+
+def test_volume_that_is_added_later_starts_on_the_projects_host() -> None:
+    hosts = Hosts(project(SQL, "web: {image: web}", line=""))
+    assert hosts.host_of("web") != hosts.host_of("sql")
+    hosts.deploy(project(SQL, WEB))
+    assert hosts.protection() == JOINED
+
+
+def test_later_service_that_does_not_fit_runs_elsewhere_with_a_warning() -> None:
+    hosts = Hosts(project(reserving(SQL, "5G")))
+    spec = project(reserving(SQL, "5G"), reserving(WEB, "5G"))
+    assert not hosts.obstacle(spec)
+    hosts.deploy(spec)
+    assert hosts.protection() == {"files": "loses 60s", "rows": "loses 60s"}
+    assert "on several hosts" in hosts.warnings(spec)
+
+
+def test_line_can_be_added_after_one_move_and_removed_again() -> None:
+    hosts = Hosts(project(WEB, SQL, line=""))
+    [move] = project_plans.needed_moves(hosts.state, project(WEB, SQL))
+    complete(hosts, "move", move.source, move.target, move.volumes)
+    hosts.deploy(project(WEB, SQL))
+    assert hosts.protection() == JOINED
+    hosts.deploy(project(WEB, SQL, line=""))
+    assert hosts.protection() == {"files": "waits", "rows": "waits"}
+
+
+@pytest.mark.parametrize("first_line", [LINE, ""])
+def test_database_is_recognised_by_its_data_directory(first_line: str) -> None:
+    hosts = Hosts(project(WEB, SQL, line=first_line))
+    hosts.find_database("wiki_rows")
+    hosts.deploy(project(WEB, SQL))
+    assert hosts.protection() == STREAMED
+
+
+@pytest.mark.parametrize(
+    ("refusal", "beside", "expected"),
+    [
+        (None, "", STREAMED),
+        (FailureCode.ENGINE, "", STREAMED),
+        (FailureCode.POSTGRES_TOO_OLD, "", JOINED),
+        (FailureCode.NOT_POSTGRES, "", JOINED),
+        (None, "/data/uploads", JOINED),
+    ],
+)
+def test_unsuitable_server_joins_the_other_data_until_it_is_restarted(
+    refusal: FailureCode | None, beside: str, expected: dict[str, str]
+) -> None:
+    hosts = Hosts(project(WEB, POSTGRES))
+    hosts.check_server(refusal, beside)
+    hosts.find_database("wiki_rows")
+    for number in range(VERSIONS_MAX + 1):
+        hosts.deploy(project(with_keys(WEB, f"command: v{number}"), POSTGRES))
+    assert hosts.protection() == expected
+    hosts.do(c.RestartJob("wiki", group="sql"))
+    assert hosts.protection() == STREAMED
+
+
+def test_accepted_server_never_falls_back_to_rounds() -> None:
+    hosts = Hosts(project(WEB, POSTGRES))
+    hosts.check_server()
+    hosts.check_server(FailureCode.UNSAFE_SETTING)
+    assert hosts.protection() == STREAMED
+
+
+@pytest.mark.parametrize(
+    ("mount", "problem"),
+    [
+        ("/srv/files:/files", "web, which keeps /srv/files on its host"),
+        ("/var/run/docker.sock:/var/run/docker.sock:ro", "web, which .* Docker's socket"),
+    ],
+)
+def test_service_that_is_tied_to_its_host_is_named(mount: str, problem: str) -> None:
+    web = WEB.replace("files:/files", mount)
+    with pytest.raises(BadConfig, match=f"x-cube.max_loss: cannot protect {problem}"):
+        project(web, SQL)
+    for keys in "x-cube: {disposable: true}", "deploy: {mode: global}":
+        assert project(with_keys(web, keys), SQL).max_loss_ms
+
+
+@pytest.mark.parametrize(
+    "mount", ["/etc/localtime:/etc/localtime", "/srv/ca:/ca:ro", "/dev/shm:/s"]
+)
+def test_host_path_without_data_is_accepted(mount: str) -> None:
+    assert project(WEB.replace("files:/files", mount), SQL).max_loss_ms
+
+
+def test_line_needs_three_nodes_although_one_may_be_down() -> None:
+    hosts = Hosts()
+    hosts.down("c")
+    assert not hosts.obstacle(project(WEB, SQL))
+    assert hosts.do(c.RemoveNode(hosts.node("c"))) == Done()
+    assert "needs 3 nodes" in hosts.obstacle(project(WEB, SQL))
+
+
+@pytest.mark.parametrize(
+    "services",
+    [
+        [reserving(SQL, "5G"), reserving(WEB, "5G")],
+        [with_keys(SQL, "deploy: {placement: {constraints: [node.hostname == a]}}"), WEB],
+    ],
+)
+def test_set_that_two_hosts_cannot_run_is_refused_with_a_way_out(services: list[str]) -> None:
+    hosts = Hosts()
+    assert 'volumes.rows.x-cube.standby: "off"' in hosts.obstacle(project(*services))
+    assert not hosts.obstacle(project(*services, rows="standby: 'off'"))
