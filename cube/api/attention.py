@@ -75,6 +75,7 @@ from cube.model.launch import DriverInfo
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.reasons import NodeReason
 from cube.model.resources import DISK_FACT, DISK_SHORT
+from cube.model.storage.copies import main_volume
 from cube.model.storage.operations import FailureCode
 from cube.model.task import Task
 from cube.model.units import format_duration, format_time, listed
@@ -437,7 +438,7 @@ def _of_failovers(state: ClusterState, now_ms: int) -> Iterator[Finding]:
         loss = describe_loss(failover)
         route = f"from {failover.source_name} to {failover.target_name}"
         why = f"it moved{how} {route} at {format_time(failover.at_ms)}; {loss}"
-        finding = FailedOver(names[0], failover.id, failover.is_lossless, detail=why)
+        finding = FailedOver(main_volume(names), failover.id, failover.is_lossless, detail=why)
         key = finding.record().key
         is_recent = now_ms - failover.at_ms < ANNOUNCE_FAILOVER_MS
         is_due = (

@@ -16,6 +16,7 @@ from cube.jobfile.render import render
 from cube.model.cluster import ClusterState, Job
 from cube.model.data_names import data_names
 from cube.model.derived import once_per_object
+from cube.model.diagnostics.volume_standbys import describe_long_freezes, watched_set
 from cube.model.errors import BadConfig
 from cube.model.failovers import is_gone, usable_copy
 from cube.model.ids import JobId, NodeId
@@ -139,6 +140,9 @@ def verdict(
     if away := [one for one in automatic if is_gone(state, one.node_id)]:
         text = f" now: it is waiting for {_places(state, job, away)}"
         return unprotected(text, f"cube why {job.name}")
+    for one in automatic:
+        if (watched := watched_set(state, one, state.now_ms)) and watched.forced_age_ms:
+            return unprotected(f" all the time: {describe_long_freezes(state, watched)}", "")
     if any(state.name_of_node(one.node_id) not in fates for one in automatic):
         return None
     left_out = {name for one in others for name in _groups(job, one)}

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from cube.model.cluster import ClusterState, Job
+from cube.model.diagnostics.volume_failures import volumes_named
 from cube.model.spelling import Spelling
 from cube.model.storage.copies import FILE_VOLUME_SUFFIX
 from cube.model.units import listed
@@ -37,3 +38,12 @@ def data_names(state: ClusterState, job: Job, volumes: Iterable[str]) -> str:
 
     names = sorted(set(map(name_of, volumes)), key=lambda name: (name[0] in "./", name))
     return listed(names, NAMES_SHOWN_MAX)
+
+
+def describe_data(state: ClusterState, volumes: tuple[str, ...]) -> str:
+    """Return `wiki (images, ./data)` if the volumes are protected as one project, or else list them."""
+    owners = {record.job for volume in volumes for record in records_named(state, volume)}
+    job = state.job_named(min(owners)) if len(owners) == 1 else None
+    if job is None or not job.spec.max_loss_ms:
+        return volumes_named(volumes)
+    return f"{job.name} ({data_names(state, job, volumes)})"

@@ -19,14 +19,23 @@ from cube.scheduler.filters import is_suitable_for
 def warnings(state: ClusterState, spec: JobSpec, spelling: Spelling) -> list[str]:
     """Return `path: message` lines about the job's `standby` and `max_loss` keys."""
     messages = []
+    known = state.job_named(spec.name)
+    told = _told(state, known.spec) if known else set[str]()
     for declared in standby_sets(spec):
         path = spelling.volume(declared.requested[0], "standby")
         messages += [f"{path}: {line}" for line in _about_standby(state, spec, declared)]
         if automatic := declared.automatic:
             strictest = min(automatic, key=lambda name: automatic[name].max_loss_ms)
             path = spelling.volume(strictest, "max_loss")
-            messages += [f"{path}: {line}" for line in _about_loss(state, spec, declared)]
+            lines = _about_loss(state, spec, declared)
+            messages += [f"{path}: {line}" for line in lines if line not in told]
     return messages
+
+
+def _told(state: ClusterState, spec: JobSpec) -> set[str]:
+    """Return what was said about the volumes' `max_loss` when this spec was deployed."""
+    sets = (one for one in standby_sets(spec) if one.automatic)
+    return {line for declared in sets for line in _about_loss(state, spec, declared)}
 
 
 def _about_standby(state: ClusterState, spec: JobSpec, declared: DeclaredSet) -> Iterator[str]:

@@ -16,8 +16,8 @@ from cube.model.abandoned_copies import (
     describe_files,
 )
 from cube.model.cluster import ClusterState
-from cube.model.data_names import is_project_path
-from cube.model.diagnostics.volume_failures import describe_round_failure, volumes_named
+from cube.model.data_names import describe_data, is_project_path
+from cube.model.diagnostics.volume_failures import describe_round_failure
 from cube.model.failovers import is_gone, is_stranded, usable_copy
 from cube.model.freeze_budget import BUDGET_PERCENT, FROZEN_PERCENT_MAX, forced_age_ms, has_budget
 from cube.model.ids import NodeId
@@ -25,6 +25,7 @@ from cube.model.job import VolumeOptions
 from cube.model.lifecycle import NodeStatus
 from cube.model.reasons import NodeReason
 from cube.model.standby_tasks import database_task
+from cube.model.storage.copies import main_volume
 from cube.model.storage.operations import FailureCode, SetAsideCopy, VolumeFailure, engine_name
 from cube.model.storage.standbys import MISSED_ROUNDS_MAX, Failover, Standby, StandbyCopy
 from cube.model.storage.streams import STREAM_REPLACE_AFTER_MS, ServerFault, Stream
@@ -93,7 +94,8 @@ class WatchedSet(msgspec.Struct, frozen=True, kw_only=True):
 
     def reference(self, state: ClusterState) -> str:
         """Return the argument that names this set in a command."""
-        return volume_reference(state, self.volume_set.node_id, self.volume_set.named_volumes[0])
+        name = main_volume(self.volume_set.named_volumes)
+        return volume_reference(state, self.volume_set.node_id, name)
 
 
 def watched_sets(state: ClusterState, now_ms: int) -> list[WatchedSet]:
@@ -460,6 +462,6 @@ def describe_failover(state: ClusterState, failover: Failover) -> str:
         command = f"cube volume salvage {copies[0].salvage_argument(state)}"
         files = f"; to bring back {describe_files(state, copies)}: {command}"
     return (
-        f"{volumes_named(failover.names)} failed over{how} from {failover.source_name} to "
+        f"{describe_data(state, failover.names)} failed over{how} from {failover.source_name} to "
         f"{failover.target_name} at {format_time(failover.at_ms)}: {describe_loss(failover)}{files}"
     )

@@ -117,6 +117,11 @@ def is_file_volume(mount: MountSpec) -> bool:
     return mount.type is MountType.VOLUME and mount.source.endswith(FILE_VOLUME_SUFFIX)
 
 
+def main_volume(names: Iterable[str]) -> str:
+    """Return the volume that stands for its set in messages: the first that is not a single file."""
+    return min(names, key=lambda name: name.endswith(FILE_VOLUME_SUFFIX))
+
+
 def has_own_owner(mount: MountSpec) -> bool:
     """Return True for a volume that gets its owner or mode from the job instead of the image."""
     is_given = bool(mount.mode) or mount.uid is not None or mount.gid is not None

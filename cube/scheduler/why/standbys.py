@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from cube.model.cluster import ClusterState, Node
-from cube.model.diagnostics.volume_failures import describe_failure, volumes_named
+from cube.model.data_names import describe_data
+from cube.model.diagnostics.volume_failures import describe_failure
 from cube.model.diagnostics.volume_standbys import (
     WatchedSet,
     describe_copy,
@@ -16,6 +17,7 @@ from cube.model.diagnostics.volume_standbys import (
     watched_sets,
 )
 from cube.model.failovers import is_gone, is_last_copy
+from cube.model.storage.copies import main_volume
 from cube.model.storage.operations import OperationKind, OperationStep, VolumeOperation
 from cube.model.storage.standbys import Standby
 from cube.model.units import format_duration, format_time
@@ -199,16 +201,18 @@ def standby_warnings(state: ClusterState, now_ms: int) -> list[str]:
         if outlook := describe_outlook(state, one, now_ms):
             waiting.append((one, outlook))
         elif problem := standby_problem(state, one, now_ms):
-            troubled.append(f"the standby of {volumes_named(names)} has a problem: {problem}")
+            troubled.append(
+                f"the standby of {describe_data(state, names)} has a problem: {problem}"
+            )
     warnings = [
-        f"the node of {volumes_named(one.volume_set.named_volumes)}, {one.home}, "
+        f"the node of {describe_data(state, one.volume_set.named_volumes)}, {one.home}, "
         f"{_home_status(state, one)}; {outlook}; "
         f"next: {', which '.join(failover_hint(state, one))}"
         for one, outlook in waiting[:WARNINGS_MAX]
     ]
     unseen = [one for one in state.storage.failovers if not one.is_acknowledged]
     for failover in unseen[-WARNINGS_MAX:]:
-        name = (remaining_names(failover) or failover.names)[0]
+        name = main_volume(remaining_names(failover) or failover.names)
         reference = volume_reference(state, present_home(state, failover, name), name)
         warnings.append(
             f"{describe_failover(state, failover)}; to dismiss this: cube volume ack {reference}"

@@ -9,6 +9,7 @@ import yaml
 
 from cube.model.commands.storage import ReportVolumes, SeenVolume
 from cube.model.storage.operations import Contents
+from cube.scheduler.why.standbys import standby_warnings
 from tests.fakes.served import served
 from tests.support.command_line import cube
 from tests.support.compose_cluster import LINE, ComposeCluster, Tree, service
@@ -55,6 +56,9 @@ def test_project_is_protected_only_while_its_standbys_could_take_over() -> None:
     assert "more than max_loss behind" in cluster.forecast().projects[0].verdict
     cluster.down(cluster.hosts()[0])
     assert "it is waiting for" in cluster.forecast().projects[0].verdict
+    notices = " ".join(standby_warnings(cluster.state, cluster.now_ms))
+    assert "shop (uploads, ./app.conf, ./var/my_data)" in notices
+    assert "cube-file" not in notices
 
 
 def test_verdict_names_the_moves_for_data_on_several_hosts() -> None:

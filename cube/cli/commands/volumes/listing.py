@@ -16,6 +16,7 @@ from cube.cli.context import Settings, command
 from cube.cli.output import Style, age, note, out, raw, table
 from cube.client.client import Client
 from cube.client.errors import ApiProblem, ClientError
+from cube.model.storage.copies import main_volume
 from cube.model.storage.operations import STAGING_PREFIX
 from cube.model.units import format_size, listed, plural
 from cube.model.views.nodes import NodeView
@@ -328,7 +329,9 @@ def standby_notes(volumes: Sequence[VolumeView]) -> list[str]:
 
 
 def _standby_advice(volumes: Sequence[VolumeView]) -> Iterator[str]:
-    standbys = [(one, one.standby) for one in volumes if one.standby is not None]
+    # The volumes of a set have equal standbys, so the last one speaks for them all.
+    by_set = {(one.job, one.node_id, one.standby): one for one in volumes}
+    standbys = [(one, one.standby) for one in by_set.values() if one.standby is not None]
     for volume, standby in standbys:
         if standby.outlook:
             action = "history" if volume.operation else "failover"
@@ -336,7 +339,7 @@ def _standby_advice(volumes: Sequence[VolumeView]) -> Iterator[str]:
             yield f"{volume.name}: {standby.outlook}. next: {next_command}"
     for volume in volumes:
         if (failover := volume.failover) is not None:
-            reference = f"{failover.volumes[0]}@{volume.node_name}"
+            reference = f"{main_volume(failover.volumes)}@{volume.node_name}"
             yield f"{failover.summary}. next: cube volume ack {reference}"
     for volume, standby in standbys:
         if standby.problem and not standby.outlook:
