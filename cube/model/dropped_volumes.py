@@ -19,7 +19,7 @@ from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.job import GroupSpec
 from cube.model.levels import SINCE
 from cube.model.lifecycle import NodeStatus
-from cube.model.projects import asks_for_stream
+from cube.model.projects import asks_for_stream, streamed_volume
 from cube.model.storage.anonymous import clean_path, is_scratch, keeps_volume_at
 from cube.model.storage.volumes import Volume, retired_id, shared_by, volumes_of
 from cube.model.task import Task
@@ -96,7 +96,12 @@ def replaced_volumes(job: Job, records: Iterable[Volume]) -> list[Volume]:
 def _is_replaced(job: Job, record: Volume) -> bool:
     group = job.spec.groups.get(record.group)
     mounted = set(volumes_of(group)) if group else set[str]()
-    if not mounted or record.name in mounted:
+    if record.is_for_all or record.name in mounted:
+        return False
+    is_database = bool(job.spec.max_loss_ms) and asks_for_stream(job, record.name)
+    if is_database or streamed_volume(job, record.group):
+        return True  # the record would tie a project's database to other volumes
+    if not mounted:
         return False
     if any(asks_for_stream(job, name) for name in mounted):
         return True  # a database can have a standby only if it is alone in its set

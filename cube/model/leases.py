@@ -19,7 +19,7 @@ from cube.model.cluster import ClusterState, Job, Node
 from cube.model.cluster_warnings import WarningText
 from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.job import GroupSpec, JobSpec, OnPartition
-from cube.model.projects import is_joined, parts_of
+from cube.model.projects import parts_of, stores_joined_data
 from cube.model.task import Task
 from cube.model.units import format_duration
 from cube.model.volume_sets import sets_of_task
@@ -42,17 +42,6 @@ def with_project_lease(group: GroupSpec) -> GroupSpec:
         on_partition=OnPartition.STOP,
         lost_after_ms=group.lost_after_ms if group.is_leased else PROJECT_LOST_AFTER_MS,
         stop_timeout_ms=min(group.stop_timeout_ms, PROJECT_STOP_TIMEOUT_MS_MAX),
-    )
-
-
-def stores_joined_data(state: ClusterState, job: Job, group: str) -> bool:
-    """Return True if the group, or one whose network it shares, is known to have joined data."""
-    if not is_joined(job, group):
-        return False
-    declared = parts_of(job.spec)[group].declared
-    records = state.volumes.get(job.id, {}).values()
-    return bool(declared.volumes) or any(
-        record.target and record.group in declared.groups for record in records
     )
 
 

@@ -14,10 +14,10 @@ import enum
 import msgspec
 from msgspec.structs import replace
 
-from cube.model.cluster import Job
+from cube.model.cluster import ClusterState, Job
 from cube.model.derived import once_per_object
 from cube.model.job import JobSpec, VolumeOptions
-from cube.model.peers import evident_quorums, families_of
+from cube.model.peers import QUORUM_MIN, evident_quorums, families_of, numbered_alike
 from cube.model.standby_rules import (
     POSTGRES_FAILOVER_AFTER_MS,
     DeclaredSet,
@@ -28,7 +28,7 @@ from cube.model.standby_rules import (
 )
 from cube.model.storage.anonymous import clean_path
 from cube.model.storage.standbys import INTERVAL_MS_MIN
-from cube.model.storage.volumes import shared_by, volumes_of
+from cube.model.storage.volumes import Volume, shared_by, volumes_of
 
 FAILOVER_AFTER_MS = 30_000
 _DEFAULTS = VolumeOptions()
@@ -83,19 +83,17 @@ def distinct_parts(spec: JobSpec) -> list[Part]:
 def _quorum_members(spec: JobSpec) -> set[str]:
     members: set[str] = set()
     for family in set(families_of(spec).values()):
-        # The others may keep their data in the image's VOLUME.
-        others = set(family.names) - family.declared
-        for names in family.declared, others:
-            members.update(*evident_quorums(spec, sorted(names)))
+        members.update(*evident_quorums(spec, sorted(family.declared)))
+        # The others may keep their data in the image's VOLUME, but may as well be an app's workers.
+        alike = numbered_alike(set(family.names) - family.declared)
+        members.update(*(series for series in alike if len(series) >= QUORUM_MIN))
     return members
 
 
 def _likely_database(spec: JobSpec, declared: DeclaredSet) -> str:
     for group in (spec.groups[name] for name in declared.groups):
         for mount in group.mounts:
-            if mount.source in volumes_of(group) and is_database_path(
-                group, clean_path(mount.target)
-            ):
+            if mount.is_sticky and is_database_path(group, clean_path(mount.target)):
                 return mount.source
     return ""
 
@@ -134,6 +132,26 @@ def is_joined(job: Job, group: str) -> bool:
     """Return True if whatever the group stores belongs to the project's one volume set."""
     part = parts_of(job.spec).get(group)
     return part is not None and not part.exemption and not streamed_volume(job, group)
+
+
+def stores_joined_data(state: ClusterState, job: Job, group: str) -> bool:
+    """Return True if the group, or one whose network it shares, is known to have joined data."""
+    if not is_joined(job, group):
+        return False
+    declared = parts_of(job.spec)[group].declared
+    records = state.volumes.get(job.id, {}).values()
+    return bool(declared.volumes) or any(
+        record.target and record.group in declared.groups for record in records
+    )
+
+
+def is_joined_volume(job: Job, record: Volume) -> bool:
+    """Return True if the record is that of joined data which the job's newest version mounts."""
+    if not is_joined(job, record.group):
+        return False
+    group = job.spec.groups[record.group]
+    is_surplus = record.slot >= max(group.count, 1)
+    return not is_surplus and (bool(record.target) or record.name in volumes_of(group))
 
 
 def asks_for_stream(job: Job | None, name: str) -> bool:

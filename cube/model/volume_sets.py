@@ -10,12 +10,12 @@ from cube.model.cluster import ClusterState, Job
 from cube.model.derived import once_per_change
 from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.lifecycle import TaskState
-from cube.model.projects import is_joined
+from cube.model.projects import is_joined_volume
 from cube.model.security.apps import App, NameKind, owners
 from cube.model.storage.copies import copied_volumes
 from cube.model.storage.operations import OperationKind, VolumeOperation
 from cube.model.storage.standbys import OWNER_STANDBYS_MAX, STANDBYS_MAX, Standby
-from cube.model.storage.volumes import Volume, volumes_of
+from cube.model.storage.volumes import Volume
 from cube.model.task import Task
 from cube.model.volume_contents import mounted_by
 
@@ -94,7 +94,7 @@ def _find_sets(
     for record in records:
         by_name.setdefault(record.name, []).append(record)
         links.setdefault(record.name, set())
-        if (job := jobs.get(record.job_id)) is not None and _is_in_project(job, record):
+        if (job := jobs.get(record.job_id)) is not None and is_joined_volume(job, record):
             first = joined.setdefault(job.id, record.name)
             links[first].add(record.name)
             links[record.name].add(first)
@@ -122,12 +122,6 @@ def _find_sets(
             )
         )
     return sets
-
-
-def _is_in_project(job: Job, record: Volume) -> bool:
-    if not is_joined(job, record.group):
-        return False
-    return bool(record.target) or record.name in volumes_of(job.spec.groups[record.group])
 
 
 def set_of(state: ClusterState, node_id: NodeId, name: str) -> VolumeSet | None:

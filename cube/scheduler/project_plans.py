@@ -133,7 +133,8 @@ def warnings(state: ClusterState, spec: JobSpec, spelling: Spelling) -> list[str
     if not spec.max_loss_ms:
         return []
     job = _as_submitted(state, spec)
-    lines = [line for part in distinct_parts(spec) for line in _about_part(job, part, spelling)]
+    parts = distinct_parts(spec)
+    lines = [line for part in parts for line in _about_part(state, job, part, spelling)]
     known = state.job_named(spec.name)
     if known is None or known.spec.max_loss_ms != spec.max_loss_ms:
         lines += _about_leases(job)
@@ -160,7 +161,7 @@ def _about_leases(job: Job) -> Iterator[str]:
     )
 
 
-def _about_part(job: Job, part: Part, spelling: Spelling) -> Iterator[str]:
+def _about_part(state: ClusterState, job: Job, part: Part, spelling: Spelling) -> Iterator[str]:
     spec = job.spec
     declared = part.declared
     groups = listed(declared.groups, NAMES_SHOWN_MAX)
@@ -171,10 +172,14 @@ def _about_part(job: Job, part: Part, spelling: Spelling) -> Iterator[str]:
             f"{groups} keeps its own options, so it is not copied with the rest of the project; to "
             f"include it, remove standby and max_loss from {path}"
         )
-    if part.exemption is Exemption.PEERS and declared.volumes.keys() - copied:
+    has_data = bool(declared.volumes.keys() - copied) or any(
+        record.target and record.group in declared.groups
+        for record in state.volumes.get(job.id, {}).values()
+    )
+    if part.exemption is Exemption.PEERS and has_data and not declared.requested:
         is_single = not any(spec.groups[name].is_replicated for name in declared.groups)
-        why = "it seems to be a member of a quorum" if is_single else "each replica has a volume"
-        yield from () if declared.requested else [f"does not cover {groups}, because {why}"]
+        why = "it seems to be a member of a quorum" if is_single else "its replicas share no volume"
+        yield f"does not cover {groups}, because {why}"
     if part.exemption:
         return
     if off := [name for name, options in declared.volumes.items() if options.standby_ms == 0]:

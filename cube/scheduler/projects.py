@@ -14,8 +14,7 @@ from msgspec.structs import replace
 
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.failovers import is_gone, usable_copy
-from cube.model.ids import NodeId
-from cube.model.projects import is_joined, parts_of
+from cube.model.projects import is_joined, is_joined_volume, parts_of, stores_joined_data
 from cube.model.resources import NOTHING
 from cube.model.storage.volumes import retired_id, volumes_of
 from cube.model.volume_claims import unassigned_copies
@@ -28,12 +27,7 @@ from cube.scheduler.work import PlacementRequest, WorkDraft
 
 def storing_groups(state: ClusterState, job: Job) -> list[str]:
     """Return the groups that are known to have data in the project's set, or to run beside them."""
-    keeping = {one.group for one in state.volumes.get(job.id, {}).values() if one.target}
-    return [
-        name
-        for name, part in sorted(parts_of(job.spec).items())
-        if is_joined(job, name) and (part.declared.volumes or name in keeping)
-    ]
+    return [name for name in sorted(job.spec.groups) if stores_joined_data(state, job, name)]
 
 
 def joined_sets(state: ClusterState, job: Job) -> list[VolumeSet]:
@@ -44,11 +38,8 @@ def joined_sets(state: ClusterState, job: Job) -> list[VolumeSet]:
     groups = storing_groups(state, job)
     names = {name for group in groups for name in volumes_of(job.spec.groups[group])}
     records = state.volumes.get(job.id) or state.volumes.get(retired_id(job.name), {})
-    places = [
-        (one.node_id, one.name)
-        for one in records.values()
-        if one.name in names or (one.target and one.group in groups)
-    ]
+    own = (one for one in records.values() if is_joined_volume(job, one) and not one.is_dropped)
+    places = [(one.node_id, one.name) for one in own]
     if new := names - {name for _, name in places}:
         places += [(one.node_id, one.name) for one in unassigned_copies(state) if one.name in new]
     sets = {set_or_alone(state, *place) for place in places}
@@ -83,8 +74,12 @@ def best_host(state: ClusterState, job: Job, sets: Sequence[VolumeSet]) -> Node 
         return -volumes[node.id], -tasks[node.id], used, node.name
 
     groups = storing_groups(state, job)
-    nodes = sorted(state.nodes.values(), key=cost)
-    return next((node for node in nodes if can_run(state, job, groups, node)), None)
+    for node in sorted(state.nodes.values(), key=cost):
+        away = (one for one in sets if one.node_id != node.id)
+        is_blocked = any(move_obstacles(state, one, node, state.now_ms) for one in away)
+        if not is_blocked and can_run(state, job, groups, node):
+            return node
+    return None
 
 
 def pin_to_project(draft: WorkDraft) -> None:
@@ -123,6 +118,6 @@ def _host(state: ClusterState, job: Job) -> Node | None:
     """Return the node that has the project's data, or is about to get it."""
     if not (sets := joined_sets(state, job)):
         return best_host(state, job, sets)
-    home: NodeId = sets[0].node_id
+    home = sets[0].node_id
     copy = usable_copy(state, sets[0])
     return state.nodes.get(copy.node_id if copy and is_gone(state, home) else home)

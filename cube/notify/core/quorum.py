@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from cube.model.cluster import ClusterState, Node
 from cube.model.findings import Finding, NoQuorum
 from cube.model.ids import NodeId
-from cube.model.leases import stores_joined_data
 from cube.model.notifications import NO_NOTIFICATIONS, NOTICES_MAX, Notice, Notifications
+from cube.model.projects import stores_joined_data
 from cube.model.units import listed
 from cube.notify.core.damping import Damper
 from cube.ports.cluster import MemberView, silent_voters

@@ -9,7 +9,6 @@ import msgspec
 from cube.model import commands as c
 from cube.model.cluster import Job, JobVersion, Node, OneOff
 from cube.model.job import GroupSpec, JobSpec
-from cube.model.leases import stores_joined_data
 from cube.model.lifecycle import Desired, NodeStatus, TaskState
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.one_offs import (
@@ -21,6 +20,7 @@ from cube.model.one_offs import (
     one_offs_of,
 )
 from cube.model.outcome import Outcome, Rejected, RejectReason, RunStarted
+from cube.model.projects import stores_joined_data
 from cube.model.reasons import StopReason
 from cube.model.storage.volumes import volumes_of
 from cube.model.task import HistoryEntry, Task

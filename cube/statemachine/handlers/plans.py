@@ -9,7 +9,6 @@ from cube.model.cluster import Job, Node, in_mesh, port_key
 from cube.model.exposure import loopback_ports, newest_group
 from cube.model.ids import NodeId, TaskId, TaskIds
 from cube.model.job import GroupSpec
-from cube.model.leases import stores_joined_data
 from cube.model.levels import SINCE
 from cube.model.lifecycle import PARTITIONED, Desired, Health, TaskState
 from cube.model.outcome import (
@@ -22,6 +21,7 @@ from cube.model.outcome import (
     stale_term,
 )
 from cube.model.parsing.addresses import is_loopback
+from cube.model.projects import stores_joined_data
 from cube.model.reasons import DATA_REPLACED, StopReason
 from cube.model.resources import Resources
 from cube.model.task import PULLING, HistoryEntry, NextImage, Task, TaskPort

@@ -1,4 +1,4 @@
-"""Record which of a project's groups run PostgreSQL. See cube.model.projects."""
+"""Act on what the nodes find in a project's volumes. See cube.model.projects."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ from msgspec.structs import replace
 
 from cube.model.cluster import Job
 from cube.model.ids import JobId
-from cube.model.projects import parts_of, streamed_volume
-from cube.model.storage.operations import FailureCode, VolumeFailure
+from cube.model.projects import is_joined, parts_of, streamed_volume
+from cube.model.standby_rules import postgres_major
+from cube.model.storage.operations import Contents, FailureCode, VolumeData, VolumeFailure
 from cube.model.storage.standbys import Standby
 from cube.model.storage.streams import ProjectDatabase, Stream
 from cube.model.volume_sets import set_or_alone
@@ -46,9 +47,22 @@ def _is_current(job: Job, group: str, found: ProjectDatabase) -> bool:
     """Return False if the group has another volume by now, or a server that deserves another try."""
     if (part := parts_of(job.spec).get(group)) is None:
         return False
-    if found.refusal and not job.same_container(group, found.version, job.version):
+    is_same = _server_key(job, group, found.version) == _server_key(job, group, job.version)
+    if found.refusal and not is_same:
         return False
     return not part.database if found.is_anonymous else found.volume in part.declared.volumes
+
+
+def _server_key(job: Job, name: str, version: int) -> object:
+    """Return a value that changes when a server may have become suitable.
+
+    The database has no standby while it is checked again, so a mere patch must not count.
+    """
+    entry = job.entry_of(version)
+    if entry is None or (group := entry.spec.groups.get(name)) is None:
+        return None
+    image = postgres_major(group.image) or group.image
+    return image, group.command, group.env, group.mounts, entry.group_restarts.get(name)
 
 
 def note_verdict(draft: Draft, standby: Standby, stream: Stream) -> None:
@@ -75,3 +89,17 @@ def note_verdict(draft: Draft, standby: Standby, stream: Stream) -> None:
             )
             if _is_current(job, record.group, found):
                 draft.put_job(replace(job, databases=job.databases | {record.group: found}), "")
+
+
+def is_spool(draft: Draft, emptied: VolumeData) -> bool:
+    """Return True if the volume seems to be a project's inbox, while its other data is intact.
+
+    Setting the standby's copy aside for that would leave the whole project unprotected.
+    """
+    volume_set = set_or_alone(draft.base, emptied.node_id, emptied.name)
+    owners = ((draft.job(job_id), group) for job_id, group, _ in volume_set.slots)
+    if emptied.is_suspicious or not any(job and is_joined(job, group) for job, group in owners):
+        return False
+    names = set(volume_set.names) - {emptied.name}
+    others = (draft.storage.data_of(emptied.node_id, name) for name in names)
+    return any(data.contents is Contents.FILLED and not data.is_unchanged for data in others)

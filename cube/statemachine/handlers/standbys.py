@@ -232,7 +232,7 @@ def start_over(draft: Draft, node_id: NodeId, name: str) -> None:
     _assign(draft, AssignStandby(id=id_, source=node_id, target=old.target, names=old.names))
 
 
-def keep_last_copies(draft: Draft, data: VolumeData) -> None:
+def keep_last_copies(draft: Draft, data: VolumeData, *, spares_standby: bool = False) -> None:
     """Store a volume's record, set its standby's copy aside, and begin a new series of backups.
 
     The volume may come to hold a new database, which must not displace the old one's copies.
@@ -240,7 +240,8 @@ def keep_last_copies(draft: Draft, data: VolumeData) -> None:
     if data.emptied_at_ms != draft.storage.data_of(data.node_id, data.name).emptied_at_ms:
         where = f"on {draft.base.name_of_node(data.node_id)}"
         announce(draft, "volume_left_empty", data.name, where)
-    set_copy_aside(draft, data.node_id, data.name)
+    if not spares_standby:
+        set_copy_aside(draft, data.node_id, data.name)
     if data.backup is not None:
         data = msgspec.structs.replace(data, series=f"{data.node_id}.{draft.index}", backup=None)
     put_data(draft, data)

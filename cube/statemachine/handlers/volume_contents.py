@@ -115,7 +115,8 @@ def _note_contents(draft: Draft, node_id: NodeId, seen: SeenVolume) -> None:
     is_back = before.missing_since_ms and not after.missing_since_ms
     is_emptied = after.emptied_at_ms != before.emptied_at_ms
     if is_back or after.may_be_empty != before.may_be_empty or is_emptied:
-        standbys.keep_last_copies(draft, after)
+        is_spool = not is_back and projects.is_spool(draft, after)
+        standbys.keep_last_copies(draft, after, spares_standby=is_spool)
         revive_slots(draft, set_or_alone(state, node_id, seen.name), StopReason.VOLUME_RESTORED)
     else:
         put_data(draft, after)

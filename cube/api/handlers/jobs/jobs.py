@@ -449,9 +449,12 @@ def _check_scale(state: ClusterState, name: str, body: ScaleBody) -> tuple[str, 
         )
     scaled = {body.group: msgspec.structs.replace(groups[body.group], count=body.count)}
     spec = msgspec.structs.replace(job.spec, groups=groups | scaled)
+    newest = job.versions[-1]
+    spec = replica_volumes.with_sharing(state, spec, newest.format, newest.checkout)
     return (
         *service_address.scaling_warnings(state, spec),
-        *replica_volumes.warnings(state, spec, job.spelling, job.versions[-1].checkout),
+        *project_plans.warnings(state, spec, job.spelling),
+        *replica_volumes.warnings(state, spec, job.spelling, newest.checkout),
     )
 
 

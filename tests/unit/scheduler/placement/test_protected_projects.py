@@ -17,7 +17,7 @@ from cube.model.volume_options import options_of_set
 from cube.model.volume_sets import sets_on
 from cube.scheduler import project_plans
 from tests.fakes.scheduler_cluster import Cluster
-from tests.support.volume_operations import assign_standby, complete, data_on
+from tests.support.volume_operations import assign_standby, complete, data_on, record_round
 from tests.unit.scheduler.test_scheduler_anonymous_volumes import write
 
 LINE = "x-cube: {max_loss: 1m}"
@@ -142,6 +142,39 @@ def test_image_volume_joins_the_set_once_it_is_written() -> None:
     assert hosts.protection() == {"cache-data files": "loses 60s"}
 
 
+def test_application_with_workers_is_no_quorum() -> None:
+    workers = "worker: {image: own, command: celery -A app, deploy: {replicas: 2}}"
+    hosts = Hosts(project("app: {image: own}", workers))
+    write(hosts, hosts.live("wiki", "app")[0])
+    assert hosts.protection() == {"app-data": "loses 60s"}
+    assert "does not cover app" in hosts.warnings(project("app: {image: own, scale: 2}", workers))
+
+
+@pytest.mark.parametrize("sidecars", [[], ["dump: {image: x, volumes: ['files:/f']}"]])
+def test_database_streams_once_no_sidecar_mounts_it(sidecars: list[str]) -> None:
+    hosts = Hosts(project(WEB, POSTGRES, "dump: {image: x, volumes: ['rows:/r', 'files:/f']}"))
+    hosts.deploy(project(WEB, POSTGRES, *sidecars))
+    assert hosts.protection() == STREAMED
+
+
+def test_volume_of_a_removed_replica_is_not_gathered() -> None:
+    hosts = Hosts(project(with_keys(WEB, "scale: 2"), line=""))
+    assert not project_plans.gathering_fix(hosts.state, project(WEB))
+
+
+def test_standby_is_set_aside_only_once_all_data_is_gone() -> None:
+    hosts = Hosts(project(WEB, SQL))
+    names = "wiki_files", "wiki_rows"
+    standby = assign_standby(hosts, hosts.host_of("web"), "c", *names)
+    record_round(hosts, standby.id)
+    for contents in Contents.FILLED, Contents.EMPTY:
+        for name in names:
+            assert hosts.state.storage.standby(standby.id)
+            seen = SeenVolume(name, name, contents, is_left_by_task=True)
+            hosts.do(ReportVolumes(standby.source, seen=(seen,)))
+    assert tuple(copy.name for copy in hosts.state.storage.set_aside) == names
+
+
 def test_replicas_without_data_stay_spread() -> None:
     hosts = Hosts(project(SQL, "web: {image: web, deploy: {replicas: 3}}"))
     assert len({task.node_id for task in hosts.live("wiki", "web").values()}) == 3
@@ -166,13 +199,13 @@ def test_later_service_that_does_not_fit_runs_elsewhere_with_a_warning() -> None
     assert not hosts.obstacle(spec)
     hosts.deploy(spec)
     assert hosts.protection() == {"files": "loses 60s", "rows": "loses 60s"}
-    assert "on several hosts" in hosts.warnings(spec)
+    assert "make room for sql, web" in project_plans.gathering_fix(hosts.state, spec)
 
 
 def test_line_can_be_added_after_one_move_and_removed_again() -> None:
     hosts = Hosts(project(WEB, SQL, line=""))
     [move] = project_plans.needed_moves(hosts.state, project(WEB, SQL))
-    complete(hosts, "move", move.source, move.target, move.volumes)
+    complete(hosts, "move", move.source, move.target, (move.reference,))
     hosts.deploy(project(WEB, SQL))
     assert hosts.protection() == JOINED
     hosts.deploy(project(WEB, SQL, line=""))
@@ -205,6 +238,7 @@ def test_unsuitable_server_joins_the_other_data_until_it_is_restarted(
     hosts.find_database("wiki_rows")
     for number in range(VERSIONS_MAX + 1):
         hosts.deploy(project(with_keys(WEB, f"command: v{number}"), POSTGRES))
+    hosts.do(c.RestartJob("wiki"))
     assert hosts.protection() == expected
     hosts.do(c.RestartJob("wiki", group="sql"))
     assert hosts.protection() == STREAMED
