@@ -306,12 +306,8 @@ def has_rounds(state: ClusterState, task: Task) -> bool:
 
 def _frozen_with(state: ClusterState, task: Task) -> set[str]:
     """Return the volumes of the task's sets."""
-    if (job := state.jobs.get(task.job_id)) is None:
-        return set()
-    by_use = _set_index(state.volumes, state.jobs).by_use(task.node_id)
-    uses: list[str | SlotKey] = [(job.volumes_id, task.group, task.slot), *mounted_by(state, task)]
-    sets = {found.names[0]: found for use in uses if (found := by_use.get(use))}
-    return {name for volume_set in sets.values() for name in volume_set.names}
+    sets = sets_of_task(state, task) if task.job_id in state.jobs else ()
+    return {name for volume_set in sets for name in volume_set.names}
 
 
 def have_stopped(state: ClusterState, volume_set: VolumeSet) -> bool:
