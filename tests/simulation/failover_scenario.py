@@ -45,6 +45,7 @@ POLL_S = 1.0
 FAILOVER_SLACK_S = 15.0
 # An automatic failover is required only if max_loss covers the interval, a round and an election.
 AMPLE_LOSS_MS = 30_000
+PROJECT_FAILOVER_S = 30
 
 
 class DatabaseOwner(Owner):
@@ -58,13 +59,13 @@ class DatabaseOwner(Owner):
         choose = self.rng.choice
         for spec in (
             self._with_standby("auto", [("data",)], AMPLE_LOSS_MS),
-            self._with_standby("ample", [("data",)], 2 * AMPLE_LOSS_MS),
+            self._project("ample", 2 * AMPLE_LOSS_MS),
             self._with_standby("pair", [("data", "log"), ("data",)], choose((15_000, 60_000))),
             self._with_standby("tight", [("data", "log")], choose((10_000, 20_000))),
             self._with_standby("asks", [("data",)], 0),
             self._with_standby("unleased", [("data",)], 0, is_leased=False),
         ):
-            is_leased = spec.groups["g"].is_leased
+            is_leased = spec.groups["g"].is_leased or bool(spec.max_loss_ms)
             promise = Promise(is_leased, await self._printed_bound_s(spec))
             self._oracle.promises |= dict.fromkeys(spec.volumes, promise)
             await self.submit(spec)
@@ -80,6 +81,13 @@ class DatabaseOwner(Owner):
         volumes = [[f"{name}-{one}" for one in names] for names in mounts]
         groups = {key: self._group(one, is_leased) for key, one in zip("gh", volumes, strict=False)}
         return job(name, groups, volumes=dict.fromkeys(volumes[0], options))
+
+    def _project(self, name: str, max_loss_ms: int) -> JobSpec:
+        """Return a job that gets its standby and its lease from its own `max_loss`."""
+        volume = f"{name}-data"
+        groups = {"g": self._group([volume], is_leased=False)}
+        options = {volume: VolumeOptions(standby_ms=STANDBY_MS)}
+        return job(name, groups, volumes=options, max_loss_ms=max_loss_ms)
 
     def _group(self, volumes: list[str], is_leased: bool) -> GroupSpec:
         lease = {
@@ -106,7 +114,7 @@ class DatabaseOwner(Owner):
             lambda agent: agent.served.ask("POST", "/v1/jobs/plan", render(spec), spec.name),
             REQUEST_TIMEOUT_S,
         )
-        found = re.search(r"loses at most (\w+) of writes", body.decode())
+        found = re.search(r"(\w+) (?:of writes|if it is cut off)", body.decode())
         return None if found is None else parse_duration_ms(found[1]) / 1000
 
     async def act(self) -> None:
@@ -183,7 +191,9 @@ async def _drill(
     for spec in owner.specs.values():
         volume, options = next(iter(spec.volumes.items()))
         leases_ms = [one.lost_after_ms + one.stop_timeout_ms for one in spec.groups.values()]
-        if oracle.homes[volume] == home and options.max_loss_ms >= AMPLE_LOSS_MS:
+        if oracle.homes[volume] == home and spec.max_loss_ms:
+            due_s[volume] = PROJECT_FAILOVER_S + FAILOVER_SLACK_S
+        elif oracle.homes[volume] == home and options.max_loss_ms >= AMPLE_LOSS_MS:
             due_s[volume] = max(options.failover_after_ms, *leases_ms) / 1000 + FAILOVER_SLACK_S
         elif oracle.homes[volume] == home:
             manual.append(volume)
