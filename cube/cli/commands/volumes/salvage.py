@@ -58,7 +58,8 @@ def volume_salvage(settings: Settings, name: str, dry_run: bool, yes: bool) -> N
         confirm(
             f"copy {plural(count, 'file')} into {name}{settings.at_cluster}", [_CAUTION], yes=yes
         )
-        for copy in [copy for copy, result in results.items() if result.count]:
+        # This also closes the copies without files, which could otherwise undo a later deletion.
+        for copy in results:
             results[copy] = request(copy, is_dry_run=False)
             note(
                 f"copied {plural(results[copy].count, 'file')} into {copy.volume}. when you no longer "
