@@ -21,7 +21,9 @@ from cube.model.volume_sets import VolumeSet, app_of, jobs_of_set, set_or_alone
 def project_records(state: ClusterState, project: str) -> list[Volume]:
     """Return the records of the volumes that a job owns, even if it has been removed."""
     job = state.job_named(project)
-    records = state.volumes.get(retired_id(project) if job is None else job.id, {})
+    records = state.volumes.get(retired_id(project) if job is None else job.id)
+    if not records:
+        return []
     return [records[key] for key in sorted(records) if _is_own(state, records[key])]
 
 

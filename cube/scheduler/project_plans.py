@@ -187,9 +187,10 @@ def _about_part(state: ClusterState, job: Job, part: Part, spelling: Spelling) -
         yield f"also copies {name}, because all volumes of {groups} are copied together"
     found = (job.databases[name].volume for name in declared.groups if name in job.databases)
     database = next(found, part.database)
-    why = database_problem(spec, declared, database, partial(written_name, spelling))
-    if database and why and not declared.requested:
+    problem = database_problem(spec, declared, database, partial(written_name, spelling))
+    if database and problem and not declared.requested:
+        why, remedy = problem
         yield (
             "PostgreSQL may lose commits like the project's other data, because a streaming standby "
-            f"{why[0]}; {why[1]}"
+            f"{why}; {remedy}"
         )

@@ -37,8 +37,9 @@ def joined_sets(state: ClusterState, job: Job) -> list[VolumeSet]:
     """
     groups = storing_groups(state, job)
     names = {name for group in groups for name in volumes_of(job.spec.groups[group])}
-    records = state.volumes.get(job.id) or state.volumes.get(retired_id(job.name), {})
-    own = (one for one in records.values() if is_joined_volume(job, one) and not one.is_dropped)
+    records = state.volumes.get(job.id) or state.volumes.get(retired_id(job.name))
+    recorded = records.values() if records else ()
+    own = (one for one in recorded if is_joined_volume(job, one) and not one.is_dropped)
     places = [(one.node_id, one.name) for one in own]
     if new := names - {name for _, name in places}:
         places += [(one.node_id, one.name) for one in unassigned_copies(state) if one.name in new]

@@ -99,7 +99,7 @@ def _assign(draft: Draft, body: AssignStandby) -> Outcome:
 def _extending(draft: Draft, standby: Standby) -> Standby:
     """Let a new standby continue one that has some of its volumes, so that these are not sent again."""
     storage = draft.storage
-    old = standby.copy and storage.standby_of(standby.source, standby.copy.names[0])
+    old = storage.standby_of(standby.source, standby.copy.names[0]) if standby.copy else None
     if old is None or old.stream or old.target != standby.target:
         return standby
     taken = {copy.copy_id for copy in storage.copies()} | {

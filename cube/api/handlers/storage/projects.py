@@ -127,7 +127,7 @@ async def plan_restore(
         raise Problem(
             "refused", detail, hint=f"{_command(choice, point)}    (if it is the right data)"
         )
-    warnings = []
+    warnings: list[str] = []
     if until_ms := _last_commit_ms(sources, choice, call.api.now_ms()):
         picks = {key: Pick(pick.snapshot, until_ms, until_ms) for key, pick in point.picks.items()}
         point = point._replace(at_ms=until_ms, earliest_ms=until_ms, picks=picks)

@@ -284,8 +284,8 @@ def volume_cancel(settings: Settings, name: str) -> None:
         hints = [f"cube volume cancel {volume}@{operation.source}" for operation in running]
         what = f"{len(running)} volumes named {volume} are being copied; choose one"
         raise CommandError(USAGE, what, hint="\n".join(hints))
-    for part in running:
-        operation = settings.client.cancel_volume_operation(part.id)
+    cancelled = [settings.client.cancel_volume_operation(part.id) for part in running]
+    operation = cancelled[-1]
     volumes = tuple(name for part in running for name in part.volumes)
     print_json_result(settings, operation)
     note(f"cancelled the {operation.kind} of {volumes_named(volumes)}. next: cube volume ls")
