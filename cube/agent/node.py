@@ -40,6 +40,7 @@ from cube.model.cluster import Node as ClusterNode
 from cube.model.commands import TaskReport
 from cube.model.errors import Unavailable
 from cube.model.ids import ClusterId, NodeId
+from cube.model.leases import projects_stopped_ms
 from cube.model.levels import usable
 from cube.model.lifecycle import GossipStatus
 from cube.ports.cluster import JoinRequest, MemberStats, MemberView
@@ -391,6 +392,7 @@ class Node:
             node_grace_ms=self._config.cluster.node_grace_ms,
             agent_grace_ms=self._config.cluster.agent_grace_ms,
             sign_of_life=lambda node_id: self.task_probes.signs.get(node_id),
+            project_lease_ms=lambda node_id: projects_stopped_ms(self._feed.state, node_id),
         )
 
     def _heartbeat_target(self) -> str | None:

@@ -44,11 +44,12 @@ async def announce_restart(cluster: Cluster, grace_ms: int) -> None:
 def back_within_ms(state: ClusterState, node_id: NodeId, grace_ms: int) -> int:
     """Return the restart grace period, capped at the shortest lease of any task on the node.
 
-    A task stops when its lease expires, so waiting longer would only delay its replacement.
+    A task stops when its lease expires, so waiting longer would only delay its replacement. A
+    project is worth the wait: it resumes with all of its data, whereas a failover loses writes.
     """
     leases = [
         wait_ms(state.jobs[task.job_id], task)
         for task in state.tasks_of_node(node_id)
-        if not task.ended
+        if not (task.ended or task.has_project_lease)
     ]
     return min([grace_ms, *[lease for lease in leases if lease is not None]])

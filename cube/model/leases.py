@@ -107,6 +107,13 @@ def wait_ms(job: Job, task: Task) -> int | None:
     )
 
 
+def projects_stopped_ms(state: ClusterState, node_id: NodeId) -> int | None:
+    """Return the silence after which a project's lease has stopped a task of the node, or None."""
+    tasks = (task for task in state.tasks_of_node(node_id) if task.live and task.has_project_lease)
+    waits_ms = (wait_ms(state.jobs[task.job_id], task) for task in tasks)
+    return min(filter(None, waits_ms), default=None)
+
+
 def stopped_within_ms(group: GroupSpec) -> int:
     """Return the time from a node's last contact until a leased task of this group has stopped."""
     lease_ms = group.lost_after_ms + group.stop_timeout_ms

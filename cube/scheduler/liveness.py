@@ -9,7 +9,8 @@ down quickly, because declaring a node down restarts its tasks elsewhere.
   Regardless of gossip, a node is also down after `HEARD_BY_GOSSIP_ONLY_MS` without a heartbeat
   (its disk may be full). If a down node still follows the log, it reports its running tasks and
   becomes suspect again. While its tasks answer (see `signs_of_life`), a node stays suspect, but for
-  no longer than agent_grace.
+  no longer than agent_grace. Neither wait outlasts a project's lease, because the project has then
+  stopped, and can fail over only once its node is down.
 - Ready: heartbeats arrive and gossip reports the node alive. Regardless of gossip, a node is also
   ready after GOSSIP_LAG_MS of uninterrupted heartbeats (a firewall may block UDP but not HTTP),
   unless gossip suspects it.
@@ -140,11 +141,13 @@ class Liveness:
         node_grace_ms: int = NODE_GRACE_MS,
         agent_grace_ms: int = AGENT_GRACE_MS,
         sign_of_life: Callable[[NodeId], SignOfLife | None] = lambda _node_id: None,
+        project_lease_ms: Callable[[NodeId], int | None] = lambda _node_id: None,
     ) -> None:
         self.stretch = 1  # the caller keeps this equal to `heartbeat_stretch`
         self._node_grace_ms = node_grace_ms
         self._agent_grace_ms = agent_grace_ms
         self._sign_of_life = sign_of_life
+        self._project_lease_ms = project_lease_ms
         self._heartbeat_ms = 1000
         self._since_ms = 0
         self._leader: NodeId | None = None
@@ -290,6 +293,9 @@ class Liveness:
             grace_ms -= min(ELECTION_MS, self._node_grace_ms // 10)
         sign = self._sign_of_life(node.id) if silent_ms < self._agent_grace_ms else None
         if silent_ms >= grace_ms and (sign is None or mono_ms - sign.at_ms >= self._grace_ms):
+            return NodeStatus.DOWN, NodeReason.SILENT
+        lease_ms = self._project_lease_ms(node.id)
+        if lease_ms is not None and silent_ms >= max(lease_ms, self._grace_ms):
             return NodeStatus.DOWN, NodeReason.SILENT
         # The probes end when gossip hears the agent again, which can precede its next heartbeat.
         is_back = (

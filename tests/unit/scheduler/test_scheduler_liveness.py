@@ -36,7 +36,10 @@ class World:
 
     def __init__(self, count: int, node_grace_ms: int = 5_000) -> None:
         self.signs: dict[NodeId, SignOfLife] = {}
-        self.liveness = Liveness(node_grace_ms, sign_of_life=self.signs.get)
+        self.leases_ms: dict[NodeId, int] = {}
+        self.liveness = Liveness(
+            node_grace_ms, sign_of_life=self.signs.get, project_lease_ms=self.leases_ms.get
+        )
         self.now_ms = 1_000_000
         self.liveness.leader_since(self.now_ms, LEADER)
         self.nodes = {}
@@ -89,6 +92,21 @@ class World:
         for _ in range(seconds):
             self.signs[NodeId(f"id-n{number}")] = SignOfLife(self.now_ms, is_complete)
             self.run(1_000)
+
+
+@pytest.mark.parametrize("gossip", [GossipStatus.DEAD, GossipStatus.ALIVE])
+@pytest.mark.parametrize(("lease_s", "down_s"), [(30, 30), (5, 10)])
+def test_live_host_without_heartbeats_is_down_once_its_project_has_stopped(
+    gossip: GossipStatus, lease_s: int, down_s: int
+) -> None:
+    world = World(3, NODE_GRACE_MS)
+    world.leases_ms[NodeId("id-n1")] = lease_s * 1000
+    world.run(10_000)
+    world.kill(1, gossip=gossip)
+    world.answer(1, down_s - 1)
+    assert world.status(1) is SUSPECT
+    world.answer(1, 1)
+    assert world.status(1) is DOWN
 
 
 def test_host_that_pauses_for_8_s_between_two_heartbeats_is_not_marked_down() -> None:

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from cube.cluster.planned_restart import back_within_ms
 from cube.compose.project import Composed, parse_compose
 from cube.compose.surroundings import ProjectInputs
 from cube.jobfile.read import parse_tree
@@ -18,7 +19,12 @@ from cube.model.errors import BadConfig
 from cube.model.failovers import SetLeases, leases_of_set
 from cube.model.ids import JobId, TaskId
 from cube.model.job import DockerOptions, DriverName, GroupSpec, JobSpec, MountSpec, MountType
-from cube.model.leases import leaderless_warning, needing_project_lease, project_loss_ms
+from cube.model.leases import (
+    leaderless_warning,
+    needing_project_lease,
+    project_loss_ms,
+    projects_stopped_ms,
+)
 from cube.model.outcome import Done, Rejected
 from cube.model.task import Task
 from cube.scheduler.failovers import next_step
@@ -96,6 +102,13 @@ def test_one_off_that_was_placed_on_a_dead_host_does_not_delay_the_failover() ->
         for silent_ms in (29_999, 30_000)
     ]
     assert [step is not None for step in steps] == [False, True]
+
+
+def test_lease_limits_the_wait_for_a_dead_agent_but_not_for_one_that_restarts() -> None:
+    cluster = StandbyCluster(wiki())
+    assert projects_stopped_ms(cluster.state, cluster.node("a")) == LEASE_MS
+    assert projects_stopped_ms(cluster.state, cluster.node("b")) is None
+    assert back_within_ms(cluster.state, cluster.node("a"), 60_000) == 60_000
 
 
 def test_outdated_reports_are_ignored() -> None:
