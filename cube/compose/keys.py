@@ -127,7 +127,9 @@ SERVICE = {
     "cpus": _honoured("resources.cpu_max; same as deploy.resources.limits.cpus"),
     "cpuset": _warned("containers are not pinned to CPUs; use cpus to limit CPU usage"),
     "credential_spec": _refused(_NO_WINDOWS),
-    "depends_on": _honoured("depends_on; applies to the first start and to updates"),
+    "depends_on": _honoured(
+        "depends_on; applies to the first start, updates and a project's failovers"
+    ),
     "deploy": _honoured("count, resources, restart, update and placement: see below"),
     "develop": _noted("is used only by docker compose watch"),
     "device_cgroup_rules": _honoured("docker.device_cgroup_rules"),

@@ -144,6 +144,7 @@ class TaskReason(enum.StrEnum):
     NO_LEASE = "no_lease"  # the task cannot start until a leader acknowledges its node
     # the task cannot start until the container whose network it shares is running
     NO_PARTNER = "no_partner"
+    NO_DEPENDENCY = "no_dependency"  # the task waits for a service in its `depends_on` to come back
     VOLUME_HELD = "volume_held"  # the task stays stopped while a move copies its volumes
     TIME_LIMIT = "time_limit"  # the task was stopped because it took longer than its group allows
     # the task is about to stop, but stays in service because no other task can take its requests

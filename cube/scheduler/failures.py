@@ -66,6 +66,7 @@ def is_failure(state: TaskState, reason: str) -> bool:
             | TaskReason.VANISHED
             | TaskReason.NO_LEASE
             | TaskReason.NO_PARTNER
+            | TaskReason.NO_DEPENDENCY
             | TaskReason.VOLUME_HELD
             | TaskReason.LAST_REPLICA
             | TaskReason.HANDOVER

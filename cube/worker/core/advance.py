@@ -12,7 +12,7 @@ import msgspec
 
 from cube.model.diagnostics.checks import target_of
 from cube.model.job import CheckType
-from cube.model.lifecycle import PARTNER_CHANGED, TaskState
+from cube.model.lifecycle import NO_FAILURES, PARTNER_CHANGED, TaskState
 from cube.model.reasons import TaskReason
 from cube.model.storage.volumes import volumes_of
 from cube.worker.core.endings import (
@@ -30,6 +30,7 @@ from cube.worker.core.holds import HOLD, hold_cause, is_on_hold
 from cube.worker.core.instructions import Cancel, Inspect, Kill, Prepare, Probe, Remove, Start, Stop
 from cube.worker.core.launch import LaunchRefused, build_launch
 from cube.worker.core.local_task import BEFORE_ENDING, Cause, LocalTask, Phase, first_health
+from cube.worker.core.projects import DEPENDENCY_POLL_MS, PATIENCE_MS
 from cube.worker.core.step import StepContext
 from cube.worker.core.time_limits import exceeded
 
@@ -142,11 +143,17 @@ def _run_phase(local: LocalTask, step: StepContext) -> bool:
             pass  # preparing may need the network, and its failure would count against the task
         case Phase.WAITING:
             local.prepared = None
+            local.preparing_ms = step.now_ms
             local.enter(Phase.PREPARING)
             _report_progress(local, TaskState.PREPARING)
             return True
         case Phase.PREPARING if local.prepared is not None:
             return on_prepared(local)
+        case Phase.STARTING if _awaits_dependency(local, step):
+            local.due_ms = step.now_ms + DEPENDENCY_POLL_MS
+            if local.view.reason not in NO_FAILURES:  # an interruption may not be reported yet
+                message = f"waiting for {local.awaited}, on which it depends"
+                local.set_status(reason=TaskReason.NO_DEPENDENCY, message=message)
         case Phase.PREPARING | Phase.STARTING:
             return _launch(local, step)
         case Phase.RUNNING if local.cause is not None:
@@ -182,6 +189,11 @@ def _run_phase(local: LocalTask, step: StepContext) -> bool:
 def _awaits_project_lease(local: LocalTask, step: StepContext) -> bool:
     is_restart = local.has_project_lease and local.attempt > 1
     return is_restart and not step.lease.may_start(local, step.now_ms)
+
+
+def _awaits_dependency(local: LocalTask, step: StepContext) -> bool:
+    waited_ms = step.now_ms - local.preparing_ms
+    return bool(local.awaited) and waited_ms < PATIENCE_MS[local.group.restart.policy]
 
 
 def _awaits_engine(local: LocalTask, step: StepContext) -> bool:

@@ -100,6 +100,8 @@ class LocalTask:
     is_updating: bool = False  # see AssignedTask.is_updating
     needs_project_lease: bool = False  # see Projects.leased
     has_project_lease: bool = False  # whether this worker enforces one; see Lease.follow
+    awaited: str = ""  # see projects.awaited_service
+    preparing_ms: int = 0  # when the attempt began to be prepared
     has_rounds: bool = False  # see AssignedTask.has_rounds
     has_served: bool = False  # whether an earlier attempt was seen to serve
     site_address: str = ""  # see AssignedTask.site_address

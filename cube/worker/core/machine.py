@@ -45,7 +45,7 @@ from cube.worker.core.launch import LocalNode
 from cube.worker.core.local_task import LocalTask, Phase
 from cube.worker.core.outages import Outage, review
 from cube.worker.core.partners import is_partner, partner_now
-from cube.worker.core.projects import Projects
+from cube.worker.core.projects import Projects, awaited_service
 from cube.worker.core.reports import ReportQueue
 from cube.worker.core.settings import WorkerSettings
 from cube.worker.core.step import StepContext
@@ -529,6 +529,7 @@ class Worker:
             # A restarted partner keeps its container, so only the driver can tell its networks apart.
             local.is_hinted |= local.may_run and local.partner not in ("", before)
         self._context.lease.follow(local, self._context.now_ms)
+        local.awaited = awaited_service(self._projects, local, self._tasks.values())
         advance(local, self._context)
         review(local, self._context)
         for follower in map(self._tasks.__getitem__, self._followers):

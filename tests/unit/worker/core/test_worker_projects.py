@@ -10,7 +10,7 @@ import pytest
 from cube.model.ids import TaskId
 from cube.model.job import RESTARTS_UNLIMITED, DriverName, RestartCondition, RestartPolicy
 from cube.model.launch import LeasedAttempt, RunState
-from cube.model.lifecycle import TaskState
+from cube.model.lifecycle import Health, TaskState
 from tests.fakes import worker_world
 from tests.fakes.driver import FakeDriver
 from tests.fakes.worker_world import NODE, World, in_world
@@ -165,5 +165,65 @@ def test_crashing_service_is_retried_when_the_data_comes_up_but_not_at_its_crash
         before = world.starts(web)
         await renew(world, 30)
         assert world.starts(web) == before
+
+    in_world(scenario)
+
+
+def submit_chain(world: World, policy: RestartCondition, entry: str = "db") -> None:
+    """Submit a database that is healthy once a test says so, and an `app` that needs `entry`."""
+    groups = {
+        "db": group(driver=DriverName.FAKE, mounts=volumes("data"), env={"FAKE_HEALTHCHECK": "1"}),
+        "migrate": group(driver=DriverName.FAKE, one_shot=True, depends_on=("db",)),
+        "app": group(
+            driver=DriverName.FAKE,
+            mounts=volumes("files"),
+            depends_on=(entry,),
+            restart=RestartPolicy(policy),
+        ),
+    }
+    world.states.submit(job("wiki", groups, max_loss_ms=60_000))
+
+
+@pytest.mark.parametrize("entry", ["db", "wiki/db", "migrate"])
+@pytest.mark.parametrize("verdict", [Health.HEALTHY, Health.UNHEALTHY])
+def test_new_task_waits_for_the_check_of_its_dependency(entry: str, verdict: Health) -> None:
+    async def scenario(world: World) -> None:
+        submit_chain(world, RestartCondition.NEVER, entry)
+        app = await start(world, "app")
+        db = await start(world)
+        assert world.task(app).message == "waiting for db, on which it depends"
+        world.host.set_health(NODE, db, verdict)
+        await renew(world, 1)
+        assert (is_running(world, app), world.task(app).message) == (True, "")
+
+    in_world(scenario)
+
+
+def test_project_resumes_in_order_although_the_state_is_out_of_date() -> None:
+    async def scenario(world: World) -> None:
+        submit_chain(world, RestartCondition.NEVER)
+        db = await start(world)
+        world.host.set_health(NODE, db, Health.HEALTHY)
+        app = await start(world, "app")
+        world.leader = False  # no report gets through
+        await world.pass_ms(3_600_000)
+        await renew(world, 5)
+        assert (is_running(world, db), is_running(world, app)) == (True, False)
+        world.host.set_health(NODE, db, Health.HEALTHY)
+        await renew(world, 1)
+        assert is_running(world, app)
+
+    in_world(scenario)
+
+
+@pytest.mark.parametrize(("policy", "wait_s"), [("always", 0), ("on-failure", 60), ("never", 600)])
+def test_task_starts_at_last_without_its_dependency(policy: str, wait_s: int) -> None:
+    async def scenario(world: World) -> None:
+        submit_chain(world, RestartCondition(policy))
+        app = await start(world, "app")
+        await renew(world, wait_s - 3)
+        assert is_running(world, app) == (not wait_s)
+        await renew(world, 3)
+        assert is_running(world, app)
 
     in_world(scenario)
