@@ -99,6 +99,7 @@ SINCE: dict[str, int] = {
     "Task.is_upgrade": 6,
     "TaskReport.cause": 6,
     "TaskReport.closed_port": 6,
+    "Volume.copied_from": 6,
     "Volume.is_dropped": 6,
     "Volume.unmounted_in": 6,
     "VolumeData.contents_at_ms": 6,

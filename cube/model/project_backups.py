@@ -9,10 +9,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from cube.model.cluster import ClusterState
+from cube.model.job import JobSpec
+from cube.model.lifecycle import TaskState
 from cube.model.projects import Exemption, parts_of
 from cube.model.security.apps import NameKind
 from cube.model.storage.operations import OperationKind, OperationStep, StartVolumeOperation
-from cube.model.storage.volumes import Volume, retired_id
+from cube.model.storage.volumes import Volume, retired_id, written_by
 from cube.model.volume_claims import records_named
 from cube.model.volume_options import archives_wal, options_of_set
 from cube.model.volume_sets import VolumeSet, app_of, jobs_of_set, set_or_alone
@@ -51,6 +53,34 @@ def is_project(state: ClusterState, name: str) -> bool:
         data.name == name and data.must_exist for data in state.storage.data.values()
     )
     return not is_volume and bool(project_records(state, name))
+
+
+def written_originals(state: ClusterState, spec: JobSpec) -> list[Volume]:
+    """Return the volumes to which a project's copy would write, although they are the original's."""
+    job = state.job_named(spec.name)
+    originals = {
+        project
+        for job_id in (retired_id(spec.name), *([job.id] if job else []))
+        for record in state.volumes.get(job_id, {}).values()
+        for project in record.copied_from
+    }
+    return [
+        record
+        for project in sorted(originals - {spec.name})
+        for record in project_records(state, project)
+        if any(record.name in written_by(group) for group in spec.groups.values())
+    ]
+
+
+def migrations_since(state: ClusterState, project: str, at_ms: int) -> set[str]:
+    """Return the one-shot groups whose work is missing from the project's data of that time."""
+    if (job := state.job_named(project)) is None:
+        return set()
+    return {name for name, group in job.spec.groups.items() if group.one_shot} & {
+        task.group
+        for task in state.tasks_of_job(job.id)
+        if task.state is TaskState.COMPLETED and task.finished_at_ms > at_ms
+    }
 
 
 def is_replayable(state: ClusterState, volume_set: VolumeSet) -> bool:

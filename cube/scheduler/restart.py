@@ -124,7 +124,7 @@ def has_run_once(job: Job, tasks: Iterable[Task], version: int = 0) -> bool:
     """
     completed = [task for task in tasks if completed_by_itself(task)]
     last = max(completed, key=lambda task: (task.fence, task.created_at_ms), default=None)
-    if last is None:
+    if last is None or last.stop_reason is StopReason.VOLUME_RESTORED:
         return False
     version = version or job.version
     if up_to_date(job, last, version):

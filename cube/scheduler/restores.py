@@ -33,7 +33,11 @@ def wait_for_restore(draft: WorkDraft, by_group: Mapping[str, Sequence[Task]]) -
         last = max(by_group.get(request.group, ()), key=lambda task: task.fence, default=None)
         if not awaited and last is not None and last.stop_reason is StopReason.VOLUME_RESTORED:
             unmet = dependencies.unmet(draft.state, draft.job, request.spec)
-            awaited = [f"{name}: {problem}" for name, problem in unmet if name in groups]
+            awaited = [
+                f"{name}: {problem}"
+                for name, problem in unmet
+                if name in groups or request.spec.one_shot
+            ]
         if awaited:
             cause = WaitCause.DEPENDS_ON
             draft.waiting.append(Waiting(request.group, request.slots, cause, 0, awaited[0]))

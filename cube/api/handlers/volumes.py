@@ -152,6 +152,7 @@ def _view(
         missing=bool(data.missing_since_ms),
         unchanged=data.is_unchanged,
         wal_archived=is_wal_archived(state, data),
+        copied_from=volume.copied_from,
     )
 
 

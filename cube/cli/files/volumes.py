@@ -30,9 +30,8 @@ Copies = dict[str, PendingValue]
 
 def volume_names(client: Client, job: str) -> set[str]:
     """Return the names of the job's volumes and of any unclaimed volumes on the nodes' disks."""
-    names = {volume.name for volume in client.volumes() if volume.job == job} | _retired_names(
-        client, job
-    )
+    names = {volume.name for volume in client.volumes() if volume.job == job}
+    names.update(_retired_volumes(client, job))
     # No volume records are kept for task groups that run on every node.
     with contextlib.suppress(ApiProblem):
         groups = client.job(job).spec.get("groups")
@@ -61,7 +60,10 @@ def with_volumes(client: Client, inputs: ProjectInputs) -> ProjectInputs:
         for name in {name for name, engine_name in names if name != engine_name}:
             job = name.partition(".")[0]
             is_ours = any(name == path_name(job, path) for path in inputs.mounted)
-            if is_ours and not _has_got_files(client, job, name):
+            jobs = {job}.union(*(record.copied_from for record in records if record.name == name))
+            if is_ours and not any(
+                _has_got_files(client, owner, owner + name.removeprefix(job)) for owner in jobs
+            ):
                 imported.add(name)
     volumes = frozenset(name for name, _ in names)
     return replace(inputs, volumes=volumes, imported=frozenset(imported))
@@ -79,8 +81,10 @@ def _has_got_files(client: Client, job: str, volume: str) -> bool:
     return bool(client.registry().digest_at(repository_of(job), volume[:TAG_CHARS_MAX]))
 
 
-def _retired_names(client: Client, job: str) -> set[str]:
-    return {item.name for item in client.volumes(retired=True) if item.job == job}
+def _retired_volumes(client: Client, job: str) -> dict[str, bool]:
+    """Map each volume that awaits the job to whether it is a copy of another project's."""
+    items = client.volumes(retired=True)
+    return {item.name: bool(item.copied_from) for item in items if item.job == job}
 
 
 def copy_conflicts(
@@ -100,7 +104,7 @@ def copy_conflicts(
     if not wanted and not bundled:
         return []
     tasks = [task for task in (client.tasks(old.name) if old else ()) if task.state == "running"]
-    retired = _retired_names(client, new.name)
+    retired = _retired_volumes(client, new.name)
     conflicts: list[str] = []
     for volume in (*wanted, *bundled):
         mounts = {
@@ -112,6 +116,8 @@ def copy_conflicts(
         readers = {task.node_id: task for task in tasks if task.group in mounts}
         files = wanted.get(volume, {})
         bundle = bundled.get(volume)
+        if bundle and retired.get(volume) and not _has_got_files(client, new.name, volume):
+            continue  # the original project still has whatever this would replace
         try:
             for task in readers.values():
                 conflicts += _conflicts_in(client, task, mounts[task.group], files, bundle)

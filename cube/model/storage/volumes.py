@@ -46,6 +46,7 @@ class Volume(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     target: str = ""
     unmounted_in: int = 0
     is_dropped: bool = False
+    copied_from: tuple[str, ...] = ()  # the first and the last project from which it was restored
 
     @property
     def is_retired(self) -> bool:

@@ -150,7 +150,8 @@ class VolumeView(msgspec.Struct, frozen=True, kw_only=True):
     failover that has not been acknowledged. `target` is the path of an anonymous volume, and
     `missing` is true if the data has vanished from the node. An `unchanged` volume holds only the
     project's files, which any node can get again. `wal_archived` is true if a restore would also
-    recover the commits since `backup`, except for about the last minute's.
+    recover the commits since `backup`, except for about the last minute's. `copied_from` names the
+    originals of a project that was restored under a new name.
     """
 
     name: str
@@ -174,6 +175,7 @@ class VolumeView(msgspec.Struct, frozen=True, kw_only=True):
     missing: bool = False
     unchanged: bool = False
     wal_archived: bool = False
+    copied_from: tuple[str, ...] = ()
 
     @property
     def is_standby_newest(self) -> bool:

@@ -19,6 +19,7 @@ from cube.statemachine.handlers import (
     major_upgrades,
     network,
     one_offs,
+    project_operations,
     removals,
     runs,
     sites,
@@ -44,6 +45,7 @@ def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
         or network.refusal(draft, body.spec, spelling)
         or sites.refusal(draft, body.spec, spelling)
         or standby_options.job_refusal(draft, job, body.spec, spelling)
+        or project_operations.job_refusal(draft.base, body.spec)
     )
     if refusal is not None:
         return refusal

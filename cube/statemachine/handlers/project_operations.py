@@ -7,9 +7,10 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from cube.model.cluster import ClusterState
+from cube.model.job import JobSpec
 from cube.model.lifecycle import Desired
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
-from cube.model.project_backups import project_records
+from cube.model.project_backups import migrations_since, project_records, written_originals
 from cube.model.reasons import StopReason
 from cube.model.security.apps import NameKind, owner_of
 from cube.model.storage.operations import (
@@ -23,6 +24,7 @@ from cube.model.storage.operations import (
     VolumeData,
     VolumeFailure,
     VolumeOperation,
+    copied_name,
     written_names,
 )
 from cube.model.storage.volumes import Volume, retired_id
@@ -63,6 +65,21 @@ def refusal(state: ClusterState, body: StartProjectOperation) -> Rejected | None
         if rejection := volume_operations.refusal(state, request):
             return rejection
     return None
+
+
+def job_refusal(state: ClusterState, spec: JobSpec) -> Rejected | None:
+    """Reject a project's copy if its file gives a volume of the original a fixed name."""
+    if not (records := written_originals(state, spec)):
+        return None
+    changes = {
+        f"from {record.name} to {copied_name(record.name, record.job, spec.name)}"
+        for record in records
+    }
+    return Rejected(
+        RejectReason.REFUSED,
+        f"{spec.name} is a copy of {records[0].job}, but would write to the original's data; in "
+        f"the file for {spec.name}, change the volume's name {' and '.join(sorted(changes))}",
+    )
 
 
 def _copy_obstacle(state: ClusterState, request: StartVolumeOperation) -> str:
@@ -119,7 +136,8 @@ def _finish(draft: Draft, parts: Sequence[VolumeOperation]) -> None:
     else:
         for part in parts:
             _switch(draft, part)
-        _stop_services(draft, parts[0].request.project)
+        at_ms = min(_data_time_ms(draft.base, part) for part in parts)
+        _restart(draft, parts[0].request.project, at_ms)
         volumes.prune_copies(draft)
     for part in parts:
         volume_operations.set_step(draft, part, OperationStep.DONE)
@@ -135,12 +153,24 @@ def _switch(draft: Draft, part: VolumeOperation) -> None:
             put_data(draft, replace(data, must_exist=False, backup=None))
 
 
-def _stop_services(draft: Draft, project: str) -> None:
-    """Replace the tasks without volumes too, because their caches and queues describe other data."""
+def _data_time_ms(state: ClusterState, part: VolumeOperation) -> int:
+    """Return the time to which the part takes its volumes back, or 0 if they start empty."""
+    request = part.request
+    for copy in state.storage.set_aside_with(request.target, request.set_aside).values():
+        return copy.at_ms
+    return request.until_ms or (part.backup.at_ms if part.backup else 0)
+
+
+def _restart(draft: Draft, project: str, at_ms: int) -> None:
+    """Replace all tasks, whose caches describe other data, and repeat the migrations since then."""
     job = draft.job_named(project)
+    migrations = migrations_since(draft.base, project, at_ms)
+    reason = StopReason.VOLUME_RESTORED
     for task in () if job is None else draft.tasks_of_job(job.id):
         if not task.ended:
-            set_desired(draft, task, Desired.STOP, StopReason.VOLUME_RESTORED)
+            set_desired(draft, task, Desired.STOP, reason)
+        elif task.group in migrations and task.desired is not Desired.REMOVE:
+            draft.put_task(replace(task, desired=Desired.STOP, desired_reason=reason), "desired")
 
 
 def _hand_over(draft: Draft, request: StartVolumeOperation) -> None:
@@ -164,5 +194,6 @@ def _hand_over(draft: Draft, request: StartVolumeOperation) -> None:
                 slot=record.slot,
                 created_at_ms=draft.now_ms,
                 target=record.target,
+                copied_from=(*record.copied_from[:1], request.project),
             )
         )

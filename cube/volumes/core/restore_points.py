@@ -66,7 +66,7 @@ def sources_of(
     job = state.job_named(project)
     groups = {record.name: record.group for record in project_records(state, project)}
     for volume_set in project_sets(state, project):
-        is_database = archives_wal(state, volume_set)
+        may_have_wal = len(volume_set.names) == 1 and (not job or has_options(state, volume_set))
         for name in volume_set.named_volumes:
             data = state.storage.data_of(volume_set.node_id, name)
             found = [snapshot for snapshot in snapshots if name in snapshot.series]
@@ -75,6 +75,9 @@ def sources_of(
                 # The earlier ones are from before the volume was emptied or recreated.
                 own = found[: found.index(own[0])] + own if own else found
             joined = job is not None and is_joined(job, groups.get(name, ""))
+            # The archive outlives the job, and the option that turned it on.
+            has_wal = may_have_wal and bool(own and own[-1].wal.last_ms)
+            is_database = has_wal or archives_wal(state, volume_set)
             yield Source(data, volume_set, own, name in groups, joined, is_database)
 
 

@@ -11,11 +11,23 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
+from cube.api.security.auth import Access
 from cube.model import commands as c
-from cube.model.job import DriverName, JobSpec, VolumeOptions
+from cube.model.ids import JobId
+from cube.model.job import (
+    DriverName,
+    JobSpec,
+    MountSpec,
+    MountType,
+    RestartCondition,
+    RestartPolicy,
+    VolumeOptions,
+)
+from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done, Rejected
 from cube.model.project_backups import are_all_copied, may_copy
 from cube.model.security.apps import AppAction, ChangeApp
+from cube.model.security.trust import TokenRole, secret_hash
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
     BackupRecord,
@@ -44,10 +56,12 @@ from tests.support.command_line import cube
 from tests.support.postgres import POSTGRES
 from tests.support.volume_operations import advance, assign_standby, data_on, start, volumes
 from tests.support.waiting import until
+from tests.unit.api.security.test_api_auth import SECRET, bearer
 from tests.unit.postgres.test_wal_archive import DAY_S, base, piece
 
 DB = "shop_db"
 FILES = "shop.files"
+NEVER = RestartPolicy(policy=RestartCondition.NEVER)
 FULL = VolumeFailure(FailureCode.NO_SPACE)
 
 
@@ -69,8 +83,13 @@ class Shop(Cluster):
     def __init__(self, spec: JobSpec | None = None) -> None:
         super().__init__("a", "b", "c")
         self.do(c.ChangeSettings(volumes=VolumeSettings(repository="/backups")))
+        self.do(ChangeApp("shop", AppAction.GRANT, ("registry=local",)))
+        self.down("b")
+        self.down("c")
         self.submit(spec or shop())
         self.roll()
+        self.down("b", NodeStatus.READY)
+        self.down("c", NodeStatus.READY)
         assign_standby(self, "a", "b", DB)
         self.origin_ms = self.now_ms
         self.backups = [self.backup("d", DB, 10, 50), self.backup("f", FILES, 20)]
@@ -180,15 +199,62 @@ async def test_project_with_only_a_database_gets_its_last_commit() -> None:
     assert cluster.parts()[DB].until_ms == cluster.origin_ms + 49_999
 
 
-@pytest.mark.parametrize("body", [c.StopJob("shop"), c.DeleteJob("shop")])
-async def test_stopped_or_removed_project_is_restored_and_stays_down(body: c.Body) -> None:
+@pytest.mark.parametrize(("body", "wal_s"), [(c.StopJob("shop"), 50), (c.DeleteJob("shop"), 0)])
+async def test_stopped_or_removed_project_is_restored_and_stays_down(
+    body: c.Body, wal_s: int
+) -> None:
     cluster = Shop()
+    cluster.backups[0] = cluster.backup("d", DB, 10, wal_s)
     cluster.do(body)
     cluster.roll()
     await cluster.begin("restore shop -y")
     cluster.finish()
     cluster.roll()
     assert not {DB, FILES} & set(cluster.copies()) and not cluster.groups()
+
+
+async def test_wal_of_a_removed_project_is_replayed_once_it_is_deployed_in_any_form() -> None:
+    cluster = Shop()
+    cluster.do(c.DeleteJob("shop"))
+    cluster.roll()
+    for line in "restore shop -y", "restore shop --as test -y":
+        assert "try: cube run compose.yaml --project shop" in await cluster.begin(line)
+        assert not cluster.parts()
+    cluster.submit(replace(shop(), volumes={}, max_loss_ms=0))
+    await cluster.begin("restore shop -y")
+    assert cluster.parts()[DB].until_ms == cluster.origin_ms + 20_000
+
+
+@pytest.mark.parametrize("is_in_backup", [False, True])
+async def test_migration_runs_again_before_its_service_unless_the_backup_has_it(
+    is_in_backup: bool,
+) -> None:
+    def migrate() -> None:
+        cluster.settle()
+        task = cluster.live("shop", "migrate")[0]
+        cluster.report(task.id, "completed", exit_code=0, released=True)
+
+    cluster = Shop()
+    groups = dict(shop().groups)
+    groups["migrate"] = replace(groups["cache"], one_shot=True, depends_on=("db",), restart=NEVER)
+    groups["web"] = replace(groups["web"], depends_on=("migrate",))
+    cluster.submit(replace(shop(), groups=groups))
+    migrate()
+    cluster.roll()
+    cluster.now_ms += 1000
+    if is_in_backup:
+        cluster.origin_ms = cluster.now_ms
+        cluster.backups = [cluster.backup("d", DB, 10, 50), cluster.backup("f", FILES, 20)]
+    assert ("will run again" not in await cluster.begin("restore shop -y")) == is_in_backup
+    for name, part in cluster.parts().items():
+        record = BackupRecord(snapshot="abc", at_ms=cluster.backups[name == FILES].at_ms)
+        cluster.do(AdvanceVolumeOperation(part.id, OperationStep.DONE, backup=record))
+    if not is_in_backup:
+        cluster.settle()
+        assert cluster.groups() == {"db", "cache", "migrate"}
+        migrate()
+    cluster.settle()
+    assert cluster.groups() == {"db", "cache", "web"}
 
 
 async def test_later_volume_keeps_its_data_unless_its_node_is_lost() -> None:
@@ -226,6 +292,49 @@ async def test_copy_leaves_the_original_alone_and_is_inherited_by_the_new_projec
     cluster.roll()
     assert {cluster.live("test", name)[0].node_id for name in ("db", "web")} == {"id-c"}
     assert data_on(cluster, "c", "test.files").must_exist
+
+
+@pytest.mark.parametrize(("fixed", "copy"), [("shop_x", "test_x"), ("media", "test_media")])
+async def test_copy_never_writes_to_a_volume_with_a_fixed_name(fixed: str, copy: str) -> None:
+    cluster = Shop(shop(fixed))
+    cluster.backups.append(cluster.backup("e", fixed, 20))
+    await cluster.begin("restore shop --as test -y")
+    cluster.finish()
+    for _ in range(2):
+        outcome = cluster.do(c.SubmitJob(shop(fixed, name="test"), JobId("other")))
+        assert isinstance(outcome, Rejected) and f"from {fixed} to {copy}" in outcome.message
+        cluster.submit(shop(copy, name="test"))
+    assert data_on(cluster, "a", copy).must_exist
+
+
+async def test_copy_warns_of_a_host_directory_that_it_would_share() -> None:
+    groups = dict(shop().groups)
+    groups["cache"] = replace(groups["cache"], mounts=(MountSpec(MountType.BIND, "/x", "/srv"),))
+    cluster = Shop(replace(shop(), groups=groups, max_loss_ms=0))
+    assert "/srv is not copied" in await cluster.begin("restore shop --as test")
+    assert not cluster.parts()
+
+
+async def test_app_token_backs_up_only_its_own_project_and_restores_none() -> None:
+    cluster = Shop()
+    for id_, app in ("0000000a", "shop"), ("0000000b", "blog"):
+        cluster.do(c.CreateToken(id_, secret_hash(SECRET), TokenRole.DEPLOYER, app=app))
+    cluster.do(ChangeApp("shop", AppAction.ASSIGN, ("job=shop",)))
+    own = bearer("0000000a")
+    other = bearer("0000000b")
+    async with served(cluster, "b", access=Access(tokens=True)) as api:
+        later = cluster.backup("c", DB, 60, 90), cluster.backup("e", FILES, 70)
+        owned = [replace(backup, apps=dict.fromkeys(backup.series, "shop")) for backup in later]
+        api.shared.volumes = FakeLocalVolumes(backups=cluster.backups + owned)
+        await api.problem("POST", "/v1/volumes/shop/backup", 404, headers=other)
+        await api.problem("GET", "/v1/volumes/shop/history", 404, headers=other)
+        await api.problem("POST", "/v1/volumes/shop/restore", 403, headers=own, json={})
+        async with api.client.post("/v1/volumes/shop/backup", headers=own) as response:
+            for id_ in (await response.json())["parts"]:
+                await api.get(f"/v1/volume-operations/{id_}", 200, **own)
+        history: Any = await api.get("/v1/volumes/shop/history", 200, **own)
+    assert set(cluster.parts()) == {DB, FILES}
+    assert [backup["snapshot"] for backup in history["backups"]] == ["e" * 64]
 
 
 async def test_copy_fails_if_its_project_is_deployed_meanwhile() -> None:

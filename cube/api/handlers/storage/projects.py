@@ -21,18 +21,19 @@ from cube.model.cluster import ClusterState, Node
 from cube.model.diagnostics.volume_failures import describe_failure
 from cube.model.errors import VolumeFailed
 from cube.model.failovers import is_gone, is_stranded
-from cube.model.project_backups import project_records, project_sets
+from cube.model.project_backups import migrations_since, project_records, project_sets
 from cube.model.resources import NOTHING
 from cube.model.security.apps import NameKind, owner_of
 from cube.model.storage.operations import (
     OperationKind,
     StartProjectOperation,
     StartVolumeOperation,
-    copied_name,
 )
+from cube.model.storage.volumes import written_by
 from cube.model.units import format_time
 from cube.model.views.volumes import BackupView, RestorePlan, VolumeHistory
 from cube.model.volume_claims import all_volumes, node_name
+from cube.model.volume_options import archives_wal
 from cube.model.volume_sets import VolumeSet, set_or_alone
 from cube.scheduler.move_targets import best_target, move_obstacles, needed_by
 from cube.statemachine.handlers.project_operations import refusal
@@ -131,7 +132,7 @@ async def plan_restore(
     if until_ms := _last_commit_ms(sources, choice, call.api.now_ms()):
         picks = {key: Pick(pick.snapshot, until_ms, until_ms) for key, pick in point.picks.items()}
         point = point._replace(at_ms=until_ms, earliest_ms=until_ms, picks=picks)
-        if choice.is_default and not choice.as_name:
+        if choice.is_default and not choice.as_name and archives_wal(state, sources[0].volume_set):
             warnings += plans.wal_warnings(
                 state, sources[0].volume_set, sources[0].snapshots[-1].wal
             )
@@ -141,11 +142,19 @@ async def plan_restore(
             + _command(choice, points[-1])
         )
     parts = _parts(state, id_, sources, point, choice)
+    if state.job_named(project) is None and any(part.until_ms for part in parts):
+        detail = f"{project} has been removed, and Cube needs its image to recover the database"
+        hint = f"cube run compose.yaml --project {project} --detach    (then restore it)"
+        raise Problem("refused", detail, hint=hint)
     command = checked(state, project, parts)
     warnings += _data_warnings(state, sources, point, choice)
-    warnings += _copy_warnings(state, choice) if choice.as_name else left_out(state, project, parts)
-    for part in () if choice.as_name else parts:
-        warnings += _part_warnings(state, part, point)
+    if choice.as_name:
+        warnings += _copy_warnings(state, choice)
+    else:
+        warnings += side_effects(state, project, parts, point.earliest_ms)
+        warnings += _newer_commits(state, sources, point)
+        for part in parts:
+            warnings += _part_warnings(state, part, point)
     return command, RestorePlan(
         project=project,
         volumes=tuple(name for part in parts for name in part.names),
@@ -185,7 +194,9 @@ def _candidates(
     if not (points := restore_points(state, sources)):
         lacking = next((source.data.name for source in sources if not source.snapshots), "")
         detail = f"project {project} has no complete backup{lacking and f'; {lacking} has none'}"
-        raise Problem("not_found", detail, hint=f"cube volume backup {project}")
+        saved = {source.volume_set: source.data.name for source in sources if source.snapshots}
+        hint = "\n".join(f"cube volume restore {name}" for name in saved.values())
+        raise Problem("not_found", detail, hint=hint or f"cube volume backup {project}")
     if prefix := choice.snapshot:
         found = [point for point in points if point.id.startswith(prefix)] or [
             point
@@ -277,8 +288,10 @@ def restarted_tasks(state: ClusterState, project: str) -> tuple[str, ...]:
     return plans.service_tasks(state, replace(sets[0], slots=tuple(slots)))
 
 
-def left_out(state: ClusterState, project: str, parts: Sequence[StartVolumeOperation]) -> list[str]:
-    """Return a warning if the project has data that the parts do not replace."""
+def side_effects(
+    state: ClusterState, project: str, parts: Sequence[StartVolumeOperation], at_ms: int
+) -> Iterator[str]:
+    """Yield warnings about the data that does not go back to `at_ms`, and about migrations."""
     included = {(part.source, name) for part in parts for name in part.names}
     records = all_volumes(state, retired=state.job_named(project) is None)
     names = {
@@ -286,7 +299,13 @@ def left_out(state: ClusterState, project: str, parts: Sequence[StartVolumeOpera
         for record in records
         if record.job == project and (record.node_id, record.name) not in included
     }
-    return [f"{name} is not included, and stays as it is now" for name in sorted(names)]
+    for name in sorted(names):
+        yield f"{name} is not included, and stays as it is now"
+    for name in sorted(migrations_since(state, project, at_ms)):
+        yield (
+            f"{project}/{name} has run since then, and will run again; if you want to undo its "
+            "changes, deploy the earlier version first"
+        )
 
 
 def _data_warnings(
@@ -304,15 +323,22 @@ def _data_warnings(
                 f"the volumes are not from one instant, and may disagree: {name} was copied "
                 f"earlier, at {format_time(pick.at_ms)}"
             )
-        if pick.snapshot.wal.last_ms and state.job_named(choice.reference) is None:
-            yield f"to replay the WAL of {name}, Cube needs its image; deploy the project first"
-        last_ms = max(snapshot.wal.last_ms for snapshot in source.snapshots)
-        is_lost = is_stranded(state, source.volume_set) and not choice.as_name
-        if is_lost and 0 < pick.until_ms < last_ms:
+
+
+def _newer_commits(state: ClusterState, sources: Sequence[Source], point: Point) -> Iterator[str]:
+    """Yield how to keep the commits that a restore after the loss of a host gives up."""
+    if not any(is_stranded(state, source.volume_set) for source in sources):
+        return
+    for source in sources:
+        name = source.data.name
+        pick = point.picks.get(source.key)
+        last_ms = max((snapshot.wal.last_ms for snapshot in source.snapshots), default=0)
+        if pick and source.is_database and (pick.until_ms or pick.at_ms) < last_ms:
+            is_lost = is_stranded(state, source.volume_set)
+            command = f"restore {name} --at {rfc3339(last_ms)}" if is_lost else f"undo {name}"
             yield (
-                f"{name} has commits up to {format_time(last_ms)}, but their files are not in this "
-                f"backup; to get them anyway, run this afterwards: cube volume restore {name} "
-                f"--at {rfc3339(last_ms)}"
+                f"{name} goes back to the time of the files, although it has later commits; to get "
+                f"those without their files, run this afterwards: cube volume {command}"
             )
 
 
@@ -337,10 +363,7 @@ def _copy_warnings(state: ClusterState, choice: RestoreChoice) -> Iterator[str]:
     if app not in ("", owner_of(state.apps, NameKind.JOB.of(project))):
         yield f"{other} belongs to application {app}, which will be able to read the data"
     job = state.job_named(project)
-    has_fixed_names = job is not None and job.versions[-1].format != "compose"
-    for record in project_records(state, project):
-        if not record.target and (record.is_external or has_fixed_names):
-            yield (
-                f"the file gives volume {record.name} a fixed name, so {other} would use the "
-                f"original; change it to {copied_name(record.name, project, other)} for {other}"
-            )
+    for group in job.spec.groups.values() if job else ():
+        for path in written_by(group):
+            if "/" in path:
+                yield f"{path} is not copied; give {other} another path, or both will write to it"

@@ -76,7 +76,8 @@ def _last_restored(state: ClusterState, project: str) -> list[SetAsideCopy]:
 def _plan_project(state: ClusterState, id_: str, project: str) -> tuple[Start, ReplacePlan]:
     parts: list[StartVolumeOperation] = []
     lines: list[str] = []
-    for copy in _last_restored(state, project):
+    copies = _last_restored(state, project)
+    for copy in copies:
         if copy.job_id:
             detail = f"the previous data of {copy.name} needs another major version of PostgreSQL"
             raise Problem("refused", detail, hint=f"cube volume undo {copy.name}")
@@ -88,7 +89,8 @@ def _plan_project(state: ClusterState, id_: str, project: str) -> tuple[Start, R
         detail = "there is no set-aside data left from a restore"
         hint = f"cube volume history {project}    (to undo anything else, name its volume)"
         raise Problem("refused", detail, hint=hint)
-    lines += [f"warning: {warning}" for warning in projects.left_out(state, project, parts)]
+    warnings = projects.side_effects(state, project, parts, copies[0].at_ms)
+    lines += [f"warning: {warning}" for warning in warnings]
     if tasks := projects.restarted_tasks(state, project):
         lines.append(f"all services of {project} will restart")
     return projects.checked(state, project, parts), ReplacePlan(

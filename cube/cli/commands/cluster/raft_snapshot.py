@@ -267,8 +267,6 @@ def restore(
     if steps:
         note("tasks with volumes are waiting for their data; join the other hosts, and then run:")
         note("\n".join(f"  {clean(step)}" for step in steps))
-        for line in restore_repository.newer_commits(saved.state):
-            note(clean(line))
     if provider := clean(saved.state.settings.ingress.dns.provider):
         note("the DNS provider is disabled so that a test restore does not change any records")
         note(f"if this is not a test, enable it: cube cluster settings dns_provider={provider}")

@@ -178,19 +178,3 @@ def _whole_projects(state: ClusterState) -> list[str]:
         if state.level >= PROJECT_BACKUPS_LEVEL and is_project(state, name)
         if len({record.name for record in project_records(state, name)}) > 1
     ]
-
-
-def newer_commits(state: ClusterState) -> Iterator[str]:
-    """Say what each project's restore gives up, so that its rows and files agree."""
-    from cube.model.project_backups import project_sets
-    from cube.model.volume_options import archives_wal
-
-    for project in _whole_projects(state):
-        sets = project_sets(state, project)
-        databases = [found.names[0] for found in sets if archives_wal(state, found)]
-        for name in databases if len(databases) < len(sets) else ():
-            yield (
-                f"{project} goes back to the last backup of its files, and loses the commits since "
-                f"then; to get those too, without their files, run this afterwards: "
-                f"cube volume restore {name}"
-            )
