@@ -33,6 +33,7 @@ from cube.model.storage.volumes import (
     volumes_of,
 )
 from cube.model.unchanged_files import is_loose
+from cube.model.volume_claims import records_named
 from cube.model.volume_sets import VolumeSet, set_or_alone, tasks_of_set
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
@@ -158,8 +159,9 @@ def _inherit(draft: Draft, job: Job) -> None:
     }
     if not mounted:
         return
+    if draft.level >= DROPS_LEVEL:
+        _leave_stranded_files(draft, job, mounted)
     own, retired = draft.volumes_under(job.id), draft.volumes_under(retired_id(job.name))
-    retired = [record for record in retired if not _is_left_behind(draft, record, own)]
     # The records of a group that was renamed, or that handed its volume to another group.
     orphans = [record for record in own if (record.group, record.name) not in mounted]
     for name, source in sorted(mounted):
@@ -179,14 +181,23 @@ def _inherit(draft: Draft, job: Job) -> None:
             draft.drop_volume(record)
 
 
-def _is_left_behind(draft: Draft, retired: Volume, own: Iterable[Volume]) -> bool:
-    """Return True for unchanged files whose slot has moved on, and can get a new copy there."""
-    slot = retired.group, retired.slot
-    return (
-        draft.level >= DROPS_LEVEL
-        and draft.storage.data_of(retired.node_id, retired.name).is_unchanged
-        and any((one.group, one.slot) == slot and one.node_id != retired.node_id for one in own)
-    )
+def _leave_stranded_files(draft: Draft, job: Job, mounted: set[tuple[str, str]]) -> None:
+    """Set aside the unchanged files that a slot mounts again after it has moved to another node.
+
+    Their records would tie the slot to two nodes. It gets a new copy instead.
+    """
+    homes = {(one.group, one.slot): one.node_id for one in draft.volumes_under(job.id)}
+    for retired in draft.volumes_under(retired_id(job.name)):
+        name = retired.name
+        node_id = retired.node_id
+        has_moved = homes.get((retired.group, retired.slot), node_id) != node_id
+        if not has_moved or (retired.group, name) not in mounted:
+            continue
+        records = tuple(one for one in records_named(draft.base, name) if one.node_id == node_id)
+        is_unused = all(record.job_id == retired.job_id for record in records)
+        if is_unused and draft.storage.data_of(node_id, name).is_unchanged:
+            files = VolumeSet(node_id=node_id, names=(name,), slots=(), records=records)
+            _leave_behind(draft, files)
 
 
 def _mounts_anonymous(spec: JobSpec, record: Volume) -> bool:

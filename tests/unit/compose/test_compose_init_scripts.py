@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from cube.manager.host_loss import HostLoss
 from cube.model.storage.volumes import volumes_of
+from cube.model.volume_claims import records_named
 from tests.support.compose_cluster import LINE, VOTERS, ComposeCluster, Tree, service
 from tests.unit.compose.composing import composed
 from tests.unit.compose.test_compose_hostpaths import directory, file, mounted
@@ -56,3 +57,9 @@ def test_adding_ro_gives_a_running_database_its_stream_and_can_be_undone(top: Tr
     cluster.deploy(writable, **LINE)
     [task] = cluster.tasks_of("db")
     assert cluster.state.group_of(task) == cluster.command(writable, **LINE).spec.groups["db"]
+
+    # The old file may have had a last write, and its record would keep the database off that node.
+    name = "shop.app.conf.cube-file"
+    assert {record.node_id for record in records_named(cluster.state, name)} == {task.node_id}
+    unexamined = [copy for copy in cluster.state.storage.set_aside if copy.is_unexamined]
+    assert [(copy.name, copy.node_id) for copy in unexamined] == [(name, cluster.node(home))]
