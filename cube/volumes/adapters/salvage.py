@@ -19,7 +19,13 @@ from cube.volumes.adapters.transfer_target import Receiver
 from cube.volumes.core import transfer as t
 from cube.volumes.core import transfer_scripts as scripts
 from cube.volumes.core.moves import space_needed_bytes
-from cube.volumes.core.salvage import LANDMARKS, Selection, parse_differences, select
+from cube.volumes.core.salvage import (
+    FALSE_LANDMARKS,
+    LANDMARKS,
+    Selection,
+    parse_differences,
+    select,
+)
 from cube.volumes.core.staging_scripts import FREE
 from cube.volumes.core.tools import Purpose
 
@@ -44,7 +50,7 @@ async def salvage(
         # A clock that is ahead now may have been right before the reboot.
         behind_ms = max(0, clock.now_ms() - listed.wall_ms) + CLOCK_MARGIN_MS
         since_s = (copy.status.since_ms - behind_ms) / 1000
-        compared = await _run(toolbox, shell, scripts.COMPARE, LANDMARKS)
+        compared = await _run(toolbox, shell, scripts.COMPARE, LANDMARKS, FALSE_LANDMARKS)
         try:
             differences = await asyncio.to_thread(parse_differences, compared.stdout)
         except ValueError:
@@ -62,7 +68,7 @@ async def _fetch(
     if (needed_bytes := space_needed_bytes(selection.size_bytes)) > free_bytes:
         raise VolumeFailed(FailureCode.NO_SPACE, f"{needed_bytes} {free_bytes}")
     wanted = b"".join(b"%b/%b\0" % (scripts.SALVAGED.encode(), path) for path in selection.paths)
-    await _run(toolbox, shell, scripts.STORE_WANTED, str(len(wanted)), wanted)
+    await _run(toolbox, shell, scripts.STORE_WANTED, str(len(wanted)), stdin=wanted)
     await receiver.exchange(t.WantFiles(), shell, scripts.SEND_WANTED)
     try:
         fetch = scripts.fetch_script(len(selection.files))
@@ -73,7 +79,7 @@ async def _fetch(
 
 
 async def _run(
-    toolbox: Toolbox, shell: ToolShell, script: str, argument: str, stdin: bytes = b""
+    toolbox: Toolbox, shell: ToolShell, script: str, *arguments: str, stdin: bytes = b""
 ) -> ToolResult:
     """Run a script whose data has null bytes, which ToolShell forbids. Its exit code is unknown."""
     loop = asyncio.get_running_loop()
@@ -82,7 +88,7 @@ async def _run(
     try:
         async with (
             asyncio.timeout(SCRIPT_TIMEOUT_S),
-            toolbox.execute(shell.tool, "sh", "-ec", script, "salvage", argument) as streams,
+            toolbox.execute(shell.tool, "sh", "-ec", script, "salvage", *arguments) as streams,
         ):
             if stdin:
                 await loop.sock_sendall(streams, stdin)

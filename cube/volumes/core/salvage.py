@@ -19,9 +19,9 @@ DEPTH_MAX = 100
 PATH_BYTES_MAX = 3_900  # PATH_MAX, less the directories in which the files arrive
 # The names that reveal a database or a repository, for `grep -E`.
 LANDMARKS = rf"{MARKERS.pattern}|root\.bolt|HEAD|objects"
-
 # MinIO has an xl.meta for each upload, and Redis may share its directory.
-_NO_DATA_DIRECTORY = re.compile(rb"HEAD|objects|xl\.meta|.*\.aof", re.DOTALL)
+FALSE_LANDMARKS = r"(xl\.meta|\.aof)$"
+
 _JOURNAL_SUFFIXES = (b"-wal", b"-shm", b"-journal", b".wal")
 _DATABASE_PART = re.compile(
     rb".*\.(aof|rdb|sst|ldb|vlog|tsm)|[0-9a-f-]+\.snap|(log|snapshot)\.[0-9a-f]+|[0-9]{20}\.log"
@@ -45,17 +45,22 @@ class Omission(enum.StrEnum):
     GIT = "not safe to add to its Git repository"
     TEMPORARY = "temporary or lock file"
     EMPTY = "empty, so its data probably never reached the disk"
+    SPECIAL = "device, pipe or socket"
     TOO_DEEP = "the path is too long"
     OLD = "older than the standby's copy, so probably deleted on purpose"
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """A file, link or directory of the abandoned copy. Times are on its host's clock."""
+    """An entry of the abandoned copy. Times are on its host's clock."""
 
-    is_directory: bool
+    kind: bytes  # as `find -type` spells it
     size_bytes: int
     ctime_s: float
     mtime_s: float
+
+    @property
+    def is_directory(self) -> bool:
+        return self.kind == b"d"
 
 
 class Differences(msgspec.Struct, frozen=True):
@@ -87,7 +92,7 @@ def _entries(records: bytes) -> Iterator[tuple[bytes, Entry]]:
     for record in records.split(b"\0")[:-1]:
         ctime, mtime, version, path = record.split(b" ", 3)
         size_bytes = int(version[1:].partition(b"@")[0])
-        yield path, Entry(version.startswith(b"d"), size_bytes, float(ctime), float(mtime))
+        yield path, Entry(version[:1], size_bytes, float(ctime), float(mtime))
 
 
 def select(differences: Differences, since_s: float) -> Selection:
@@ -125,7 +130,7 @@ class _Rules:
         self._changed = differences.changed
         self._since_s = since_s
         marks = set(map(posixpath.split, differences.landmarks))
-        self._databases = {top for top, name in marks if not _NO_DATA_DIRECTORY.fullmatch(name)}
+        self._databases = {top for top, name in marks if name not in (b"HEAD", b"objects")}
         self._repositories = {
             top for top, name in marks if name == b"HEAD" and (top, b"objects") in marks
         }
@@ -143,6 +148,8 @@ class _Rules:
         name = posixpath.basename(path)
         if above[-1] or len(path) > PATH_BYTES_MAX:
             return Omission.TOO_DEEP
+        if entry.kind not in b"dfl":
+            return Omission.SPECIAL
         repository, inner = self._in_repository(path)
         if repository is None and (
             not self._databases.isdisjoint(above)

@@ -179,14 +179,14 @@ _TOP = f"/volumes/{SALVAGED}"
 _ARRIVALS = f"{_TOP}/.cube-salvage"  # in the volume, because a rename cannot cross mounts
 # Each record is `CTIME MTIME VERSION PATH`. Equal files have equal versions.
 _LIST = rf"""find {_TOP} -mindepth 1 -ignore_readdir_race -type d -printf '%C@ %T@ d0 %P\0' \
-    -o '(' -type f -o -type l ')' -printf '%C@ %T@ %y%s@%T@ %P\0'"""
+    -o -printf '%C@ %T@ %y%s@%T@ %P\0'"""
 SEND_LISTING = _script(_LIST + r"; printf 'end\0'")
 RECEIVE_LISTING = _script(
     "cd /scratch; cat >sent; grep -qzx end sent; head -z -n -1 sent >old; rm sent"
 )
 # Print the old copy's records that the current copy lacks, those that differ in any way, and the
-# paths whose names match $1. Each section ends with a record that is a slash. Git's packed
-# references count as files, because a loose one would override them.
+# paths whose names match $1 but not $2. Each section ends with a record that is a slash. Git's
+# packed references count as files, because a loose one would override them.
 COMPARE = rf"""
 cd {_TOP}
 {_LIST} >/scratch/current || [ $? = 1 ]  # a task may remove a directory meanwhile
@@ -198,7 +198,7 @@ for skipped in 3 2; do
     uniq -z -u -f $skipped sorted
     printf '/\0'
 done
-cut -z -d ' ' -f 4- old current | grep -zxE "(.*/)?($1)" | sort -zu
+cut -z -d ' ' -f 4- old current | grep -zxE "(.*/)?($1)" | grep -zvE "$2" | sort -zu
 printf '/\0'
 """
 STORE_WANTED = 'head -c "$1" >/scratch/wanted'

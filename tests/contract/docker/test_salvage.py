@@ -96,8 +96,47 @@ async def test_only_new_independent_files_come_back(move: Move) -> None:
         Omission.EMPTY: [b"cut"],
         Omission.EXISTS: [b"both", b"edited", b"linked/new"],
         Omission.OLD: [b"album/old", b"deleted", b"linked/old"],
+        Omission.SPECIAL: [b"pipe"],
         Omission.TEMPORARY: [b"a.pid"],
     }
+
+
+async def test_hostile_entries_neither_escape_nor_hold_up_other_files(
+    move: Move, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shell(move.source, "mkdir swapped; put kept")
+    await last_round(move)
+    shell(
+        move.source,
+        r"""
+        put fifo/a device/a out/remote-shell loop/a dangling .cube-salvage/a .cube-copies upload
+        put "$(printf 'd/%.0s' $(seq 120))deep" "$(printf 'a\n/ 0 d0 /\033[2J')" object/xl.meta setuid
+        chown 33 setuid; chmod 4755 setuid; ln kept hard; mknod disk b 8 0
+        rmdir swapped; ln -s /bin swapped; ln -s ../../.. up
+        long=$(printf 'n%.0s' $(seq 250)); put long/file
+        for _ in $(seq 30); do mkdir next; mv long next/$long; mv next long; done
+        """,
+    )
+    shell(
+        move.copy,
+        r"""
+        mkfifo fifo swapped/packed-refs; mknod device c 1 5; ln -s /tmp out; ln -s loop loop
+        ln -s kept.new dangling; printf ' refs/\0/\0/\0x 0 f1 ../HEAD\0' >packed-refs
+        """,
+    )
+    before = listing(move.copy)
+    with monkeypatch.context() as patch:
+        patch.setattr(adapter, "DIFFERENCES_BYTES_MAX", 10_000)
+        with pytest.raises(VolumeFailed, match="too many files"):
+            await salvage(move)
+    selection = await salvage(move)
+    assert listing(move.copy) - before == {
+        *("a\n", "a\n/ 0 d0 ", "a\n/ 0 d0 /\033[2J"),
+        *("hard", "object", "object/xl.meta", "setuid", "up", "upload"),
+    }
+    assert shell(move.copy, "stat -c '%u %a' setuid; readlink up") == "33 4755\n../../..\n"
+    counts = {reason: len(paths) for reason, paths in selection.left_out.items()}
+    assert counts == {Omission.EXISTS: 6, Omission.SPECIAL: 1, Omission.TOO_DEEP: 2}
 
 
 async def test_repositories_get_new_branches_only_with_their_whole_history(
