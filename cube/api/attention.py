@@ -12,14 +12,11 @@ from msgspec.structs import replace
 
 from cube.api.shortfalls import JobGaps, shortfall, trimmed
 from cube.api.slots import JobStatus, SlotsOfJobs, count_everywhere
-from cube.model.abandoned_copies import (
-    AbandonedCopy,
-    abandoned_copies,
-    describe_files,
-)
+from cube.model.abandoned_copies import AbandonedCopy, abandoned_copies
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.cluster_warnings import Topic, WarningText
 from cube.model.cron_runs import RunStatus
+from cube.model.data_names import data_label
 from cube.model.deployment import DeploymentStatus
 from cube.model.diagnostics.explain import Explanation
 from cube.model.diagnostics.memory import describe_oom_kills
@@ -437,7 +434,8 @@ def _of_failovers(state: ClusterState, now_ms: int) -> Iterator[Finding]:
         how = " automatically" if failover.is_automatic else ""
         loss = describe_loss(failover)
         route = f"from {failover.source_name} to {failover.target_name}"
-        why = f"it moved{how} {route} at {format_time(failover.at_ms)}; {loss}"
+        subject = data_label(state, failover.names) or "it"
+        why = f"{subject} moved{how} {route} at {format_time(failover.at_ms)}; {loss}"
         finding = FailedOver(main_volume(names), failover.id, failover.is_lossless, detail=why)
         key = finding.record().key
         is_recent = now_ms - failover.at_ms < ANNOUNCE_FAILOVER_MS
@@ -460,8 +458,9 @@ def _of_abandoned_files(state: ClusterState) -> Iterator[Finding]:
             by_volume.setdefault(volume, []).append(copy)
     for volume, copies in by_volume.items():
         count = sum(copy.status.files or 0 for copy in copies)
-        detail = f"a failover left {describe_files(state, copies)}"
-        yield FilesAbandoned(volume, copies[0].salvage_argument(state), count, detail=detail)
+        nodes = sorted({state.name_of_node(copy.old.node_id) for copy in copies})
+        detail = f"a failover left {'it' if count == 1 else 'them'} on {' and '.join(nodes)}"
+        yield FilesAbandoned(volume, copies[0].argument(state), count, detail=detail)
 
 
 def _of_certificates(state: ClusterState, now_ms: int) -> Iterator[Finding]:

@@ -7,7 +7,9 @@ from collections.abc import Iterable, Iterator, Sequence
 import msgspec
 
 from cube.api.render import rfc3339
+from cube.model.abandoned_copies import as_abandoned
 from cube.model.cluster import ClusterState
+from cube.model.data_names import data_label
 from cube.model.diagnostics.volume_failures import (
     cannot,
     describe_failure,
@@ -25,6 +27,7 @@ from cube.model.diagnostics.volume_standbys import (
 )
 from cube.model.ids import NodeId
 from cube.model.standby_tasks import is_checked, is_leaving
+from cube.model.storage.copies import main_volume
 from cube.model.storage.operations import (
     MOVED_COPY_KEEP_MS,
     ORIGINAL_SUFFIX,
@@ -57,7 +60,7 @@ def _name_of(state: ClusterState, node_id: NodeId, recorded: str) -> str:
 def operation_view(state: ClusterState, operation: VolumeOperation) -> OperationView:
     request = operation.request
     failure = operation.failure
-    name = request.names[0]
+    name = main_volume(request.names)
     target = _name_of(state, request.target, operation.target_name)
     at = rfc3339(request.until_ms) or request.snapshot[:8]
     options = at and f" --at {at} --node {target}"
@@ -165,6 +168,7 @@ def snapshot_view(state: ClusterState, snapshot: VolumeSnapshot, data: VolumeDat
 def set_aside_view(state: ClusterState, copy: SetAsideCopy) -> SetAsideView:
     expires = copy.expires
     is_stray = copy.reason is SetAsideReason.STRAY
+    abandoned = as_abandoned(state, copy)
     return SetAsideView(
         name=copy.engine_name,
         reference=copy.reference,
@@ -174,6 +178,9 @@ def set_aside_view(state: ClusterState, copy: SetAsideCopy) -> SetAsideView:
         at=rfc3339(copy.at_ms),
         expires_at=rfc3339(copy.at_ms + MOVED_COPY_KEEP_MS) if expires else None,
         lossless=was_lossless(state, copy),
+        label=data_label(state, (copy.name,)),
+        abandoned_by=abandoned.argument(state) if abandoned else "",
+        files=abandoned.status.files if abandoned else 0,
     )
 
 

@@ -19,7 +19,6 @@ from cube.model.units import whole_number
 from cube.model.views.answers import Page
 from cube.model.views.volumes import (
     AbandonedCopies,
-    AbandonedCopyView,
     Acknowledged,
     FailoverPlan,
     MovePlan,
@@ -140,7 +139,7 @@ class VolumeClient(BaseClient):
         with contextlib.closing(connection):
             yield whole_number(response.getheader(SIZE_HEADER, "")) or 0, chunks()
 
-    def abandoned_copies(self, project_or_volume: str) -> tuple[AbandonedCopyView, ...]:
+    def abandoned_copies(self, project_or_volume: str) -> tuple[SetAsideView, ...]:
         return self._get(_volume(project_or_volume, "abandoned"), AbandonedCopies).items
 
     def salvage(self, copy: str, *, is_dry_run: bool) -> SalvageView:

@@ -40,10 +40,14 @@ def data_names(state: ClusterState, job: Job, volumes: Iterable[str]) -> str:
     return listed(names, NAMES_SHOWN_MAX)
 
 
-def describe_data(state: ClusterState, volumes: tuple[str, ...]) -> str:
-    """Return `wiki (images, ./data)` if the volumes are protected as one project, or else list them."""
+def data_label(state: ClusterState, volumes: tuple[str, ...]) -> str:
+    """Return `wiki (images, ./data)` if the volumes are protected as one project, or else ""."""
     owners = {record.job for volume in volumes for record in records_named(state, volume)}
     job = state.job_named(min(owners)) if len(owners) == 1 else None
     if job is None or not job.spec.max_loss_ms:
-        return volumes_named(volumes)
+        return ""
     return f"{job.name} ({data_names(state, job, volumes)})"
+
+
+def describe_data(state: ClusterState, volumes: tuple[str, ...]) -> str:
+    return data_label(state, volumes) or volumes_named(volumes)

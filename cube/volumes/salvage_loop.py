@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States
-from cube.model.abandoned_copies import AbandonedCopy, abandoned_copies, find_abandoned
+from cube.model.abandoned_copies import AbandonedCopy, abandoned_copies, find_unsalvaged
 from cube.model.backoff import doubling_ms
 from cube.model.errors import OutcomeUnknown, Unavailable, VolumeFailed
 from cube.model.failovers import is_gone
@@ -84,7 +84,7 @@ class SalvageLoop:
     async def salvage(self, old: SetAsideCopy, *, is_dry_run: bool) -> SalvageView:
         """Implement LocalVolumes.salvage."""
         async with self._busy:
-            copy = find_abandoned(self._states.state, old.node_id, old.engine_name)
+            copy = find_unsalvaged(self._states.state, old.node_id, old.engine_name)
             if copy is None:  # another request has salvaged it meanwhile
                 return SalvageView()
             self._check(copy)

@@ -25,6 +25,7 @@ from cube.api.render_volumes import (
 )
 from cube.api.security.audit import PASSED_ON
 from cube.model.cluster import ClusterState, Node
+from cube.model.data_names import data_label
 from cube.model.diagnostics.missing_data import missing_everywhere
 from cube.model.diagnostics.volume_backups import describe_backup_failure
 from cube.model.diagnostics.volume_standbys import failovers_of, watched_sets
@@ -153,6 +154,7 @@ def _view(
         unchanged=data.is_unchanged,
         wal_archived=is_wal_archived(state, data),
         copied_from=volume.copied_from,
+        label=data_label(state, (volume.name,)),
     )
 
 

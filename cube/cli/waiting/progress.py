@@ -17,6 +17,7 @@ from cube.cli.job_state import display_state, serves
 from cube.cli.output import Style, note, until
 from cube.cli.waiting.screen import Screen, terminal_size
 from cube.model.closed_ports import PORT_CLOSED
+from cube.model.storage.copies import FILE_VOLUME_SUFFIX
 from cube.model.units import format_duration, format_size, listed
 from cube.model.views.tasks import TaskView
 from cube.model.views.volumes import OperationView
@@ -257,7 +258,8 @@ def _operation_row(operation: OperationView) -> _Row:
     nodes = source if source == target else f"{source} → {target}"
     if operation.kind == "backup" and source != target:
         nodes = f"{source}, from its standby on {target}"
-    return _Row(clean(listed(operation.volumes, 1)), clean(nodes), done, clean(word), amount)
+    names = sorted(operation.volumes, key=lambda name: name.endswith(FILE_VOLUME_SUFFIX))
+    return _Row(clean(listed(names, 1)), clean(nodes), done, clean(word), amount)
 
 
 def _group_rows(tasks: Sequence[TaskView], behind: Container[str]) -> list[_Row]:

@@ -11,10 +11,6 @@ import re
 
 import msgspec
 
-from cube.model.abandoned_copies import (
-    abandoned_copies,
-    describe_files,
-)
 from cube.model.cluster import ClusterState
 from cube.model.data_names import describe_data, is_project_path
 from cube.model.diagnostics.volume_failures import describe_round_failure
@@ -451,17 +447,7 @@ def describe_loss(failover: Failover) -> str:
 def describe_failover(state: ClusterState, failover: Failover) -> str:
     """Describe a finished failover and its loss in one line."""
     how = " automatically" if failover.is_automatic else ""
-    copies = [
-        copy
-        for copy in abandoned_copies(state)
-        if (copy.old.node_id, copy.old.at_ms) == (failover.source, failover.at_ms)
-        if copy.old.name in failover.names and copy.status.files
-    ]
-    files = ""
-    if copies:
-        command = f"cube volume salvage {copies[0].salvage_argument(state)}"
-        files = f"; to bring back {describe_files(state, copies)}: {command}"
     return (
         f"{describe_data(state, failover.names)} failed over{how} from {failover.source_name} to "
-        f"{failover.target_name} at {format_time(failover.at_ms)}: {describe_loss(failover)}{files}"
+        f"{failover.target_name} at {format_time(failover.at_ms)}: {describe_loss(failover)}"
     )

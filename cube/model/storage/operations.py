@@ -264,6 +264,7 @@ class Abandonment(msgspec.Struct, frozen=True):
     since_ms: int
     files: int | None = None  # how many can be salvaged; None until they have been counted
     is_acknowledged: bool = False
+    is_closed: bool = False  # it has been salvaged, or cannot have files to salvage
 
 
 class SetAsideCopy(msgspec.Struct, frozen=True, kw_only=True):
@@ -292,7 +293,7 @@ class SetAsideCopy(msgspec.Struct, frozen=True, kw_only=True):
     job_id: JobId = JobId("")
     job_version: int = 0
     beside: str = ""  # a path that the standby lacked when it took over; see Database
-    abandoned: Abandonment | None = None  # None again once its files have been salvaged
+    abandoned: Abandonment | None = None  # set by failovers, except those of a database in sync
 
     @property
     def expires(self) -> bool:

@@ -1,4 +1,7 @@
-"""API views of volumes. See cube.model.views for the conventions."""
+"""API views of volumes. See cube.model.views for the conventions.
+
+A `label` names a protected project's data as its file does, and is empty for any other data.
+"""
 
 from __future__ import annotations
 
@@ -99,24 +102,6 @@ class Acknowledged(msgspec.Struct, frozen=True, kw_only=True):
     items: tuple[FailoverView, ...]
 
 
-class AbandonedCopyView(msgspec.Struct, frozen=True, kw_only=True):
-    """A copy that a failover set aside. `files` can be salvaged, and is null until they are counted."""
-
-    volume: str
-    reference: str
-    node: str
-    at: str | None
-    files: int | None
-
-    @property
-    def address(self) -> str:
-        return f"{self.reference}@{self.node}"
-
-
-class AbandonedCopies(msgspec.Struct, frozen=True):
-    items: tuple[AbandonedCopyView, ...]
-
-
 class LeftOutFiles(msgspec.Struct, frozen=True):
     """Files that a salvage does not copy. `paths` has the first 100."""
 
@@ -176,6 +161,7 @@ class VolumeView(msgspec.Struct, frozen=True, kw_only=True):
     unchanged: bool = False
     wal_archived: bool = False
     copied_from: tuple[str, ...] = ()
+    label: str = ""
 
     @property
     def is_standby_newest(self) -> bool:
@@ -277,7 +263,8 @@ class SetAsideView(msgspec.Struct, frozen=True, kw_only=True):
 
     `name` is its name in the container engine. `reference` is the name to use when removing it.
     `expires_at` is null if the data is kept until it is removed on request. `lossless` is true if a
-    failover that gave up no commit left it.
+    failover that gave up no commit left it. After any other failover, `abandoned_by` is its project
+    or volume, and `files` is how many files can be salvaged, or null until they are counted.
     """
 
     name: str
@@ -288,11 +275,22 @@ class SetAsideView(msgspec.Struct, frozen=True, kw_only=True):
     at: str | None
     expires_at: str | None
     lossless: bool = False
+    label: str = ""
+    abandoned_by: str = ""
+    files: int | None = 0
+
+    @property
+    def address(self) -> str:
+        return f"{self.reference}@{self.node_name}"
 
     @property
     def open_command(self) -> str:
         """Return the command that copies the data into a volume that a job can mount."""
         return f"cube volume restore {self.reference} --node {self.node_name} --as NAME"
+
+
+class AbandonedCopies(msgspec.Struct, frozen=True):
+    items: tuple[SetAsideView, ...]
 
 
 class TimeRange(msgspec.Struct, frozen=True):
@@ -341,6 +339,7 @@ class MovePlan(msgspec.Struct, frozen=True, kw_only=True):
     warnings: tuple[str, ...] = ()
     costs_majority: bool = False
     swap: bool = False
+    label: str = ""
 
 
 class RestorePlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -384,6 +383,7 @@ class FailoverPlan(msgspec.Struct, frozen=True, kw_only=True):
     tasks: tuple[str, ...]
     consequences: tuple[str, ...]
     lossless: bool = False
+    label: str = ""
 
 
 class ReplacePlan(msgspec.Struct, frozen=True, kw_only=True):

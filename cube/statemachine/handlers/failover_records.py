@@ -49,13 +49,15 @@ def acknowledge(draft: Draft, failover: Failover) -> None:
 
 
 def abandonment(draft: Draft, operation: VolumeOperation, old: VolumeData) -> Abandonment | None:
-    """Return a record for the copy that the operation sets aside, if it may have files to salvage."""
+    """Return a record for the copy that the operation sets aside, if a failover abandons it."""
     if operation.request.kind is not OperationKind.FAILOVER or draft.level < UNATTENDED_LEVEL:
         return None
     failover = draft.storage.failovers[-1]
-    if failover.is_lossless or failover.had_last_copy or old.lost:
+    if failover.is_lossless or old.lost:
         return None
-    return None if old.name.endswith(FILE_VOLUME_SUFFIX) else Abandonment(failover.good_until_ms)
+    if failover.had_last_copy or old.name.endswith(FILE_VOLUME_SUFFIX):
+        return Abandonment(failover.good_until_ms, files=0, is_closed=True)
+    return Abandonment(failover.good_until_ms)
 
 
 def set_abandoned(draft: Draft, copy: SetAsideCopy, abandoned: Abandonment | None) -> None:
@@ -64,22 +66,38 @@ def set_abandoned(draft: Draft, copy: SetAsideCopy, abandoned: Abandonment | Non
     draft.storage = msgspec.structs.replace(draft.storage, set_aside=copies)
 
 
+def follow_series(draft: Draft, before: VolumeData) -> None:
+    """Let a volume keep its failovers and abandoned copies when it begins a new series of backups."""
+    series = draft.storage.data_of(before.node_id, before.name).series
+    if series == before.series or draft.level < UNATTENDED_LEVEL:
+        return
+    volume = before.name, before.series
+    copies = tuple(
+        msgspec.structs.replace(copy, series=series)
+        if copy.abandoned and (copy.name, copy.series) == volume
+        else copy
+        for copy in draft.storage.set_aside
+    )
+    failovers = tuple(_with_series(one, volume, series) for one in draft.storage.failovers)
+    draft.storage = msgspec.structs.replace(draft.storage, set_aside=copies, failovers=failovers)
+
+
+def _with_series(failover: Failover, volume: tuple[str, str], series: str) -> Failover:
+    volumes = zip(failover.names, failover.series, strict=False)
+    changed = tuple(series if other == volume else other[1] for other in volumes)
+    return msgspec.structs.replace(failover, series=changed)
+
+
 def detach_volume(draft: Draft, name: str, series: str) -> None:
     """Detach a deleted volume from its failovers, and acknowledge those that have no volume left.
 
     A new volume with the same name can get the same series, and must not inherit them.
     """
-
-    def detached(failover: Failover) -> Failover:
-        volumes = zip(failover.names, failover.series, strict=False)
-        kept = tuple("" if volume == (name, series) else volume[1] for volume in volumes)
-        return msgspec.structs.replace(failover, series=kept)
-
     for copy in draft.storage.set_aside:
         if copy.abandoned and (copy.name, copy.series) == (name, series):
             set_abandoned(draft, copy, None)
     before = draft.storage.failovers
-    after = tuple(map(detached, before))
+    after = tuple(_with_series(failover, (name, series), "") for failover in before)
     if after == before:
         return
     draft.storage = msgspec.structs.replace(draft.storage, failovers=after)

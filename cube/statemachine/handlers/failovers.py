@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from cube.model.abandoned_copies import (
-    abandoned_copies,
-    find_abandoned,
-)
+from cube.model.abandoned_copies import abandoned_copies, find_unsalvaged
 from cube.model.cluster import ClusterState
 from cube.model.failovers import given_up_at_ms, lacks_last_copy, leases_of_set, usable_copy
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason, stale_term
@@ -114,10 +111,11 @@ def _acknowledge(draft: Draft, body: AcknowledgeFailover) -> Outcome:
 def _record_salvage(draft: Draft, body: RecordSalvage) -> Outcome:
     if body.files < 0:
         return Rejected(RejectReason.INVALID, "the number of files cannot be negative")
-    if (copy := find_abandoned(draft.base, body.node_id, body.engine_name)) is None:
+    if (copy := find_unsalvaged(draft.base, body.node_id, body.engine_name)) is None:
         return Done(changed=False)
-    counted = msgspec.structs.replace(copy.status, files=body.files)
-    set_abandoned(draft, copy.old, None if body.is_done else counted)
+    remaining = 0 if body.is_done else body.files
+    status = msgspec.structs.replace(copy.status, files=remaining, is_closed=body.is_done)
+    set_abandoned(draft, copy.old, status)
     kind = "volume_files_salvaged" if body.is_done else "volume_files_counted"
     detail = f"{plural(body.files, 'file')} from {draft.base.name_of_node(body.node_id)}"
     announce(draft, kind, copy.old.name, detail)

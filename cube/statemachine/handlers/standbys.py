@@ -47,6 +47,7 @@ from cube.model.volume_sets import set_of, set_or_alone, standby_limit
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import removals
+from cube.statemachine.handlers.failover_records import follow_series
 from cube.statemachine.handlers.volume_copies import end_reuse, put_data, set_aside
 
 
@@ -237,7 +238,8 @@ def keep_last_copies(draft: Draft, data: VolumeData, *, spares_standby: bool = F
 
     The volume may come to hold a new database, which must not displace the old one's copies.
     """
-    if data.emptied_at_ms != draft.storage.data_of(data.node_id, data.name).emptied_at_ms:
+    before = draft.storage.data_of(data.node_id, data.name)
+    if data.emptied_at_ms != before.emptied_at_ms:
         where = f"on {draft.base.name_of_node(data.node_id)}"
         announce(draft, "volume_left_empty", data.name, where)
     if not spares_standby:
@@ -245,6 +247,7 @@ def keep_last_copies(draft: Draft, data: VolumeData, *, spares_standby: bool = F
     if data.backup is not None:
         data = msgspec.structs.replace(data, series=f"{data.node_id}.{draft.index}", backup=None)
     put_data(draft, data)
+    follow_series(draft, before)
 
 
 def _emptied_below_top(

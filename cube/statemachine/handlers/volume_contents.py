@@ -55,6 +55,7 @@ from cube.model.volume_sets import set_of, set_or_alone, tasks_of_set
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import apps, projects, standbys, volumes
+from cube.statemachine.handlers.failover_records import follow_series
 from cube.statemachine.handlers.tasks import set_desired
 from cube.statemachine.handlers.volume_copies import (
     keep_moved_copies,
@@ -198,6 +199,7 @@ def _start_afresh(draft: Draft, body: RelocateVolume) -> Outcome | None:
     _set_aside(draft, old)
     standbys.set_copy_aside(draft, body.node_id, body.name)
     put_placeholder(draft, body.node_id, body.name, f"{draft.index}")
+    follow_series(draft, old)
     replace_tasks(draft, volume_set, StopReason.VOLUME_RESTORED)
     return Done()
 

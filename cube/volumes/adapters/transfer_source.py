@@ -13,9 +13,7 @@ from dataclasses import dataclass
 from cube.asyncutil.timeouts import within
 from cube.asyncutil.turns import Turns
 from cube.cluster.state_feed import States, until
-from cube.model.abandoned_copies import (
-    find_abandoned,
-)
+from cube.model.abandoned_copies import find_unsalvaged
 from cube.model.cluster import ClusterState
 from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId
@@ -98,7 +96,7 @@ class TransferSource:
                 target = caller or hello.node_id
 
                 def abandoned(state: ClusterState) -> SetAsideCopy | None:
-                    copy = find_abandoned(state, self.node_id, hello.abandoned)
+                    copy = find_unsalvaged(state, self.node_id, hello.abandoned)
                     return copy.old if copy and copy.current.node_id == target else None
 
                 def is_known(state: ClusterState) -> bool:

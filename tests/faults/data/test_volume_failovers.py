@@ -94,11 +94,16 @@ def test_operator_fails_over_a_volume_only_after_its_host_has_died(tmp_path: Pat
         cluster.network.start_engine(home.number)
         cluster.start(home)
         wait_for("the file is reported", lambda: "cube volume salvage diary" in team.cube("status"))
+        team.cube("volume", "move", "diary_data", home.name)  # both copies are now on one node
         assert "  late\n" in team.cube("volume", "salvage", "diary", "--yes")
         assert "dear diary" in team.cube("exec", "diary.pen.0", "--", "cat", "/data/late")
         team.cube("exec", "diary.pen.0", "--", "rm", "/data/late")
         assert "no files to salvage" in team.cube("volume", "salvage", "diary", "--yes")
         assert "salvage" not in team.cube("status")
+        team.cube("volume", "rm", "diary", "--abandoned", "--yes")
+        with engine(home.number) as client:
+            assert "diary_data" not in [one["Name"] for one in client.volumes()["Volumes"]]
+        assert "started" in team.cube(*log)
         cluster.check_logs()
 
 

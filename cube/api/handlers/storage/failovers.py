@@ -11,10 +11,12 @@ from cube.api.handlers.storage.lookup import choose_node, find_volume
 from cube.api.handlers.storage.operations import new_operation_id, start_operation
 from cube.api.render_volumes import failover_view, whole_second
 from cube.model.cluster import ClusterState
+from cube.model.data_names import data_label
 from cube.model.diagnostics.missing_data import remedies
 from cube.model.diagnostics.volume_standbys import (
     absent_part,
     describe_salvage,
+    failovers_of,
     present_home,
 )
 from cube.model.failovers import (
@@ -26,6 +28,8 @@ from cube.model.failovers import (
     usable_copy,
 )
 from cube.model.lifecycle import GIVE_UP_MS
+from cube.model.project_backups import is_project, project_records
+from cube.model.storage.copies import main_volume
 from cube.model.storage.operations import OperationKind, StartVolumeOperation, VolumeData
 from cube.model.storage.standbys import AcknowledgeFailover, Failover, StandbyCopy
 from cube.model.units import format_duration, format_time, listed
@@ -97,6 +101,7 @@ def _plan(
         tasks=plans.service_tasks(state, volume_set),
         consequences=_consequences(state, volume_set, copy),
         lossless=copy.in_sync,
+        label=data_label(state, request.names),
     )
 
 
@@ -149,7 +154,7 @@ def _copy_to_use(
 
 
 def _consequences(state: ClusterState, volume_set: VolumeSet, copy: StandbyCopy) -> tuple[str, ...]:
-    name = volume_set.named_volumes[0]
+    name = main_volume(volume_set.named_volumes)
     home = node_name(state, volume_set.node_id, name)
     target = state.nodes[copy.node_id]
     lines = [f"all writes after {format_time(copy.at_ms)} are abandoned"]
@@ -194,10 +199,14 @@ def _consequences(state: ClusterState, volume_set: VolumeSet, copy: StandbyCopy)
 
 
 def _find_failovers(state: ClusterState, name: str, node: str) -> list[Failover]:
-    """Return the failovers of one volume, which may have been removed since.
+    """Return the failovers of a project or of one volume, which may have been removed since.
 
     Raise Problem if the name is ambiguous, or `node` has no such volume.
     """
+    if not node and is_project(state, name):
+        places = {(record.node_id, record.name) for record in project_records(state, name)}
+        ids = {failover.id for place in places for failover in failovers_of(state, *place)}
+        return [failover for failover in state.storage.failovers if failover.id in ids]
     homes = [
         (one, present_home(state, one, name))
         for one in state.storage.failovers
@@ -214,7 +223,7 @@ def _find_failovers(state: ClusterState, name: str, node: str) -> list[Failover]
 
 
 async def acknowledge_failovers(call: Call) -> Reply[Acknowledged]:
-    """Acknowledge the data loss from a volume's failovers, which clears their warnings.
+    """Acknowledge the data loss from the failovers of a volume or project, and clear the warnings.
 
     No data is deleted.
     """
@@ -223,13 +232,16 @@ async def acknowledge_failovers(call: Call) -> Reply[Acknowledged]:
     name, _, node = call.path("volume").partition("@")
     found = _find_failovers(call.state, name, node)
     if not found:
-        _ = find_volume(call.state, call.path("volume"))
+        kind = "project" if not node and is_project(call.state, name) else "volume"
+        if kind == "volume":
+            _ = find_volume(call.state, call.path("volume"))
         hint = f"cube volume history {call.path('volume')}"
-        raise Problem("not_found", f"volume {name} has not failed over", hint=hint)
+        raise Problem("not_found", f"{kind} {name} has not failed over", hint=hint)
     unseen = [one.id for one in found if not one.is_acknowledged]
     for id_ in unseen[:-1]:  # the request's key can identify only one command
         _ = await call.api.cluster.propose(AcknowledgeFailover(id_), actor=call.actor)
-    ids = unseen or [found[-1].id]
+    # Acknowledging a loss again dismisses the files that have been counted since.
+    ids = unseen or [max(reversed(found), key=lambda one: not one.is_lossless).id]
     _ = await call.propose(AcknowledgeFailover(ids[-1]), data)
     views = (
         failover_view(call.state, one) for one in call.state.storage.failovers if one.id in ids

@@ -23,6 +23,7 @@ from cube.api.render import rfc3339
 from cube.api.render_volumes import snapshot_view
 from cube.api.slots import SlotState, state_of_slot
 from cube.model.cluster import TIME_OFF_MS, ClusterState, Node
+from cube.model.data_names import data_label
 from cube.model.diagnostics.dry_run import JobEffect
 from cube.model.diagnostics.volume_failures import describe_failure, volumes_named
 from cube.model.diagnostics.volume_standbys import describe_copy, describe_fault, describe_rescue
@@ -151,6 +152,7 @@ async def plan_move(
         warnings=warnings,
         costs_majority=risk is not None,
         swap=is_swap,
+        label=data_label(state, names),
     )
 
 

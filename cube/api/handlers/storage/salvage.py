@@ -14,20 +14,17 @@ from cube.api.errors import Problem
 from cube.api.handlers.storage.lookup import find_set_aside, find_volume
 from cube.api.handlers.storage.space import local_volumes_of
 from cube.api.lookup import shown
-from cube.api.render import rfc3339
-from cube.model.abandoned_copies import abandoned_copies, find_abandoned
+from cube.api.render_volumes import set_aside_view
+from cube.model.abandoned_copies import abandoned_copies, find_unsalvaged
 from cube.model.diagnostics.volume_failures import describe_command_failure
 from cube.model.errors import VolumeFailed
 from cube.model.failovers import is_gone
-from cube.model.views.volumes import AbandonedCopies, AbandonedCopyView, SalvageView
+from cube.model.views.volumes import AbandonedCopies, SalvageView
 from cube.model.volume_claims import all_volumes, records_named
 
 
 async def list_abandoned(call: Call) -> Reply[AbandonedCopies]:
-    """List the copies that failovers of a volume or project have abandoned, newest first.
-
-    Those that have been salvaged are left out.
-    """
+    """List the copies that failovers of a volume or project have abandoned, newest first."""
     state = call.state
     name = call.path("volume")
     places = {(one.node_id, one.name) for one in all_volumes(state) if one.job == name}
@@ -35,13 +32,7 @@ async def list_abandoned(call: Call) -> Reply[AbandonedCopies]:
         data, _ = find_volume(state, name)
         places = {(data.node_id, data.name)}
     views = (
-        AbandonedCopyView(
-            volume=copy.old.name,
-            reference=copy.old.reference,
-            node=state.name_of_node(copy.old.node_id),
-            at=rfc3339(copy.old.at_ms),
-            files=copy.status.files,
-        )
+        set_aside_view(state, copy.old)
         for copy in abandoned_copies(state)
         if (copy.current.node_id, copy.current.name) in places
     )
@@ -69,9 +60,9 @@ async def _salvage(call: Call, *, is_dry_run: bool) -> Reply[SalvageView]:
     if (old := find_set_aside(state, reference, "")) is None:
         detail = f"no data was set aside as {shown(reference)}"
         raise Problem("not_found", detail, hint="cube volume ls")
-    if (copy := find_abandoned(state, old.node_id, old.engine_name)) is None:
+    if (copy := find_unsalvaged(state, old.node_id, old.engine_name)) is None:
         return call.json(SalvageView())
-    again = f"cube volume salvage {copy.salvage_argument(state)}"
+    again = f"cube volume salvage {copy.argument(state)}"
     for node_id in old.node_id, copy.current.node_id:
         if is_gone(state, node_id):
             name = state.name_of_node(node_id)

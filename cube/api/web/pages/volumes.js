@@ -38,7 +38,7 @@ async function confirmMove(volume, node) {
   const delay = plan.interruption_max == null ? "" : ` Copying should add at most ${duration(Math.max(1, plan.interruption_max))} to that.`;
   ask({
     title: `Move ${volume.name} to ${plan.target}`, button: "Move", danger: true, done: `${volume.name} is being moved.`, command: `cube volume move ${volume.reference} ${plan.target}`,
-    text: html`<div class="bones"><p><b>${list(plan.volumes)}</b>${plan.size_bytes != null && ` (${size(plan.size_bytes)})`} will ${plan.swap ? "move" : "be copied"} from ${plan.source} to ${plan.target}.${plan.swap && " The standby takes over, so nothing is copied unless the database has unlogged tables."}</p>
+    text: html`<div class="bones"><p><b>${plan.label || list(plan.volumes)}</b>${plan.size_bytes != null && ` (${size(plan.size_bytes)})`} will ${plan.swap ? "move" : "be copied"} from ${plan.source} to ${plan.target}.${plan.swap && " The standby takes over, so nothing is copied unless the database has unlogged tables."}</p>
       ${plan.tasks.length > 0 && html`<p><b>${list(plan.tasks)}</b> will restart there.${delay}</p>`}<${Warnings} plan=${plan} /></div>`,
     run: () => api.post(pathOf(volume, "move"), { node }),
   });
@@ -82,7 +82,7 @@ async function failOver(volume) {
   const plan = await api.get(pathOf(volume, "failover"));
   ask({
     title: `Fail over ${volume.name} to ${plan.target}`, button: "Fail over", danger: true, done: `${volume.name} is failing over.`, command: `cube volume failover ${volume.reference}`,
-    text: html`<div class="bones"><p><b>${list(plan.volumes)}</b> will continue from the standby's copy on ${plan.target}.</p><ul>${plan.consequences.map((line) => html`<li>${line}</li>`)}</ul></div>`,
+    text: html`<div class="bones"><p><b>${plan.label || list(plan.volumes)}</b> will continue from the standby's copy on ${plan.target}.</p><ul>${plan.consequences.map((line) => html`<li>${line}</li>`)}</ul></div>`,
     run: () => api.post(pathOf(volume, "failover")),
   });
 }

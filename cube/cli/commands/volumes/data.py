@@ -78,11 +78,12 @@ def volume_move(settings: Settings, name: str, node: str, dry_run: bool, yes: bo
         with starting("move", name):
             operation = client.move_volume(name, node or plan.target)
     size = "" if plan.size_bytes is None else f" ({format_size(plan.size_bytes)})"
-    note(f"moving {volumes_named(plan.volumes)}{size} from {plan.source} to {plan.target}")
+    what = plan.label or volumes_named(plan.volumes)
+    note(f"moving {what}{size} from {plan.source} to {plan.target}")
     if plan.swap:
         note(_SWAP)
     wait_for(settings, operation, plan.tasks)
-    moved = f"moved {volumes_named(plan.volumes)} to {plan.target}"
+    moved = f"moved {what} to {plan.target}"
     settings.report.done(moved)
     kept = "" if plan.swap else f"; {plan.source} keeps the old data for a day"
     note(f"{moved}{kept}. next: cube volume ls")
@@ -97,7 +98,9 @@ def _print_move_plan(plan: MovePlan, apply_command: str) -> None:
         copying = format_duration(math.ceil(plan.interruption_max) * 1000)
         interruption += f", plus up to about {copying} of copying"
     free_text = unknown if plan.free_bytes is None else f"{format_size(plan.free_bytes)} free"
-    out(f"{volumes_named(plan.volumes)} would move from {plan.source} to {plan.target}")
+    out(
+        f"{plan.label or volumes_named(plan.volumes)} would move from {plan.source} to {plan.target}"
+    )
     out(f"  size:          {unknown if plan.size_bytes is None else format_size(plan.size_bytes)}")
     out(f"  space:         {free_text} on {plan.target}")
     out(f"  interruption:  {interruption}")

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
+
 import click
 
 from cube.cli.backup_time import utc_time
-from cube.cli.commands.volumes.data import explaining, volume_argument
+from cube.cli.commands.volumes.data import data_argument, explaining, volume_argument
 from cube.cli.commands.volumes.progress import starting, wait_for
+from cube.cli.commands.volumes.salvage import abandoned_notes
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command
 from cube.cli.output import age, note, out, print_json_result
+from cube.client.errors import ApiProblem
 from cube.model.diagnostics.volume_failures import volumes_named
+from cube.model.storage.copies import main_volume
 
 
 @command("failover", waits=True)
@@ -27,7 +32,7 @@ def volume_failover(settings: Settings, name: str, dry_run: bool, yes: bool) -> 
     client = settings.client
     with explaining(f"cannot fail over volume {name}"):
         plan = client.plan_failover(name)
-        what = f"{volumes_named(plan.volumes)} from {plan.source} to {plan.target}"
+        what = f"{plan.label or volumes_named(plan.volumes)} from {plan.source} to {plan.target}"
         copy = f"the copy from {utc_time(plan.good_until)} ({age(plan.good_until)} ago)"
         if plan.lossless:
             copy = "the in-sync standby"
@@ -47,7 +52,7 @@ def volume_failover(settings: Settings, name: str, dry_run: bool, yes: bool) -> 
     note(f"failing over {what}, to {copy}")
     wait_for(settings, operation, plan.tasks)
     settings.report.done(f"failed over {what}")
-    reference = plan.volumes[0] + (f"@{plan.target}" if "@" in name else "")
+    reference = main_volume(plan.volumes) + (f"@{plan.target}" if "@" in name else "")
     if plan.lossless:
         note(f"failed over {what}; no acknowledged commit was lost. next: cube volume ls")
         return
@@ -58,15 +63,20 @@ def volume_failover(settings: Settings, name: str, dry_run: bool, yes: bool) -> 
 
 
 @command("ack")
-@volume_argument
+@data_argument
 def volume_ack(settings: Settings, name: str) -> None:
-    """Acknowledge the data loss caused by a volume's failover, and clear its warning.
+    """Acknowledge the data loss caused by a failover, and clear its warning.
 
     No data is deleted. Use VOLUME@NODE if several nodes have a volume of that name.
     """
-    with explaining(f"cannot acknowledge the failover of volume {name}"):
+    with explaining(f"cannot acknowledge the failover of {name}"):
         acknowledged = settings.client.acknowledge_failovers(name)
     print_json_result(settings, acknowledged)
     for failover in acknowledged.items:
         note(f"acknowledged: {failover.summary}")
+    volumes = {volume for failover in acknowledged.items for volume in failover.volumes}
+    with contextlib.suppress(ApiProblem):  # application tokens cannot list set-aside data
+        copies = [one for one in settings.client.set_aside_volumes() if one.volume in volumes]
+        for line in abandoned_notes(copies):
+            note(line)
     note(f"next: cube volume history {name}")

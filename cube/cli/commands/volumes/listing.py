@@ -12,11 +12,12 @@ import msgspec
 
 from cube.cli.backup_time import utc_time
 from cube.cli.commands.jobs.plan_lose import project_lines, read_projects
+from cube.cli.commands.volumes.salvage import abandoned_notes
 from cube.cli.context import Settings, command
 from cube.cli.output import Style, age, note, out, raw, table
 from cube.client.client import Client
 from cube.client.errors import ApiProblem, ClientError
-from cube.model.storage.copies import main_volume
+from cube.model.storage.copies import FILE_VOLUME_SUFFIX, main_volume
 from cube.model.storage.operations import STAGING_PREFIX
 from cube.model.units import format_size, listed, plural
 from cube.model.views.nodes import NodeView
@@ -145,7 +146,9 @@ def volume_ls(settings: Settings) -> None:
     _print_advice(settings, volumes, [item for _, item in others])
     if any(copy.lossless for copy in set_aside):
         note("a database's old copy is reused for its standby, unless it may be damaged or newer")
-    if any(copy.expires_at is None for copy in set_aside):
+    for line in abandoned_notes(set_aside):
+        note(line)
+    if any(copy.expires_at is None and not copy.abandoned_by for copy in set_aside):
         note("data that was set aside is kept until you run: cube volume rm NAME --node NODE")
 
 
@@ -208,6 +211,11 @@ def _size(disks: Mapping[str, Disk], node: str, engine_name: str) -> str:
     return "–" if size_bytes is None else format_size(size_bytes)
 
 
+def _file_label(volume: str, label: str) -> str:
+    """Return the label of a single file, or "". Commands reach it through the rest of its project."""
+    return label if volume.endswith(FILE_VOLUME_SUFFIX) else ""
+
+
 def _row(style: Style, slots: Sequence[VolumeView], disks: Mapping[str, Disk]) -> list[str]:
     volume = slots[0]
     owner = f"{volume.job}.{volume.group}.{volume.slot}"
@@ -242,7 +250,7 @@ def _row(style: Style, slots: Sequence[VolumeView], disks: Mapping[str, Disk]) -
     if standby is not None and standby.unprotected_since and not standby.outlook:
         loss = f"unprotected since {utc_time(standby.unprotected_since)}"
     return [
-        volume.name,
+        _file_label(volume.name, volume.label) or volume.name,
         where,
         owner,
         listed([task for one in slots for task in one.tasks], SHOWN_MAX) or "–",
@@ -297,7 +305,9 @@ def _set_aside_row(copy: SetAsideView, disks: Mapping[str, Disk]) -> list[str]:
     size = _size(disks, copy.node_name, copy.name)
     disk = disks.get(copy.node_name, Disk())
     is_gone = disk.unmeasured is not None and copy.name not in (*disk.sizes, *disk.unmeasured)
-    name = f"{copy.reference} (set aside{', but deleted in Docker' * is_gone})"
+    needs_name = not (copy.abandoned_by or copy.expires_at)  # for cube volume rm
+    label = "" if needs_name else _file_label(copy.volume, copy.label)
+    name = f"{label or copy.reference} (set aside{', but deleted in Docker' * is_gone})"
     return [name, copy.node_name, "–", "–", size, "–", "–", "–", age(copy.at)]
 
 
@@ -330,7 +340,8 @@ def standby_notes(volumes: Sequence[VolumeView]) -> list[str]:
 
 def _standby_advice(volumes: Sequence[VolumeView]) -> Iterator[str]:
     # The volumes of a set have equal standbys, so the last one speaks for them all.
-    by_set = {(one.job, one.node_id, one.standby): one for one in volumes}
+    files_first = sorted(volumes, key=lambda one: not one.name.endswith(FILE_VOLUME_SUFFIX))
+    by_set = {(one.job, one.node_id, one.standby): one for one in files_first}
     standbys = [(one, one.standby) for one in by_set.values() if one.standby is not None]
     for volume, standby in standbys:
         if standby.outlook:

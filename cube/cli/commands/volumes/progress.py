@@ -17,6 +17,7 @@ from cube.cli.output import note
 from cube.cli.waiting.progress import Display
 from cube.cli.waiting.watching import display, retry_during_outages
 from cube.client.errors import ApiProblem, ClientError, NoAgent
+from cube.model.storage.copies import main_volume
 from cube.model.views.tasks import TaskView
 from cube.model.views.volumes import OperationView
 
@@ -58,7 +59,7 @@ def wait_for(
     shown = display(settings)
     retry_during_outages(settings, settings.client, shown.pause)
     deadline = None if settings.timeout_s is None else time.monotonic() + settings.timeout_s
-    name = operation.project or operation.volumes[0]
+    name = operation.project or main_volume(operation.volumes)
     try:
         operation = _until_done(settings, shown, operation, deadline, expected)
         _until_running(settings, shown, operation, tasks, deadline)
@@ -93,7 +94,7 @@ def _until_done(
     deadline: float | None,
     expected: str,
 ) -> OperationView:
-    name = operation.project or operation.volumes[0]
+    name = operation.project or main_volume(operation.volumes)
     is_lock_shown = False
     while True:
         parts = [settings.client.volume_operation(id_) for id_ in operation.parts] or [operation]

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
+
 import click
 import msgspec
 
 from cube.cli.backup_time import utc_time
-from cube.cli.commands.volumes.data import explaining
+from cube.cli.commands.volumes.data import data_argument, explaining
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command
 from cube.cli.exits import CommandError
 from cube.cli.output import note, out, print_json_result
 from cube.model.units import format_size, plural
-from cube.model.views.volumes import AbandonedCopyView, SalvageView
+from cube.model.views.volumes import SalvageView, SetAsideView
 
 LEFT_OUT_SHOWN_MAX = 5
 _CAUTION = (
@@ -25,7 +27,7 @@ class _Result(msgspec.Struct):
 
 
 @command("salvage")
-@click.argument("name", metavar="PROJECT|VOLUME")
+@data_argument
 @click.option("--dry-run", is_flag=True, help="List the files, and copy nothing.")
 @yes_option
 def volume_salvage(settings: Settings, name: str, dry_run: bool, yes: bool) -> None:
@@ -35,11 +37,13 @@ def volume_salvage(settings: Settings, name: str, dry_run: bool, yes: bool) -> N
     their owners, modes and times. Nothing is overwritten. Databases, lock files and empty files are
     left out, and a Git repository gets only new objects, branches and tags.
     """
-    results: dict[AbandonedCopyView, SalvageView] = {}
+    results: dict[SetAsideView, SalvageView] = {}
     errors: list[CommandError] = []
 
-    def request(copy: AbandonedCopyView, *, is_dry_run: bool) -> SalvageView:
-        with explaining(f"cannot salvage the files of volume {copy.volume} from {copy.node}"):
+    def request(copy: SetAsideView, *, is_dry_run: bool) -> SalvageView:
+        with explaining(
+            f"cannot salvage the files of {copy.label or copy.volume} from {copy.node_name}"
+        ):
             return settings.client.salvage(copy.address, is_dry_run=is_dry_run)
 
     for copy in settings.client.abandoned_copies(name):
@@ -61,26 +65,49 @@ def volume_salvage(settings: Settings, name: str, dry_run: bool, yes: bool) -> N
         # This also closes the copies without files, which could otherwise undo a later deletion.
         for copy in results:
             results[copy] = request(copy, is_dry_run=False)
-            note(
-                f"copied {plural(results[copy].count, 'file')} into {copy.volume}. when you no longer "
-                f"need the old copy: cube volume rm {copy.reference} --node {copy.node}"
-            )
+        count = sum(result.count for result in results.values())
+        note(f"copied {plural(count, 'file')} into {name}")
     elif not errors:
         note(f"{name} has no files to salvage")
     for other in errors[1:]:
         note(f"{other.what}: {other.why}")
     if errors:
         raise errors[0]
+    if results and not dry_run:
+        note(_removal_note(name, list(results)))
     print_json_result(settings, _Result({copy.address: one for copy, one in results.items()}))
 
 
-def _show(copy: AbandonedCopyView, result: SalvageView) -> None:
+def abandoned_notes(set_aside: Sequence[SetAsideView]) -> Iterator[str]:
+    """Yield what is left to do about each project's abandoned copies."""
+    for name in sorted({copy.abandoned_by for copy in set_aside} - {""}):
+        copies = [copy for copy in set_aside if copy.abandoned_by == name]
+        yield salvage_note(name, copies) or _removal_note(name, copies)
+
+
+def salvage_note(name: str, copies: Sequence[SetAsideView]) -> str:
+    """Say where there may be files to salvage, or return ""."""
+    nodes = _nodes([copy for copy in copies if copy.files != 0])
+    return nodes and f"{nodes} may have files that {name} lacks. next: cube volume salvage {name}"
+
+
+def _removal_note(name: str, copies: Sequence[SetAsideView]) -> str:
+    return (
+        f"each failover has left a full copy of {name}, on {_nodes(copies)}. "
+        f"to free the space: cube volume rm {name} --abandoned"
+    )
+
+
+def _nodes(copies: Sequence[SetAsideView]) -> str:
+    return " and ".join(sorted({copy.node_name for copy in copies}))
+
+
+def _show(copy: SetAsideView, result: SalvageView) -> None:
     if not (result.count or result.left_out):
         return
-    out(
-        f"{copy.volume}: {plural(result.count, 'file')} ({format_size(result.size_bytes)}) to copy "
-        f"from {copy.node}, abandoned at {utc_time(copy.at)}"
-    )
+    files = f"{plural(result.count, 'file')} ({format_size(result.size_bytes)})"
+    source = f"{copy.node_name}, abandoned at {utc_time(copy.at)}"
+    out(f"{copy.label or copy.volume}: {files} to copy from {source}")
     _show_paths(result.paths, result.count, "  ")
     for group in result.left_out:
         out(f"  left out ({group.reason}):")

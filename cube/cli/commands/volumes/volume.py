@@ -10,10 +10,10 @@ from collections.abc import Iterator
 
 import click
 
-from cube.cli.backup_time import diverged_warnings, restore_hints
+from cube.cli.backup_time import diverged_warnings, restore_hints, utc_time
 from cube.cli.commands.volumes import archives, data, failover, salvage
 from cube.cli.commands.volumes.listing import read_disks, volume_ls
-from cube.cli.confirm import confirm, yes_option
+from cube.cli.confirm import announce_and_confirm, confirm, yes_option
 from cube.cli.context import Settings, command, group
 from cube.cli.errors import to_command_error
 from cube.cli.exits import CONFLICT, NOT_FOUND, USAGE, CommandError
@@ -23,7 +23,7 @@ from cube.client.errors import ApiProblem
 from cube.model.diagnostics.volume_failures import describe_set_aside
 from cube.model.storage.operations import COPY_SEPARATOR
 from cube.model.units import plural
-from cube.model.views.volumes import NodeVolumeView, VolumeView
+from cube.model.views.volumes import AbandonedCopies, NodeVolumeView, VolumeView
 from cube.model.volume_claims import release_hint
 
 
@@ -37,13 +37,23 @@ def volume() -> None:
 @click.option(
     "--node", "node_name", metavar="NODE", help="The node, if several have a volume of this name."
 )
+@click.option(
+    "--abandoned",
+    is_flag=True,
+    help="Delete only the copies left by failovers of a volume or project.",
+)
 @yes_option
-def volume_rm(settings: Settings, name: str, node_name: str | None, yes: bool) -> None:
+def volume_rm(
+    settings: Settings, name: str, node_name: str | None, abandoned: bool, yes: bool
+) -> None:
     """Permanently delete an unused volume and its data.
 
     The volume's name refers only to its current data. Old copies that a move, restore or failover
     set aside have their own names, which `cube volume ls` shows.
     """
+    if abandoned:
+        _remove_abandoned(settings, name, node_name, yes=yes)
+        return
     client = settings.client
     node_name = node_name or _node_with_volume(settings, name)
     where = f"{node_name}{settings.at_cluster}"
@@ -58,6 +68,31 @@ def volume_rm(settings: Settings, name: str, node_name: str | None, yes: bool) -
         removed = client.remove_volume(node_name, name)
     print_json_result(settings, removed)
     note(f"deleted volume {name} on {node_name}. next: cube volume ls")
+
+
+def _remove_abandoned(settings: Settings, name: str, node: str | None, *, yes: bool) -> None:
+    client = settings.client
+    copies = [copy for copy in client.abandoned_copies(name) if node in (None, copy.node_name)]
+    where = f" on {node}" if node else ""
+    if not copies:
+        what = f"no failover has left a copy of {name}{where}"
+        raise CommandError(NOT_FOUND, what, hint="cube volume ls")
+    losses = [
+        f"{holder} has the only copy of any writes lost in the failover at {utc_time(at)}"
+        for holder, at in dict.fromkeys((copy.node_name, copy.at) for copy in copies)
+    ]
+    if unsalvaged := salvage.salvage_note(name, copies):
+        losses.append(f"warning: {unsalvaged}")
+    what = f"the abandoned copies of {name}{where}"
+    announce_and_confirm(f"permanently delete {what}{settings.at_cluster}", losses, yes=yes)
+    # A dead host must not keep the others' disks full.
+    ready = {one.name for one in client.nodes() if one.status == "ready"}
+    for copy in sorted(copies, key=lambda copy: copy.node_name not in ready):
+        with _reaching(copy.node_name, copy.reference):
+            client.remove_volume(copy.node_name, copy.reference)
+        note(f"deleted an old copy of {copy.label or copy.volume} on {copy.node_name}")
+    print_json_result(settings, AbandonedCopies(tuple(copies)))
+    note("next: cube volume ls")
 
 
 @contextlib.contextmanager
