@@ -26,7 +26,7 @@ from tests.faults.networked import Networked
 
 USER = "admin1"
 PASSWORD = "ledger-password"
-REQUEST_TIMEOUT_S = 30
+REQUEST_TIMEOUT_S = 120  # on a busy machine, a push takes half a minute
 FAILURES = (OSError, subprocess.SubprocessError)  # the errors of `requests` are OSErrors too
 
 TEXT = Kind("text", has_file=False)
@@ -65,6 +65,7 @@ class Product(abc.ABC):
     project: str
     port: int
     images: tuple[str, ...]
+    kinds = frozenset({TEXT, UPLOAD})
     parent = HERE / "products"
     run_arguments: tuple[str, ...] = ("compose.yaml",)
     has_postgres = False
@@ -226,6 +227,7 @@ class Gitea(Product):
     port = 3000
     ssh_port = 222
     images: tuple[str, ...] = (GITEA, POSTGRES)
+    kinds = frozenset({TEXT, UPLOAD, PUSH, REPOSITORY})
     has_postgres = True
     _ISSUES = f"/api/v1/repos/{USER}/main/issues"
 
@@ -266,7 +268,7 @@ class Gitea(Product):
     def _git(self, *arguments: str) -> str:
         ssh = (
             "ssh -F none -i key -oBatchMode=yes -oStrictHostKeyChecking=no -oLogLevel=error"
-            " -oUserKnownHostsFile=/dev/null -oConnectTimeout=15 -oServerAliveInterval=10"
+            " -oUserKnownHostsFile=/dev/null"
             " -oKexAlgorithms=curve25519-sha256"  # the default takes far more CPU time
         )
         with self.team.cluster.network.outside():
@@ -284,8 +286,10 @@ class Gitea(Product):
         return done.stdout
 
     def _push(self, branch: str) -> None:
+        # With a shared history, the next push would send the lost objects again.
+        self._git("switch", "--orphan", branch)
         self._git("commit", "--allow-empty", "--message", branch)
-        self._git("push", self._remote, f"HEAD:refs/heads/{branch}")
+        self._git("push", self._remote, branch)
 
     def write(self, key: str) -> Iterator[Kind]:
         number = self.call("POST", self._ISSUES, json={"title": key})["number"]

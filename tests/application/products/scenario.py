@@ -39,7 +39,7 @@ _VIEWS = ("volumes", "volume-operations", "tasks")
 class Client:
     """A user of one product, with a ledger of the acknowledged writes.
 
-    `unchecked` has those of the current step, and `kept` those that were whole after earlier steps.
+    `unchecked` has those of the current step, and `kept` the earlier ones that must end up whole.
     """
 
     def __init__(self, name: str, product: Product) -> None:
@@ -48,19 +48,17 @@ class Client:
         self.unchecked: list[Write] = []
         self.kept: list[Write] = []
         self._numbers = itertools.count(1)
-        self._complete_at = 0.0  # when the last sequence of writes without a failure began
 
     def keep_writing(self, stopped: threading.Event) -> None:
         while not stopped.is_set():
             key = f"K{next(self._numbers)}"
-            began_at = sent_at = time.time()
+            sent_at = time.time()
             try:
                 for kind in self.product.write(key):
                     self.unchecked.append(Write(kind, key, sent_at, time.time()))
                     if stopped.wait(PAUSE_S):
                         return
                     sent_at = time.time()
-                self._complete_at = began_at
             except FAILURES as error:
                 print(time.strftime("%T"), self.name, key, f"{error!r:.400}")
                 stopped.wait(PAUSE_S)
@@ -68,7 +66,12 @@ class Client:
     def wait_for_writes(self) -> None:
         """Wait for a new write of every kind."""
         since = time.time()
-        wait_for("the client writes", lambda: self._complete_at > since, COMMAND_TIMEOUT_S)
+
+        def has_written() -> bool:
+            kinds = {write.kind for write in self.unchecked if write.sent_at > since}
+            return kinds == self.product.kinds
+
+        wait_for("the client writes", has_written, COMMAND_TIMEOUT_S)
 
     def inspect(self, writes: Sequence[Write]) -> list[Write]:
         """Return the writes, marked with what the product lacks of them now."""
@@ -191,17 +194,25 @@ class Scenario:
         )
         with self._noting_failure(client):
             ledger.check_failover(writes, cut_at, has_postgres=product.has_postgres)
-        if product.has_postgres and first_loss:
-            with self._noting_failure(client):
-                product.team.cube("volume", "salvage", product.project, "--yes")
-                writes = client.inspect(writes)
-                self.say(f"{client.name}: salvaged; {_count(writes)}")
-                missing = [write for write in writes if not write.is_whole]
-                assert not missing, f"still missing after the salvage: {missing}"
         with self._noting_failure(client):
             product.check_integrity()
-        client.kept += [write for write in writes if write.is_whole]
+        client.kept += [write for write in writes if write.is_whole or product.has_postgres]
         client.unchecked = []
+
+    def salvage(self) -> None:
+        """Bring back the files of all the power cuts, with one command for each project."""
+        self._for_each(self._salvage)
+
+    def _salvage(self, client: Client) -> None:
+        product = client.product
+        if all(write.is_whole for write in client.kept):
+            return
+        product.team.cube("volume", "salvage", product.project, "--yes")
+        writes = client.inspect(client.kept)
+        self.say(f"{client.name}: salvaged; {_count(writes)}")
+        missing = [write for write in writes if not write.is_whole]
+        assert not missing, f"still missing after the salvage: {missing}"
+        product.check_integrity()
 
     def back_up_and_restore(self) -> None:
         """Back up each project under writes, write some more, and restore it."""

@@ -25,5 +25,6 @@ def test_rows_and_files_agree_after_a_power_cut_and_after_a_restore(tmp_path: Pa
     with new_scenario(["gitea", "mediawiki"], tmp_path) as scenario:
         scenario.deploy(max_loss="3m")  # on a busy machine, freezes are too long for less
         scenario.cut_power(1)
+        scenario.salvage()
         scenario.back_up_and_restore()
     assert not scenario.failures
