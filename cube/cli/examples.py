@@ -353,7 +353,7 @@ EXAMPLES: dict[str, str] = {
     "volume backup": "cube volume backup shop",
     "volume history": "cube volume history blog_blog-db",
     "volume restore": """
-        cube volume restore shop  # the whole project, from its newest backup
+        cube volume restore shop  # the whole project
         cube volume restore shop --as staging  # as a new project
         cube volume restore shop_db --at 2h  # as it was two hours ago
         cube volume restore shop_db --at 02:00 --as check  # into a new volume

@@ -87,7 +87,7 @@ class Simulation:
         """Apply a command to the simulated state and return its outcome."""
         self._number += 1
         before = self.state
-        command = c.Command(CommandId(f"dry-run/{self._number}"), body, "dry-run")
+        command = c.Command(CommandId(f"dry-run/{before.index}"), body, "dry-run")
         step = apply(before, c.Entry(before.index + 1, before.term, self.now_ms, command))
         self.state = step.state
         self._scheduler.note(before, step.state, step.events)

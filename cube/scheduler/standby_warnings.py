@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from cube.model.cluster import ClusterState
 from cube.model.images.repository import pushed_platforms
-from cube.model.job import JobSpec
+from cube.model.job import GroupSpec, JobSpec
 from cube.model.leases import stopped_within_ms
 from cube.model.spelling import Spelling
 from cube.model.standby_rules import DeclaredSet, has_two_hosts, standby_sets
@@ -29,6 +29,12 @@ def warnings(state: ClusterState, spec: JobSpec, spelling: Spelling) -> list[str
             path = spelling.volume(strictest, "max_loss")
             lines = _about_loss(state, spec, declared)
             messages += [f"{path}: {line}" for line in lines if line not in told]
+            messages += [
+                f"{path}: job {other.name} has no max_loss, so its shared volume must be failed "
+                "over manually"
+                for other in _other_users(state, spec, declared)
+                if not (other.max_loss_ms or _automatic_groups(other, declared))
+            ]
     return messages
 
 
@@ -64,14 +70,7 @@ def _about_loss(state: ClusterState, spec: JobSpec, declared: DeclaredSet) -> It
         f"the cluster has no leader for {lost_after} (lost_after)"
     )
     for other in _other_users(state, spec, declared):
-        shared = [
-            one
-            for one in standby_sets(other)
-            if one.automatic and not one.volumes.keys().isdisjoint(declared.volumes)
-        ]
-        groups += [other.groups[name] for one in shared for name in one.groups]
-        if not shared:
-            yield f"job {other.name} has no max_loss, so its shared volume must be failed over manually"
+        groups += _automatic_groups(other, declared)
     slowest = max(groups, key=stopped_within_ms)
     bound_ms = -(-(max_loss_ms + stopped_within_ms(slowest)) // 1000) * 1000  # rounded up
     terms = {
@@ -91,6 +90,16 @@ def _about_loss(state: ClusterState, spec: JobSpec, declared: DeclaredSet) -> It
             f"with a copy every {exact_duration(interval_ms)}, one slow copy is enough to prevent an "
             f"automatic failover; allow at least {exact_duration(2 * interval_ms)}"
         )
+
+
+def _automatic_groups(other: JobSpec, declared: DeclaredSet) -> list[GroupSpec]:
+    """Return another job's groups that share the set's volumes and give them a `max_loss`."""
+    return [
+        other.groups[name]
+        for one in standby_sets(other)
+        if one.automatic and not one.volumes.keys().isdisjoint(declared.volumes)
+        for name in one.groups
+    ]
 
 
 def _other_users(state: ClusterState, spec: JobSpec, declared: DeclaredSet) -> list[JobSpec]:

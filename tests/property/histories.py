@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import cache
-from typing import Any
 
 import msgspec
 from hypothesis import strategies as st
-from msgspec.structs import replace
 
 from cube.model import commands as c
 from cube.model.autoscaling import Autoscale, ScaleDecision, ScaleReason
@@ -36,7 +33,6 @@ from cube.model.lifecycle import Health, NodeStatus, TaskState
 from cube.model.network.addressing import Mesh, MeshKind, NetworkSettings
 from cube.model.network.certificates import CertificateSettings, CertificateStage, SiteCertificate
 from cube.model.network.floating import LeaseAddress
-from cube.model.project_backups import backups_of, project_sets
 from cube.model.resources import Resources
 from cube.model.restarts import AnnounceRestart, AnnounceShutdown, ShutdownStep
 from cube.model.security.apps import AppAction, ChangeApp
@@ -48,14 +44,13 @@ from cube.model.storage import standbys as sb
 from cube.model.storage import streams
 from cube.model.storage.stored_values import StoredKind
 from cube.model.storage.volumes import RelocateVolume
-from cube.model.volume_sets import sets_on
 from cube.scheduler.cron import jobs_that_ran_early
 from cube.statemachine.apply import apply
 from tests.property.outside_services import dns_bodies, notify_bodies
 from tests.property.volume_reports import ANONYMOUS, TARGETS, likely_contents
+from tests.property.volume_steps import likely_operation, likely_standby
 from tests.support.builders import facts, group, job
 
-Draw = Callable[[st.SearchStrategy[Any]], Any]
 NAMES = st.sampled_from(["a", "b", "c"])  # "c" is a cron job
 GROUPS = st.sampled_from(["g", "h", "nope"])
 NODES = st.sampled_from([NodeId(f"id-n{i}") for i in range(4)])
@@ -456,98 +451,6 @@ def volume_bodies() -> st.SearchStrategy[c.Body]:
         st.builds(v.ClaimRepository, st.just(""), NODES),
         st.builds(v.RecordNewRepository, st.just("1d"), st.just(b"")),
         st.builds(v.RecordRepositoryCheck, repository=st.sampled_from(["", "other"])),
-    )
-
-
-def likely_operation(draw: Draw, state: ClusterState) -> c.Body | None:
-    """Draw the next step of an active volume operation, or the start of a new operation."""
-    for operation in state.storage.active():
-        kind = operation.request.kind
-        if kind is v.OperationKind.MOVE and operation.step is v.OperationStep.COPYING:
-            return v.AdvanceVolumeOperation(operation.id, v.OperationStep.HOLDING)
-        if kind is v.OperationKind.FAILOVER and operation.step is v.OperationStep.COPYING:
-            return sb.FenceFailover(term=1, id=operation.id, silent_ms=100_000)
-        record = v.BackupRecord(snapshot="snapshot", at_ms=state.now_ms)
-        backup = record if kind is v.OperationKind.BACKUP else None
-        return v.AdvanceVolumeOperation(operation.id, v.OperationStep.DONE, backup=backup)
-    sets = [found for node_id in sorted(state.nodes) for found in sets_on(state, node_id)]
-    if not sets:
-        return None
-    found, kind = draw(st.sampled_from(sets)), draw(st.sampled_from(v.OperationKind))
-    if kind in (v.OperationKind.BACKUP, v.OperationKind.RESTORE) and draw(st.booleans()):
-        return _project_operation(draw, state, found.records[0].job, kind)
-    earlier = [one for one in state.storage.set_aside if one.name in found.names]
-    if kind is v.OperationKind.UNDO and earlier:
-        copy = draw(st.sampled_from(earlier))
-        together = state.storage.set_aside_with(copy.node_id, copy.engine_name)
-        return v.StartVolumeOperation(
-            id=f"operation{state.index}",
-            kind=kind,
-            names=tuple(name for name in found.names if name in together),
-            source=found.node_id,
-            target=copy.node_id,
-            set_aside=copy.engine_name,
-        )
-    return v.StartVolumeOperation(
-        id=f"operation{state.index}",
-        kind=kind,
-        names=found.names,
-        source=found.node_id,
-        target=found.node_id if kind is v.OperationKind.BACKUP else draw(_nodes(state)),
-        snapshot="snapshot" if kind is v.OperationKind.RESTORE else "",
-    )
-
-
-def _project_operation(
-    draw: Draw, state: ClusterState, project: str, kind: v.OperationKind
-) -> c.Body:
-    parts = backups_of(project_sets(state, project), f"operation{state.index}x")
-    if kind is v.OperationKind.RESTORE:
-        other = draw(st.sampled_from(["", "", "staging"]))
-        parts = [
-            replace(
-                part,
-                kind=kind,
-                target=draw(_nodes(state)),
-                snapshot="snapshot",
-                snapshots=((part.names[0], "snapshot"),),
-                as_name=other,
-            )
-            for part in parts
-        ]
-    return v.StartProjectOperation(project, tuple(parts))
-
-
-def _nodes(state: ClusterState) -> st.SearchStrategy[NodeId]:
-    return st.sampled_from([*sorted(state.nodes), NodeId("id-n3")])
-
-
-def likely_standby(draw: Draw, state: ClusterState) -> c.Body | None:
-    """Draw a command that leads a volume set towards a failover, or that changes its standby."""
-    if state.storage.active():
-        return likely_operation(draw, state)
-    sets = [found for node_id in sorted(state.nodes) for found in sets_on(state, node_id)]
-    step = draw(st.sampled_from(["on", "on", "on", "round", "assign", "end"]))
-    if step == "assign" or not state.storage.standbys:
-        if not sets:
-            return None
-        found, id_ = draw(st.sampled_from(sets)), f"standby{state.index}"
-        target = draw(_nodes(state))
-        return sb.AssignStandby(id=id_, source=found.node_id, target=target, names=found.names)
-    standby = draw(st.sampled_from(state.storage.standbys))
-    if step == "end":
-        return sb.EndStandby(standby.id)
-    if step == "round" or standby.copy is None:
-        copy = sb.StandbyCopy(node_id=standby.target, copy_id=standby.spare_id, at_ms=state.now_ms)
-        return sb.RecordStandbyRound(id=standby.id, round=standby.round + 1, copy=copy)
-    if standby.source in state.nodes and state.nodes[standby.source].status is not NodeStatus.DOWN:
-        return c.SetNodeStatus(1, standby.source, NodeStatus.DOWN)
-    return v.StartVolumeOperation(
-        id=f"operation{state.index}",
-        kind=v.OperationKind.FAILOVER,
-        names=standby.names,
-        source=standby.source,
-        target=standby.copy.node_id,
     )
 
 

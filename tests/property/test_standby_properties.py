@@ -13,7 +13,7 @@ from cube.model.storage.standbys import RecordStandbyRound
 from cube.model.storage.volumes import RelocateVolume
 from cube.model.volume_claims import all_volumes
 from cube.volumes.core.leftovers import leftovers
-from tests.property.histories import likely_operation, likely_standby
+from tests.property.volume_steps import likely_operation, likely_standby
 from tests.support.examples import examples
 from tests.support.failovers import MANUAL, StandbyCluster, database
 from tests.support.invariants import violations

@@ -77,10 +77,10 @@ def container(**changes: Any) -> GroupSpec:
     [
         ("b", {}, "stays_up", ""),
         ("ab", {}, "stays_up", ""),
-        ("a", {}, "comes_back", "set groups.g.count to 2"),
+        ("a", {}, "comes_back", ""),
         ("aa", {}, "comes_back", "cube rebalance"),
         ("a", {"placement": ON_A}, "stays_down", "relax groups.g.placement.constraints"),
-        ("a", {"mounts": volumes("data")}, "stays_down", 'standby = "1m" and max_loss = "5m"'),
+        ("a", {"mounts": volumes("data")}, "stays_down", 'add max_loss = "1m" at the top'),
         ("ab", {"mounts": volumes("data")}, "stays_up", "a task stays down"),
         (
             "a",

@@ -280,8 +280,10 @@ async def lines(api: Served, words: str, mark: str = "! ") -> list[str]:
 async def test_every_kind_of_problem_is_in_every_report(code: FindingCode) -> None:
     make, job_name, text = CASES[code]
     mark = "note: " if code is CODE.SITE_ON_ONE_NODE else "! "
-    async with served(make(), cluster_type=Explaining) as api:
-        api.cluster.leader = None if code is CODE.NO_QUORUM else "n1"
+    world = make()
+    node = min(world.state.node_names)
+    async with served(world, node, cluster_type=Explaining) as api:
+        api.cluster.leader = None if code is CODE.NO_QUORUM else node
         if code is CODE.WARNING:
             api.cluster.warning_messages = (WarningText("it broke", "mend it"),)
         for words in {"status", f"status {job_name}", "why", f"why {job_name}"}:

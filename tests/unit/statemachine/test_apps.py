@@ -36,7 +36,7 @@ SHOP_DB = (s.MountSpec(s.MountType.VOLUME, "/d", "shop_db"),)
 # Two sets of fields for each struct. The first set is read by cube.model.security.app_names. The
 # second set affects only the job itself.
 FIELDS: dict[Any, tuple[str, str]] = {
-    s.JobSpec: ("name groups priority", "type meta cron volumes external confidential"),
+    s.JobSpec: ("name groups priority", "type meta cron volumes external confidential max_loss_ms"),
     s.VolumeOptions: (
         "",
         """backup_ms keep_daily keep_weekly keep_monthly pause_max_ms before external move

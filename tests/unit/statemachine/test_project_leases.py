@@ -153,7 +153,7 @@ def test_forecast_of_a_planned_job_assumes_the_leases(is_running: bool) -> None:
     hosts = forecast_job(
         cluster.state, cluster.now_ms, Surroundings(voters=voters), "wiki", submit
     ).hosts
-    assert {found.outcome for host in hosts for found in host.jobs} - {"stays_up"} == {"fails_over"}
+    assert {found.outcome for host in hosts for found in host.jobs} - {"stays_up"} == {"comes_back"}
 
 
 def composed(keys: str) -> JobSpec:

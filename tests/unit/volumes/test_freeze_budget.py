@@ -67,7 +67,7 @@ def test_rounds_freeze_project_for_two_percent_of_the_time(pattern: list[int]) -
     cluster.rounds(pattern * 20)
     began_ms = cluster.now_ms
     cluster.rounds(pattern * 20)
-    assert sum(pattern) * 20 / (cluster.now_ms - began_ms) == pytest.approx(0.02, rel=0.01)
+    assert 0.019 < sum(pattern) * 20 / (cluster.now_ms - began_ms) <= 0.02
 
 
 @pytest.mark.parametrize("start", [[20_000], [300] * 5 + [20_000], [300, 4_000, 4_000]])

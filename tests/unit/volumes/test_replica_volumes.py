@@ -128,4 +128,5 @@ def test_replicas_that_are_added_beside_a_canary_share_its_volume() -> None:
     [home] = cluster.hosts()
     canary = {"x-cube": {"update": {"canaries": 1}}}
     cluster.deploy({"web": web(UPLOADS, image="web:2")["web"] | canary})
+    cluster.fill_standbys()  # this promotes the canary
     assert cluster.hosts() == [home] * 3

@@ -79,6 +79,7 @@ def _view(point: Point) -> BackupView:
 
 
 async def history(call: Call, project: str) -> VolumeHistory:
+    """Return the instants to which a project can be restored, and its recent operations."""
     state = call.state
     names = {record.name for record in project_records(state, project)}
     sources = []
