@@ -220,7 +220,7 @@ def _hold(
 
 
 def _left_behind(draft: Draft, job: Job, record: Volume, waiting: JobVersion) -> str:
-    """Explain which other server and data would have different versions afterwards, if any."""
+    """Return why the upgrade would leave some other server unable to read its data, or ""."""
     for change in image_changes(draft.base, job, waiting):
         if change.volume != record:
             return (

@@ -194,7 +194,7 @@ def test_copy_survives_an_added_volume_but_is_not_started_without_it() -> None:
     cluster.submit(database("data", "logs", options=MANUAL))
     cluster.roll()
     cluster.assign_standby("b", id_="second")
-    assert cluster.discarded() == {SPARE}
+    assert not cluster.discarded()
     cluster.remove_node("a")
     for names in (("data",), ("data", "logs")):
         assert isinstance(start(cluster, "failover", "a", "b", names), Rejected)

@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from cube.model import commands as c
+from cube.model.deployment import DeploymentAction
 from cube.model.replica_volumes import warnings
 from tests.support.compose_cluster import LINE, ComposeCluster, Tree, service
 
@@ -128,5 +129,7 @@ def test_replicas_that_are_added_beside_a_canary_share_its_volume() -> None:
     [home] = cluster.hosts()
     canary = {"x-cube": {"update": {"canaries": 1}}}
     cluster.deploy({"web": web(UPLOADS, image="web:2")["web"] | canary})
-    cluster.fill_standbys()  # this promotes the canary
+    assert [task.version for task in cluster.tasks_of()] == [2]
+    cluster.do(c.SteerDeployment("shop", DeploymentAction.PROMOTE))
+    cluster.roll()
     assert cluster.hosts() == [home] * 3
