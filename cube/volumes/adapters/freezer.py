@@ -85,13 +85,17 @@ class Freezer:
 
     @contextlib.asynccontextmanager
     async def frozen(
-        self, volumes: Collection[str], tasks: Collection[TaskId], limit_ms: int
-    ) -> AsyncIterator[Freeze]:
+        self,
+        volumes: Collection[str],
+        tasks: Collection[TaskId],
+        limit_ms: int,
+        freeze: Freeze | None = None,
+    ) -> AsyncIterator[None]:
         """Freeze the tasks, and any other containers that can write to the volumes, in the block.
 
         If the block takes longer than `limit_ms`, cancel it and raise VolumeFailed with the code
         FREEZE_TOO_LONG. The code is UNSTEADY if a container started, stopped or was thawed
-        meanwhile.
+        meanwhile. `freeze` gets the duration even then.
         """
         find = partial(self._users, volumes, tasks)
         async with contextlib.AsyncExitStack() as stack:
@@ -99,19 +103,23 @@ class Freezer:
             running = tuple(id_ for id_, (status, _) in users.items() if status == "running")
             guard = await self._start_guard(stack, running, limit_ms) if running else None
             too_long = VolumeFailed(FailureCode.FREEZE_TOO_LONG, str(limit_ms))
-            freeze = Freeze()
+            freeze = freeze or Freeze()
             began_s = time.monotonic()
-            if guard is not None:
-                _check(await _exchange(guard, b"\n", limit_ms), freeze_guard.FROZEN, too_long)
             try:
+                if guard is not None:
+                    _check(await _exchange(guard, b"\n", limit_ms), freeze_guard.FROZEN, too_long)
                 async with asyncio.timeout(None if guard is None else limit_ms / 1000):
-                    yield freeze
+                    yield
                     after = await self._toolbox.call(find)
+                if guard is not None:
+                    _check(await _exchange(guard, b"\n"), freeze_guard.IN_TIME, too_long)
             except TimeoutError:
                 raise too_long from None
+            finally:
+                # The guard thaws at the limit, even if this agent was stopped for much longer.
+                took_ms = min(round((time.monotonic() - began_s) * 1000), limit_ms)
+                freeze.duration_ms = 0 if guard is None else took_ms
             if guard is not None:
-                _check(await _exchange(guard, b"\n"), freeze_guard.IN_TIME, too_long)
-                freeze.duration_ms = round((time.monotonic() - began_s) * 1000)
                 self._unlist(running)
                 if self._keepers and self._idle_guard is None:
                     self._idle_guard = guard

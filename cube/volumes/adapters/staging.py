@@ -12,12 +12,13 @@ from cube.asyncutil.turns import Turns
 from cube.drivers.docker.labels import LABEL_CLUSTER
 from cube.host import entropy
 from cube.model.errors import VolumeFailed
+from cube.model.freeze_budget import BUDGET_PERCENT
 from cube.model.ids import NodeId, TaskId
 from cube.model.storage.operations import STAGING_PREFIX, FailureCode
 from cube.ports.clock import Clock
 from cube.ports.volume_backups import StagedCopy
 from cube.ports.volumes import VolumeDisk
-from cube.volumes.adapters.freezer import Freezer
+from cube.volumes.adapters.freezer import Freeze, Freezer
 from cube.volumes.adapters.tool_shell import ToolShell, numbers_of, open_shell, output_of
 from cube.volumes.adapters.toolbox import VOLUMES, Toolbox, ToolMount, ToolResult
 from cube.volumes.core import staging_scripts as scripts
@@ -39,6 +40,18 @@ async def _ignore(_names: Container[str]) -> None:
     pass
 
 
+@dataclass(frozen=True)
+class _Frozen:
+    """The freezes of one copy, whether or not it succeeded."""
+
+    at_ms: int
+    ended_ms: int  # monotonic
+    total_ms: int
+
+    def rest_until_ms(self, percent: int) -> int:
+        return self.ended_ms + thawed_ms_min(self.total_ms, percent)
+
+
 @dataclass
 class _Shared:
     """The things that all stages on a node have in common."""
@@ -47,8 +60,7 @@ class _Shared:
     clock: Clock
     on_copied: OnCopied
     promised_bytes: int = 0  # the free space that running passes count on
-    # The monotonic time until which recently frozen volumes should be left alone, by Docker name.
-    rest_until_ms: dict[str, int] = field(default_factory=dict)
+    frozen: dict[str, _Frozen] = field(default_factory=dict)  # the last copy, by Docker name
 
 
 class Stage:
@@ -76,12 +88,15 @@ class Stage:
         (self._size_bytes,) = numbers_of(await self.run(scripts.SIZE, directory), 1)
         return self._size_bytes
 
-    def rest_s(self) -> float:
-        """Return how much longer the tasks should run to make up for their last freeze."""
-        shared = self._shared
-        now_ms = shared.clock.monotonic_ms()
-        until_ms = max(shared.rest_until_ms.get(one, now_ms) for one in self._volumes.values())
-        return max(0, until_ms - now_ms) / 1000
+    def rest_s(self, percent_max: Callable[[int], int]) -> float:
+        """Return how much longer the tasks should run to make up for their last freeze.
+
+        `percent_max` is called with the time of that freeze.
+        """
+        now_ms = self._shared.clock.monotonic_ms()
+        found = filter(None, map(self._shared.frozen.get, self._volumes.values()))
+        ends_ms = (frozen.rest_until_ms(percent_max(frozen.at_ms)) for frozen in found)
+        return (max((now_ms, *ends_ms)) - now_ms) / 1000
 
     async def copy_live(self) -> None:
         """Copy the changes while the tasks run. Call measure() first."""
@@ -124,56 +139,56 @@ class Stage:
     ) -> tuple[int, int]:
         """Copy the remaining changes in a freeze, and return its time and its duration, in ms.
 
-        Call copy_live() first. If a task starts or stops meanwhile, try again, after rest_s() if
+        Call copy_live() first. If a task starts or stops meanwhile, try again, after a rest if
         `rests` is True. The duration includes such attempts.
         """
-        clock = self._shared.clock
-        wasted_ms = 0
+        freezes_ms: list[int] = []
         for round_ in range(ROUNDS_MAX):
             if round_:
-                await asyncio.sleep(round_ * ROUND_PAUSE_S)
-                if rests:
-                    await asyncio.sleep(self.rest_s())
+                rest_ms = thawed_ms_min(freezes_ms[-1]) if rests else 0
+                await asyncio.sleep(max(round_ * ROUND_PAUSE_S, rest_ms / 1000))
                 await self._start_over()
             output_of(
                 await self.run(scripts.BEFORE_CLONE if self._can_clone else scripts.BEFORE_COPY)
             )
-            began_ms = clock.monotonic_ms()
             try:
-                at_ms, freeze_ms = await self._freeze_and_copy(tasks, pause_max_ms)
+                at_ms = await self._freeze_and_copy(tasks, pause_max_ms, freezes_ms)
             except VolumeFailed as error:
                 if error.failure.code is not FailureCode.UNSTEADY:
                     raise
                 log.info("freeze_discarded volumes=%s", ",".join(self._volumes))
-                wasted_ms += min(clock.monotonic_ms() - began_ms, pause_max_ms)
             else:
-                return at_ms, wasted_ms + freeze_ms
+                return at_ms, sum(freezes_ms)
         raise VolumeFailed(FailureCode.UNSTEADY)
 
-    async def _freeze_and_copy(self, tasks: Sequence[TaskId], pause_max_ms: int) -> tuple[int, int]:
+    async def _freeze_and_copy(
+        self, tasks: Sequence[TaskId], pause_max_ms: int, freezes_ms: list[int]
+    ) -> int:
+        """Return the time of the copy. Append the freeze's duration to `freezes_ms` in any case."""
         shared = self._shared
-        began_ms = None
+        freeze = Freeze()
+        at_ms = shared.clock.now_ms()
         try:
-            async with shared.freezer.frozen(self._volumes.values(), tasks, pause_max_ms) as freeze:
+            async with shared.freezer.frozen(self._volumes.values(), tasks, pause_max_ms, freeze):
                 at_ms = shared.clock.now_ms()
-                began_ms = shared.clock.monotonic_ms()
                 output_of(await self.run(scripts.START))
                 freeze.allow_starts()
                 result = await self._pass(scripts.BEGIN_FINAL, scripts.COPY_FINAL)
                 is_unchanged = (await self.run(scripts.UNCHANGED)).exit_code == 0
         finally:
-            if began_ms is not None:
-                now_ms = shared.clock.monotonic_ms()
-                resting = {name: ms for name, ms in shared.rest_until_ms.items() if ms > now_ms}
-                # The guard thaws at the limit, even if this agent was stopped for much longer.
-                until_ms = now_ms + thawed_ms_min(min(now_ms - began_ms, pause_max_ms))
-                shared.rest_until_ms = resting | dict.fromkeys(self._volumes.values(), until_ms)
+            freezes_ms.append(freeze.duration_ms)
+            last = _Frozen(at_ms, shared.clock.monotonic_ms(), sum(freezes_ms))
+            shared.frozen = {
+                name: frozen
+                for name, frozen in shared.frozen.items()
+                if frozen.rest_until_ms(BUDGET_PERCENT) > last.ended_ms
+            } | dict.fromkeys(self._volumes.values(), last)
         if not is_unchanged:
             raise VolumeFailed(FailureCode.UNSTEADY)
         output_of(result)
         output_of(await self.run(scripts.COMMIT))
         await self._check_contents()
-        return at_ms, freeze.duration_ms
+        return at_ms
 
     async def _pass(self, begin: str, copy: str) -> ToolResult:
         """Run `begin`, and then `copy` if that leaves enough free space for the volumes to grow."""

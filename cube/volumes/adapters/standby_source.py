@@ -24,7 +24,12 @@ from cube.volumes.adapters.transfer_link import Link
 from cube.volumes.core import transfer as t
 from cube.volumes.core.moves import app_of_volume
 from cube.volumes.core.staging_scripts import NOTES, STAGING
-from cube.volumes.core.standby_rounds import copied_set, is_last_round_due, unused_mounts
+from cube.volumes.core.standby_rounds import (
+    copied_set,
+    frozen_percent_max,
+    is_last_round_due,
+    unused_mounts,
+)
 from cube.volumes.core.transfer_scripts import note_staged_script, result_of, send_script
 
 
@@ -66,7 +71,8 @@ class StandbySession:
             case t.Measure():
                 return t.Reply(size_bytes=await stage.measure())
             case t.BeginPass(is_final=False):
-                await within(stage.rest_s(), until(self._states, self._is_last_round_due))
+                rest_s = stage.rest_s(self._frozen_percent_max)
+                await within(rest_s, until(self._states, self._is_last_round_due))
                 async with self._turn():
                     await stage.copy_live()
                 return t.Reply()
@@ -89,6 +95,11 @@ class StandbySession:
         if is_file_volume(mount):
             labels[LABEL_SINGLE_FILE] = "1"
         await self._toolbox.call(lambda client: client.create_volume(mount.source, labels=labels))
+
+    def _frozen_percent_max(self, frozen_at_ms: int) -> int:
+        state = self._states.state
+        standby = state.storage.standby(self._standby.id) or self._standby
+        return frozen_percent_max(state, standby, frozen_at_ms)
 
     def _is_last_round_due(self, state: ClusterState) -> bool:
         return is_last_round_due(state, state.storage.standby(self._standby.id) or self._standby)

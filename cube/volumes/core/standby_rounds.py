@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from cube.model.cluster import ClusterState
 from cube.model.failovers import lacks_last_copy
-from cube.model.freeze_budget import FROZEN_PERCENT_MAX, round_period_ms
+from cube.model.freeze_budget import BUDGET_PERCENT, FROZEN_PERCENT_MAX, has_budget, round_period_ms
 from cube.model.job import MountSpec
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage.operations import Contents, FailureCode, OperationKind
 from cube.model.storage.standbys import Standby
 from cube.model.volume_contents import expected_contents, mounted_by
 from cube.model.volume_options import options_of_set
-from cube.model.volume_sets import VolumeSet, jobs_of_set, set_of, tasks_of_set
+from cube.model.volume_sets import VolumeSet, jobs_of_set, set_of, set_or_alone, tasks_of_set
 
 # The limits on a node's concurrent rounds, in each of its two roles (see asyncutil.turns.Turns).
 RECENT_ROUNDS_MAX = 2
@@ -102,6 +102,20 @@ def round_gap_ms(state: ClusterState, volume_set: VolumeSet, standby: Standby, t
     return min(RETRY_MS_MIN * factor, max(RETRY_MS_MAX, period_ms))
 
 
-def thawed_ms_min(freeze_ms: int) -> int:
+def frozen_percent_max(state: ClusterState, standby: Standby, frozen_at_ms: int) -> int:
+    """Return the share of the time that the source allows for its last freeze.
+
+    The target spaces the rounds that succeed, but never learns what the others have cost. One retry
+    is prompt, so that a hiccup does not cost `max_loss`. For FREEZE_TOO_LONG, see round_gap_ms().
+    """
+    failure = standby.failure
+    if failure is None or failure.code is FailureCode.FREEZE_TOO_LONG or standby.failures == 1:
+        return FROZEN_PERCENT_MAX
+    is_wasted = standby.copy is None or frozen_at_ms > standby.copy.at_ms + standby.freezes.lag_ms
+    volume_set = set_or_alone(state, standby.source, standby.names[0])
+    return BUDGET_PERCENT if is_wasted and has_budget(state, volume_set) else FROZEN_PERCENT_MAX
+
+
+def thawed_ms_min(freeze_ms: int, percent: int = FROZEN_PERCENT_MAX) -> int:
     """Return how long the source lets its tasks run after a freeze, whatever the target asks."""
-    return freeze_ms * (100 - FROZEN_PERCENT_MAX) // FROZEN_PERCENT_MAX
+    return freeze_ms * (100 - percent) // percent

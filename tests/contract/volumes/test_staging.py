@@ -188,6 +188,20 @@ async def test_copy_succeeds_when_a_task_restarts_during_every_freeze(
         assert describe(node.path(copy.volumes["db"])) == describe(node.path(volume))
 
 
+async def test_failed_freeze_makes_the_next_stage_rest(
+    node: BackupRig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    volumes = {"db": await node.new_volume()}
+    node.start()
+    monkeypatch.setattr(staging_scripts, "COPY_FINAL", "sleep 1000")
+    async with node.staging.open(volumes) as stage:
+        assert stage.rest_s(lambda _: 1) == 0
+        with pytest.raises(VolumeFailed, match="freeze_too_long"):
+            async with node.staging.copy(volumes, TASKS, 1000):
+                pass
+        assert 0 < stage.rest_s(lambda _: 1) <= 99
+
+
 async def test_freeze_pauses_affected_containers_and_thaw_skips_already_paused_ones(
     node: BackupRig,
 ) -> None:

@@ -15,7 +15,7 @@ from cube.model.job import JobSpec, VolumeOptions
 from cube.model.outcome import Done, Rejected
 from cube.model.restarts import AnnounceShutdown, ShutdownStep
 from cube.model.storage.operations import FailureCode
-from cube.volumes.core.standby_rounds import round_gap_ms, unused_mounts
+from cube.volumes.core.standby_rounds import frozen_percent_max, round_gap_ms, unused_mounts
 from tests.support.failovers import AUTOMATIC, MANUAL, StandbyCluster, database
 
 ROUND_MS = 3_000  # without the freeze
@@ -110,6 +110,29 @@ def test_long_freezes_do_not_hide_failing_rounds() -> None:
     cluster = too_busy()
     cluster.round(FailureCode.NO_SPACE)
     assert list(map(type, cluster.problems())) == [StandbyBehind]
+
+
+@pytest.mark.parametrize(
+    ("spec", "failures", "percent"),
+    [
+        (project(), [FailureCode.TRANSFER], 20),
+        (project(), [FailureCode.TRANSFER] * 2, 2),
+        (project(), [FailureCode.UNSTEADY] * 9, 2),
+        (project(), [FailureCode.FREEZE_TOO_LONG] * 2, 20),  # a new pause_max is tried at once
+        (database(), [FailureCode.TRANSFER] * 2, 20),
+    ],
+)
+def test_source_keeps_the_budget_while_rounds_fail_after_their_freeze(
+    spec: JobSpec, failures: list[FailureCode], percent: int
+) -> None:
+    cluster = Paced(spec)
+    cluster.rounds([9_000])
+    paid_at_ms = cluster.now_ms - ROUND_MS
+    cluster.now_ms += 10_000
+    for code in failures:
+        cluster.round(code)
+    assert frozen_percent_max(cluster.state, cluster.standby, cluster.now_ms) == percent
+    assert frozen_percent_max(cluster.state, cluster.standby, paid_at_ms) == 20
 
 
 def test_last_round_of_shutdown_does_not_wait() -> None:

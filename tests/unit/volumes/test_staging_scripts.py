@@ -18,7 +18,7 @@ from tests.contract.volumes.backup_rig import describe
 from tests.support.programs import require
 
 FILE_BYTES = 1 << 20
-NAMES = ("a", "b", "-c *", "d\n#e")
+NAMES = ("a", "b", "-c *", "d\n#e", "\nd 1 \udcff\nf \\ ")
 
 
 class Directories:
