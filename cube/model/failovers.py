@@ -11,9 +11,11 @@ from cube.model.cluster import ClusterState
 from cube.model.derived import once_per_change
 from cube.model.ids import NodeId
 from cube.model.leases import wait_ms
+from cube.model.levels import EXTEND_LEVEL
 from cube.model.lifecycle import NodeStatus
 from cube.model.security.apps import App, NameKind
 from cube.model.storage.operations import (
+    ADOPTED,
     SET_ASIDE_MAX,
     OperationKind,
     SetAsideCopy,
@@ -29,7 +31,14 @@ from cube.model.storage.standbys import (
 )
 from cube.model.storage.streams import FAULTS_LEVEL
 from cube.model.volume_contents import mounted_by
-from cube.model.volume_sets import VolumeSet, app_of, owners_of_set, set_of, tasks_of_set
+from cube.model.volume_sets import (
+    VolumeSet,
+    app_of,
+    jobs_of_set,
+    owners_of_set,
+    set_of,
+    tasks_of_set,
+)
 
 
 class SetLeases(msgspec.Struct, frozen=True):
@@ -128,10 +137,28 @@ def is_last_copy(state: ClusterState, node_id: NodeId, copy: StandbyCopy) -> boo
 
 
 def usable_copy(state: ClusterState, volume_set: VolumeSet) -> StandbyCopy | None:
-    """Return the standby's last good copy, if it has every volume of the set and can be started."""
-    standby = state.storage.standby_of(volume_set.node_id, volume_set.names[0])
-    copy = None if standby is None or standby.does_not_start else standby.copy
-    return copy if copy is not None and set(volume_set.names) <= set(copy.names) else None
+    """Return the standby's last good copy, if the set's tasks can be started with it.
+
+    It may lack volumes that did not exist at its instant. A failover starts those empty.
+    """
+    standby = state.storage.standby_of_any(volume_set.node_id, volume_set.names)
+    if standby is None or standby.does_not_start or (copy := standby.copy) is None:
+        return None
+    lacking = set(volume_set.names) - set(copy.names)
+    if lacking and (state.level < EXTEND_LEVEL or standby.stream or not standby.has_own_copy):
+        return None
+    return copy if all(_is_newer(state, volume_set, name, copy) for name in lacking) else None
+
+
+def _is_newer(state: ClusterState, volume_set: VolumeSet, name: str, copy: StandbyCopy) -> bool:
+    """Return True if the volume was created after the copy, and was not filled with older data."""
+    data = state.storage.data_of(volume_set.node_id, name)
+    if name.startswith("/") or (data.must_exist and not data.copy_id.startswith(ADOPTED)):
+        return False
+    declared = (job.spec.volumes.get(name) for job in jobs_of_set(state, volume_set))
+    return not any(options and options.external for options in declared) and all(
+        record.created_at_ms > copy.at_ms for record in volume_set.records if record.name == name
+    )
 
 
 def unacknowledged_failovers(state: ClusterState, volume_set: VolumeSet) -> list[Failover]:

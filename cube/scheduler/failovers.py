@@ -101,7 +101,7 @@ def failover_outlook(
     """
     storage = state.storage
     options = options_of_set(state, volume_set)
-    standby = storage.standby_of(volume_set.node_id, volume_set.names[0])
+    standby = storage.standby_of_any(volume_set.node_id, volume_set.names)
     if standby is not None and (running := storage.failover_of(standby)):
         return Outlook(Blocker.IN_PROGRESS, running.id)
     if not options.is_automatic:

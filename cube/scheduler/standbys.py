@@ -67,7 +67,7 @@ def _changes(
     unwanted = []
     wanted = set()
     for volume_set in sets_on(state, node_id):
-        standby = _standby_of(state, volume_set)
+        standby = state.storage.standby_of_any(volume_set.node_id, volume_set.names)
         if not options_of_set(state, volume_set).standby_ms:
             # A volume that no job mounts any more keeps its copy until the volume is removed.
             if standby is not None and has_options(state, volume_set):
@@ -96,7 +96,7 @@ def standby_target(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> N
 
     A poor target is kept if there is no better one.
     """
-    standby = _standby_of(state, volume_set)
+    standby = state.storage.standby_of_any(volume_set.node_id, volume_set.names)
     present = None if standby is None else state.nodes.get(standby.target)
     if old_home := _rewindable(state, volume_set, standby, now_ms):
         return old_home
@@ -153,11 +153,6 @@ def _as_crowded(state: ClusterState, volume_set: VolumeSet, target: Node) -> set
     if not (limit := counts[target.id]):
         return set(state.nodes)
     return {one for one in state.nodes if one == volume_set.node_id or counts[one] >= limit}
-
-
-def _standby_of(state: ClusterState, volume_set: VolumeSet) -> Standby | None:
-    found = (state.storage.standby_of(volume_set.node_id, name) for name in volume_set.names)
-    return next(filter(None, found), None)
 
 
 def _is_good(

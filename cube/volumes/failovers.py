@@ -7,8 +7,10 @@ from collections.abc import Callable
 from cube.model.errors import VolumeFailed
 from cube.model.failovers import usable_copy
 from cube.model.storage.operations import FailureCode, engine_name
+from cube.model.storage.standbys import StandbyCopy
 from cube.ports.standbys import Promoter
 from cube.ports.volumes import VolumeDisk
+from cube.volumes.core.moves import app_of_volume
 from cube.volumes.moves import PullImage, check_target, find_set, let_server_stop, pull_images
 from cube.volumes.operation_loop import RunningOperation
 
@@ -36,14 +38,18 @@ class FailoverRunner:
         await pull_images(self._pull_image, operation.state, volume_set)
         await operation.wait_until_fenced()
         await let_server_stop(operation, grace_s=0)
-        await self._check(operation)  # the wait may have taken minutes
+        copy = await self._check(operation)  # the wait may have taken minutes
         request = operation.request
+        for name in request.names:
+            if name not in copy.names:
+                app = app_of_volume(operation.state, name)
+                await self._disk().create(engine_name(name, copy.copy_id), app)
         standby = operation.state.storage.standby_of(request.source, request.names[0])
         # A copy from before the last assignment may be that of a streaming standby.
         if self._promoter and standby and (standby.stream or not standby.has_own_copy):
             await self._promoter().promote(standby)
 
-    async def _check(self, operation: RunningOperation) -> None:
+    async def _check(self, operation: RunningOperation) -> StandbyCopy:
         present = await self._disk().names()
         state = operation.state
         request = operation.request
@@ -51,6 +57,7 @@ class FailoverRunner:
         if (copy := usable_copy(state, volume_set)) is None:
             raise VolumeFailed(FailureCode.JOB_CHANGED)  # NO_DATA would forget an intact copy
         for name in request.names:
-            if engine_name(name, copy.copy_id) not in present:
+            if name in copy.names and engine_name(name, copy.copy_id) not in present:
                 raise VolumeFailed(FailureCode.NO_DATA, name)
         check_target(state, volume_set, request)
+        return copy

@@ -150,10 +150,15 @@ async def let_server_stop(operation: RunningOperation, grace_s: float) -> None:
 
 async def pull_images(pull_image: PullImage, state: ClusterState, volume_set: VolumeSet) -> None:
     """Pull the images of the set's tasks that are to be replaced here. May raise VolumeFailed."""
+    found = tasks_of_set(state, volume_set)
+    tasks = [task for task in found if task.live or task.state is TaskState.LOST]
+    # A service that has not started, perhaps for lack of its image, must not hold back its project.
+    needed = [
+        task for task in tasks if task.started_at_ms or not state.jobs[task.job_id].spec.max_loss_ms
+    ]
     async with pulling():
-        for task in tasks_of_set(state, volume_set):
-            if task.live or task.state is TaskState.LOST:
-                await pull_image(state, task)
+        for task in needed or tasks:
+            await pull_image(state, task)
 
 
 @contextlib.asynccontextmanager
@@ -198,7 +203,7 @@ async def _seed(disk: VolumeDisk, copy: StandbyCopy | None, request: StartVolume
     """
     if copy is None or copy.node_id != request.target:
         return
-    for name in request.names:
+    for name in (name for name in request.names if name in copy.names):
         try:
             await disk.copy(engine_name(name, copy.copy_id), engine_name(name, request.id))
         except VolumeFailed as error:

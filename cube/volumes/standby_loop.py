@@ -156,7 +156,7 @@ class StandbyLoop:
         self._paces = {one.id: self._paces.get(one.id) or _Pace() for one in own}
         for id_, names in self._names.items():
             if not set(names).issubset(earlier.get(id_, ())):
-                self._paces[id_].ended_ms = None  # its copy cannot take over until the next round
+                self._paces[id_].ended_ms = None  # its copy lacks the new volumes
         for id_, task in self._tasks.items():
             is_outdated = id_ not in wanted or earlier.get(id_) != self._names[id_]
             if is_outdated and id_ not in self._stopping:

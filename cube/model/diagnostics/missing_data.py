@@ -30,7 +30,8 @@ def remedies(state: ClusterState, data: VolumeData) -> list[str]:
         node = state.name_of_node(data.node_id)
         return [f"cube volume recover {data.name}@{node} --empty    starts with an empty volume"]
     sources = []
-    if copy := usable_copy(state, set_or_alone(state, data.node_id, data.name)):
+    copy = usable_copy(state, set_or_alone(state, data.node_id, data.name))
+    if copy is not None and data.name in copy.names:
         node = state.name_of_node(copy.node_id)
         until_ms = copy.complete_until_ms(state.now_ms)
         sources.append((until_ms, f"failover {reference}    uses the standby on {node}"))

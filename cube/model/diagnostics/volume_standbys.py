@@ -113,7 +113,7 @@ def watched_set(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> Watc
         return None
     node_id = volume_set.node_id
     name = volume_set.named_volumes[0]
-    standby = state.storage.standby_of(node_id, name)
+    standby = state.storage.standby_of_any(node_id, volume_set.names)
     options = options_of_set(state, volume_set)
     is_used = not all(job.deleted for job in jobs_of_set(state, volume_set))
     if standby is None and not (options.standby_ms and is_used and node_id in state.nodes):

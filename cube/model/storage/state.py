@@ -82,6 +82,10 @@ class Storage(msgspec.Struct, frozen=True, kw_only=True):
         """Return the standby of the named volume on this node, if it has one."""
         return _standbys_by_volume(self.standbys).get((node_id, name))
 
+    def standby_of_any(self, node_id: NodeId, names: Iterable[str]) -> Standby | None:
+        """Return the standby of a set, which may not have the set's newest volumes yet."""
+        return next(filter(None, (self.standby_of(node_id, name) for name in names)), None)
+
     def fault_of(self, node_id: NodeId, name: str) -> ServerFault | None:
         """Return what is wrong with the server of the database in the named volume."""
         standby = self.standby_of(node_id, name)

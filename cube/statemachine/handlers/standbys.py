@@ -353,7 +353,8 @@ def count_failed_failover(
     draft: Draft, request: StartVolumeOperation, failure: VolumeFailure
 ) -> None:
     """Count a failed attempt to fail over. Some failures rule out further automatic attempts."""
-    standby = draft.storage.standby_of(request.source, request.names[0])
+    names = request.names if draft.level >= EXTEND_LEVEL else request.names[:1]
+    standby = draft.storage.standby_of_any(request.source, names)
     if standby is None:
         return
     count = standby.failed_failovers + request.is_automatic

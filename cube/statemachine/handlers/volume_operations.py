@@ -628,7 +628,7 @@ def _known_contents(
     standby = state.storage.standby_of(request.source, old.name)
     copy = standby.copy if standby and request.kind is OperationKind.FAILOVER else None
     # Only the total size of a standby's copy is known.
-    has_files = copy is not None and len(copy.names) == 1 and copy.size_bytes > 0
+    has_files = copy is not None and copy.names == (old.name,) and copy.size_bytes > 0
     if not has_files:
         return Contents.ABSENT
     return min(old.contents, Contents.EMPTY) if old.may_be_empty else old.contents

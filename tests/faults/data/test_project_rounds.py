@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import json
+import time
 from pathlib import Path
 
 import pytest
 
 from tests.e2e.harness import Json, wait_for
+from tests.faults.cluster import Agent
 from tests.faults.data.databases import connect
+from tests.faults.data.failovers import seconds
 from tests.faults.networked import Networked, networked
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark.timeout(900)]
@@ -22,6 +25,7 @@ PLAY = (
     "touch /own/log; while sleep 0.05; do"
     " [ `wc -c </own/log` {} `wc -c </other/log` ] && echo >>/own/log; done"
 )
+CACHE = "head -c 9000000 /dev/urandom >/own/`cat /settings`; exec sleep 1d"
 
 
 def service(script: str, *volumes: str, image: str = "busybox") -> Json:
@@ -36,26 +40,39 @@ def service(script: str, *volumes: str, image: str = "busybox") -> Json:
 def deploy(cluster: Networked, services: Json, *volumes: str) -> None:
     file = cluster.directory / "compose.yaml"
     project = {"name": "game", "services": services, "volumes": dict.fromkeys(volumes)}
-    file.write_text(json.dumps(project | {"x-cube": {"max_loss": "1m"}}))
+    # With such a max_loss, only a new volume brings about another round.
+    file.write_text(json.dumps(project | {"x-cube": {"max_loss": "1d"}}))
     cluster.cube("run", "--detach", "--yes", str(file))
 
 
-def wait_for_copy(cluster: Networked, name: str) -> dict[str, Path]:
-    """Wait until the standby has the volume, and return the directories of its node's volumes."""
-
-    def node() -> str:
-        volumes = cluster.agents[0].get("/v1/volumes")["items"]
-        standbys = (volume["standby"] for volume in volumes if volume["name"] == name)
-        return next((str(standby["copy_node"]) for standby in standbys if standby), "")
-
-    host = int(wait_for(f"{name} has a copy", node, WAIT_S).removeprefix("n"))
-    with connect(cluster.network.engine(host)) as client:
-        return {
-            volume["Name"]: Path(volume["Mountpoint"]) for volume in client.volumes()["Volumes"]
-        }
+def volumes(agent: Agent) -> dict[str, Json]:
+    found = agent.try_get("/v1/volumes") or {"items": []}
+    return {volume["name"]: volume for volume in found["items"]}
 
 
-def test_rounds_copy_one_instant_while_other_services_crash_or_cannot_start() -> None:
+def tasks(agent: Agent, group: str) -> list[Json]:
+    found = agent.try_get("/v1/tasks") or {"items": []}
+    return [task for task in found["items"] if task["group"] == group]
+
+
+def wait_for_round(agent: Agent, since: float) -> Json:
+    """Wait until the standby has a copy from after that time, and return the standby."""
+
+    def refreshed() -> Json:
+        standby = volumes(agent).get("game_ping", {}).get("standby") or {}
+        return (
+            standby if standby.get("good_until") and seconds(standby["good_until"]) > since else {}
+        )
+
+    return wait_for("a round ends", refreshed, WAIT_S)
+
+
+def directories(cluster: Networked, agent: Agent) -> dict[str, Path]:
+    with connect(cluster.network.engine(agent.number)) as client:
+        return {item["Name"]: Path(item["Mountpoint"]) for item in client.volumes()["Volumes"]}
+
+
+def test_project_stays_protected_while_services_crash_cannot_start_or_add_volumes() -> None:
     services = {
         "ping": service(PLAY.format("-le"), "ping:/own", "pong:/other:ro", image="checked:1"),
         "pong": service(PLAY.format("-lt"), "pong:/own", "ping:/other:ro"),
@@ -66,28 +83,45 @@ def test_rounds_copy_one_instant_while_other_services_crash_or_cannot_start() ->
             with connect(cluster.network.engine(host)) as client:
                 container = client.create_container("busybox", ["true"])["Id"]
                 client.commit(container, "checked", "1", conf={"Healthcheck": HEALTHCHECK})
+        agents = {agent.name: agent for agent in cluster.agents}
+        first = cluster.agents[0]
         deploy(cluster, services, *services)
+        wait_for(
+            "the image's check has passed",
+            lambda: any(task["health"] == "healthy" for task in tasks(first, "ping")),
+            WAIT_S,
+        )
+        target = agents[wait_for_round(first, 0)["copy_node"]]
+        home = agents[volumes(first)["game_ping"]["node_name"]]
+        log = directories(cluster, home)["game_pong"] / "log"
+        wait_for("both play", lambda: log.exists() and log.stat().st_size, WAIT_S)
+        before = directories(cluster, target)
 
-        def is_healthy() -> bool:
-            tasks = cluster.agents[0].get("/v1/tasks")["items"]
-            return any(task["health"] == "healthy" for task in tasks if task["group"] == "ping")
-
-        wait_for("the image's check has passed", is_healthy, WAIT_S)
-        before = wait_for_copy(cluster, "game_ping")
-
+        since = time.time()
         services["late"] = service("true", "late:/own", image="absent:1") | {"pull_policy": "never"}
-        deploy(cluster, services, *services)
-        after = wait_for_copy(cluster, "game_late")
-        suffixes = [
-            name.removeprefix("game_late") for name in after if name.startswith("game_late")
-        ]
-        assert f"game_ping{suffixes[0][:-1]}a" in before  # the standby was not begun again
+        names = list(services)
+        deploy(cluster, services, *names)
+        wait_for_round(first, since)
+        after = directories(cluster, target)
+        assert before.keys() < after.keys()  # the standby was not begun again
+        (copy,) = (name for name in after if name.startswith("game_late"))
+        logs = (after[copy.replace("late", name, 1)] / "log" for name in ("ping", "pong"))
+        ping, pong = (log.stat().st_size for log in logs)
+        assert 0 < pong <= ping <= pong + 1
 
-        # The next round may already be writing to the other copy.
-        logs = [
-            [after[f"game_{name}{end}"] / "log" for name in ("ping", "pong")] for end in suffixes
-        ]
-        sizes = [
-            [log.stat().st_size for log in pair] for pair in logs if all(map(Path.exists, pair))
-        ]
-        assert any(ping - pong in (0, 1) for ping, pong in sizes), sizes
+        # At this speed, no round can add the anonymous volume.
+        cluster.cube("cluster", "settings", "volume_bandwidth=1KiB")
+        (cluster.directory / "settings").write_text("ready")
+        services["cache"] = service(CACHE, "./settings:/settings", "/own")
+        deploy(cluster, services, *names)
+        wait_for("the set has grown", lambda: "game_cache-own" in volumes(target), WAIT_S)
+        cluster.network.set_plugged(home.number, False)
+        home.kill()
+        cluster.network.crash(home.number)
+
+        def has_started_anew() -> bool:
+            name = volumes(target).get("game_cache-own", {}).get("engine_name", "")
+            directory = directories(cluster, target).get(name)
+            return directory is not None and (directory / "ready").exists()
+
+        wait_for("the new service runs on the standby's node", has_started_anew, WAIT_S)

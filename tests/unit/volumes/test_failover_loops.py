@@ -13,13 +13,14 @@ from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.errors import DriverFailed, VolumeFailed
 from cube.model.ids import JobId, NodeId
-from cube.model.job import DockerOptions, JobSpec, MountSpec, MountType
+from cube.model.job import DockerOptions, JobSpec, MountSpec, MountType, VolumeOptions
 from cube.model.lifecycle import GossipStatus
 from cube.model.security.apps import App
 from cube.model.storage.operations import FailureCode, OperationKind, OperationStep
 from cube.model.storage.standbys import AssignStandby, RecordStandbyRound, StandbyCopy
 from cube.model.task import Task
 from cube.ports.volumes import VolumeDisk
+from cube.scheduler.failovers import Blocker, failover_outlook
 from cube.volumes.adapters.toolbox import Toolbox
 from cube.volumes.adapters.toolbox_disk import EngineVolumeDisk
 from cube.volumes.core.owners import access_failure
@@ -28,9 +29,9 @@ from cube.volumes.node_loops import VolumeLoops
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.log_node import Leader
 from tests.support.builders import facts
-from tests.support.failovers import StandbyCluster, database
+from tests.support.failovers import AUTOMATIC, StandbyCluster, database
 from tests.support.virtual_time import VirtualClock
-from tests.support.volume_operations import start
+from tests.support.volume_operations import complete, start
 from tests.support.waiting import until
 from tests.unit.manager.test_leader_loop import run_with_leader
 from tests.unit.volumes.test_move_loops import virtual
@@ -72,6 +73,9 @@ class Agent:
     async def names(self) -> list[str]:
         return sorted(self.volumes)
 
+    async def create(self, name: str, app: str = "") -> None:
+        self.volumes.add(name)
+
     async def remove(self, name: str) -> None:
         self.busy_removals -= 1
         if self.busy_removals >= 0:
@@ -104,6 +108,46 @@ async def test_restarted_target_continues_the_failover_and_deletes_only_the_spar
     cluster.fence()
     await asyncio.sleep(120)
     assert (cluster.result, agent.volumes, cluster.discarded()) == ("done", {GOOD}, set())
+
+
+def grown(name: str, options: VolumeOptions = AUTOMATIC) -> StandbyCluster:
+    """Return a cluster whose job has added a volume since the last round."""
+    cluster = StandbyCluster()
+    cluster.now_ms += 1
+    options_by_name = {"data": AUTOMATIC, name: options}
+    cluster.submit(msgspec.structs.replace(database("data", name), volumes=options_by_name))
+    cluster.roll()
+    return cluster
+
+
+@pytest.mark.parametrize("is_assigned", [False, True])
+@pytest.mark.parametrize("name", ["cache", "logs"])  # a set is often looked up by its first name
+@virtual
+async def test_volume_that_is_newer_than_the_copy_starts_empty(
+    name: str, is_assigned: bool
+) -> None:
+    cluster = grown(name)
+    if is_assigned:
+        cluster.assign_standby("b", id_="second")
+    cluster.down("a")
+    assert failover_outlook(cluster.state, cluster.volume_set(), cluster.now_ms).blocker is None
+    start(cluster, "failover", "a", "b", cluster.volume_set().names)
+    agent = Agent(cluster)
+    cluster.fence()
+    await asyncio.sleep(120)
+    added = cluster.state.storage.data_of(cluster.node("b"), name).engine_name
+    assert (cluster.result, agent.volumes) == ("done", {GOOD, added})
+    assert {copy.name for copy in cluster.state.storage.set_aside} == {"data", name}
+
+
+@pytest.mark.parametrize("origin", ["external", "restored"])
+def test_added_volume_with_older_data_never_starts_empty(origin: str) -> None:
+    cluster = grown("logs", msgspec.structs.replace(AUTOMATIC, external=origin == "external"))
+    if origin == "restored":
+        complete(cluster, "restore", "a", "a", ("logs",))
+    cluster.down("a")
+    outlook = failover_outlook(cluster.state, cluster.volume_set(), cluster.now_ms)
+    assert outlook.blocker is Blocker.NO_COPY
 
 
 @pytest.mark.parametrize(

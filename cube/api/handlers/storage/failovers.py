@@ -110,7 +110,7 @@ def _copy_to_use(
 ) -> StandbyCopy:
     """Return the copy to fail over to. Raise Problem if there is none, or no need for it."""
     home = node_name(state, data.node_id, data.name)
-    standby = state.storage.standby_of(data.node_id, data.name)
+    standby = state.storage.standby_of_any(data.node_id, volume_set.names)
     if not may_fail_over(state, data.node_id, volume_set.names, is_automatic=False):
         node = state.nodes[data.node_id]
         target = "NODE" if standby is None else state.name_of_node(standby.target)
@@ -158,6 +158,8 @@ def _consequences(state: ClusterState, volume_set: VolumeSet, copy: StandbyCopy)
     home = node_name(state, volume_set.node_id, name)
     target = state.nodes[copy.node_id]
     lines = [f"all writes after {format_time(copy.at_ms)} are abandoned"]
+    if added := [name for name in volume_set.names if name not in copy.names]:
+        lines.append(f"{listed(added, NAMES_SHOWN_MAX)} did not exist then, and will start empty")
     if copy.in_sync or is_last_copy(state, volume_set.node_id, copy):
         moved = f"the data on {home} is set aside, and the tasks restart on {target.name}"
         warnings = plans.bind_mount_warnings(state, volume_set, target)
