@@ -130,6 +130,6 @@ def test_replicas_that_are_added_beside_a_canary_share_its_volume() -> None:
     canary = {"x-cube": {"update": {"canaries": 1}}}
     cluster.deploy({"web": web(UPLOADS, image="web:2")["web"] | canary})
     assert [task.version for task in cluster.tasks_of()] == [2]
-    cluster.do(c.SteerDeployment("shop", DeploymentAction.PROMOTE))
+    cluster.do(c.SteerDeployment("shop", 2, DeploymentAction.PROMOTE))
     cluster.roll()
     assert cluster.hosts() == [home] * 3
