@@ -40,8 +40,7 @@ async def salvage(
 ) -> Selection:
     """Choose the files that come back and, except in a dry run, add them to the current copy."""
     mount = ToolMount(copy.current.engine_name, scripts.SALVAGED, is_writable=not is_dry_run)
-    programs = ("rsync", "sed", "uniq")
-    opening = open_shell(toolbox, Purpose.SALVAGE, (mount,), programs, has_scratch=True)
+    opening = open_shell(toolbox, Purpose.SALVAGE, (mount,), has_scratch=True)
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(receiver.close)
         await stack.enter_async_context(receiver.connected())

@@ -9,7 +9,7 @@ from pathlib import Path
 import docker
 import pytest
 
-from tests.application.team import Team
+from tests.application.team import COMMAND_TIMEOUT_S, Team
 from tests.e2e.harness import Json, wait_for
 from tests.faults.data.failovers import seconds
 from tests.faults.data.ledger import Commit, Report, Server, check_loss, check_one_writer
@@ -93,7 +93,15 @@ def test_operator_fails_over_a_volume_only_after_its_host_has_died(tmp_path: Pat
         assert f"{home.name} is down" in team.cube("volume", "salvage", "diary", code=5)
         cluster.network.start_engine(home.number)
         cluster.start(home)
-        wait_for("the file is reported", lambda: "cube volume salvage diary" in team.cube("status"))
+        agent = cluster.agents[team.command_host - 1]
+        wait_for(
+            "the file is counted",
+            lambda: agent.get("/v1/volumes/diary/abandoned")["items"][0]["files"] is not None,
+            COMMAND_TIMEOUT_S,
+        )
+        assert "cube volume salvage diary" in team.cube("status")
+        team.cube("volume", "export", f"diary_data.cube-original@{home.name}", "old")
+        assert (tmp_path / "old/late").read_text() == "dear diary"
         team.cube("volume", "move", "diary_data", home.name)  # both copies are now on one node
         assert "  late\n" in team.cube("volume", "salvage", "diary", "--yes")
         assert "dear diary" in team.cube("exec", "diary.pen.0", "--", "cat", "/data/late")
