@@ -79,7 +79,8 @@ class WikiBench:
         return [end - start for start, end in itertools.pairwise(times_s)]
 
     def standby(self) -> dict[str, Any]:
-        volumes = self.cluster.agents[0].get("/v1/volumes")["items"]
+        agent = self.cluster.agents[0]
+        volumes = wait_for("n1 answers", lambda: agent.try_get("/v1/volumes"), TIMEOUT_S)["items"]
         return next(volume.get("standby") for volume in volumes if volume["name"] == UPLOADS) or {}
 
     def wait_for_round(self) -> None:
