@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import glob
 import hashlib
+import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -46,6 +47,8 @@ from cube.volumes.core.tools import Purpose
 from cube.volumes.moves import check_space, pulling
 
 TOOL_TIMEOUT_S = 600.0
+
+_log = logging.getLogger(__name__)
 
 
 class Connection(NamedTuple):
@@ -199,8 +202,9 @@ class NodeDatabases:
             async with contextlib.AsyncExitStack() as stack:
                 try:
                     found = await stack.enter_async_context(self.connect(name))
-                except VolumeFailed:
-                    found = None  # the standby's status says why
+                except VolumeFailed as error:
+                    _log.warning("base_backup_skipped volume=%s cause=%r", name, str(error))
+                    found = None
                 copy = found and await self._fill(found, name, volume)
             yield copy
 
