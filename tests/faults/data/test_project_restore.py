@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark
 
 COMPOSE = f"""
 name: bank
-x-cube: {{max_loss: 1m}}
+x-cube: {{max_loss: 1h}}
 services:
   db:
     image: {POSTGRES}
@@ -34,6 +34,13 @@ services:
     stop_grace_period: 1s
     x-cube: {{update: {{min_healthy: 1s}}}}
 """
+MIGRATION = f"""\
+    depends_on: {{migrate: {{condition: service_completed_successfully}}}}
+  migrate:
+    image: {POSTGRES}
+    entrypoint: [sh, -c, "until psql -c 'create table migrated ()'; do sleep 0.2; done"]
+    environment: {{PGHOST: db, PGUSER: bank, PGPASSWORD: secret, PGCONNECT_TIMEOUT: "2"}}
+"""
 VOLUMES = "volumes: {db: {}, later: {}}\n"
 # Note the data at the start. Then keep adding and deleting uploads, so that a database which is
 # either older or newer than the files has rows without a file.
@@ -43,6 +50,7 @@ sql 'create table if not exists uploads (n int)'
 touch /notes/first
 echo $(sql 'table uploads') / $(ls /uploads) / $(ls /notes) >/tmp/found
 for ((n = $(sql 'select coalesce(max(n), 0) + 1 from uploads'); ; n++)); do
+    [ -e /notes/idle ] && touch /tmp/idle && exec sleep infinity
     echo text >/uploads/$n
     sleep 0.1
     sql "insert into uploads values ($n); delete from uploads where n <= $n - 3"
@@ -61,10 +69,25 @@ def found_at_start(bank: Bank, project: str = "bank") -> tuple[set[str], set[str
     return rows, notes
 
 
+def sql(bank: Bank, query: str) -> set[str]:
+    script = f"until psql -qAtc '{query}' 2>/dev/null; do sleep 0.2; done"
+    return set(bank.team.cube("exec", "bank.web.0", "--", "sh", "-c", script).split())
+
+
+def back_up(bank: Bank) -> str:
+    """Back up the project, and return the id of a backup whose volumes are from one instant."""
+    assert "warning" not in bank.team.cube("volume", "backup", "bank")
+    backup = json.loads(bank.team.cube("volume", "history", "bank", "-o", "json"))["backups"][-1]
+    assert not backup["spread"]
+    return str(backup["snapshot"])
+
+
 def test_rows_and_files_agree_after_a_copy_a_restore_and_the_loss_of_all_hosts(
     tmp_path: Path,
 ) -> None:
     (repository := tmp_path / "backups").mkdir()
+    (tmp_path / "uploads").mkdir()
+    (tmp_path / "uploads/logo").write_text("\0old")  # a binary file makes the directory a bundle
     (tmp_path / "web").write_text(WEB)
     (tmp_path / "compose.yaml").write_text(COMPOSE + VOLUMES)
     with new_bank(tmp_path) as bank:
@@ -72,28 +95,34 @@ def test_rows_and_files_agree_after_a_copy_a_restore_and_the_loss_of_all_hosts(
         cube("secret", "set", "backup/password", stdin=PASSWORD)
         cube("run", "--yes", "compose.yaml")
         bank.wait_until_in_sync()
-        bank.wait("the anonymous volume is kept", lambda: "web-notes" in cube("volume", "ls"))
+        bank.wait(
+            "the anonymous volume is kept", Bank(bank.team, volume_name="bank_web-notes").volume
+        )
         cube("cluster", "settings", f"volume_repository={repository}")
-        assert "warning" not in cube("volume", "backup", "bank")
-        backup = json.loads(cube("volume", "history", "bank", "-o", "json"))["backups"][-1]
-        at = "--at", backup["snapshot"]  # a scheduled backup may follow
-        cube("exec", "bank.web.0", "--", "touch", "/notes/second")
+        at = "--at", back_up(bank)
+        cube("exec", "bank.web.0", "--", "touch", "/notes/idle")
 
         cube("volume", "restore", "bank", *at, "--as", "staging")
+        (tmp_path / "uploads/logo").write_text("\0new")
         cube("run", "compose.yaml", "--project", "staging")
         saved = found_at_start(bank, "staging")
         assert saved[1] == {"first"}
+        assert cube("exec", "staging.web.0", "--", "cat", "/uploads/logo") == "\0new"
         cube("rm", "staging", "--purge", "--yes")
 
         assert "warning" not in cube("volume", "restore", "bank", *at, "--yes")
         assert found_at_start(bank) == saved
         cube("volume", "undo", "bank", "--yes")
-        assert found_at_start(bank)[1] == {"first", "second"}
+        newest, notes = found_at_start(bank)
+        assert notes == {"first", "idle"} and newest != saved[0]
 
-        changed_at = time.time()
         gained = COMPOSE.replace('"/notes"', '"/notes", "later:/later"')
-        (tmp_path / "compose.yaml").write_text(gained + VOLUMES)
+        (tmp_path / "compose.yaml").write_text(gained + MIGRATION + VOLUMES)
         cube("run", "--yes", "compose.yaml")
+        bank.wait_until_in_sync()
+        changed_at = time.time()
+        cube("volume", "failover", "bank_db", "--yes")
+        back_up(bank)  # the promoted database has had no commit
         bank.wait(
             "the cluster has saved itself",
             lambda: newest_snapshot(repository, "cluster-state:")[0] > changed_at,
@@ -108,8 +137,14 @@ def test_rows_and_files_agree_after_a_copy_a_restore_and_the_loss_of_all_hosts(
             *restore, "--data-dir", str(agent.directory), RESTIC_PASSWORD=PASSWORD
         )
         assert re.findall(r"^  cube (.*)", printed, re.MULTILINE) == ["volume restore bank"]
-        assert "loses the commits since then" in printed
         cluster.wait_ready(cluster.start(agent))
-        bank.team.cube("volume", "restore", "bank", *at, "--yes")
+        printed = bank.team.cube("volume", "restore", "bank", *at, "--yes")
         assert found_at_start(bank) == saved
+        assert sql(bank, "select to_regclass($$migrated$$)") == {"migrated"}
+
+        script = "touch /notes/idle; until [ -e /tmp/idle ]; do sleep 0.1; done"
+        bank.team.cube("exec", "bank.web.0", "--", "sh", "-c", script)
+        (advice,) = re.findall(r"later commits.* afterwards: cube (.*)", printed)
+        bank.team.cube(*advice.split(), "--yes")
+        assert sql(bank, "table uploads") == newest
         cluster.check_logs()
