@@ -113,17 +113,26 @@ name: wiki
 services:
   files:
     image: busybox
-    command: [sh, -c, "trap '' TERM; touch /data/page; while :; do sleep 1; done"]
+    command: [sh, -c, "trap '' TERM; touch /data/page; sleep 3; httpd -f -h /data"]
+    healthcheck: {test: wget -qO- 127.0.0.1/page, start_period: 5m}
     stop_grace_period: 1h
     volumes: [/data]
+  reader:
+    image: busybox
+    command: [sh, -c, "wget -qO /tmp/page 127.0.0.1/page && sleep 1d"]
+    healthcheck: {test: ls /tmp/page, start_period: 5m}
+    network_mode: service:files
+    restart: "no"
+    depends_on: {files: {condition: service_healthy}}
 """
 
 
-def test_running_container_gets_the_lease_of_its_project(cluster: Networked) -> None:
+def test_running_project_gets_a_lease_and_fails_over_in_order(cluster: Networked) -> None:
     file = cluster.directory / "wiki.yaml"
     file.write_text(PROJECT)
     cluster.cube("run", "--detach", str(file))
-    [task] = cluster.wait_for("it runs", lambda: cluster.tasks("files"))
+    [home] = wait_for("it runs", lambda: cluster.homes("reader"), TIMEOUT_S)
+    [task] = cluster.tasks("files")
     node = next(agent for agent in cluster.agents if agent.name == task["node_name"])
     other = next(agent for agent in cluster.agents if agent is not node)
 
@@ -143,6 +152,7 @@ def test_running_container_gets_the_lease_of_its_project(cluster: Networked) -> 
         try:
             wait_for("it fails over", lambda: any(one["failover"] for one in volumes()), TIMEOUT_S)
             assert select.select([exited], [], [], 0)[0], "the old container still runs"
+            wait_for("it is back", lambda: set(cluster.homes("reader")) - {home}, TIMEOUT_S)
         finally:
             cluster.start(node)
     cluster.wait_for("all are ready again", lambda: cluster.all_ready(NODES))
