@@ -6,6 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from cube.manager.host_loss import HostLoss
+from cube.model.commands import SetNodeStatus
+from cube.model.lifecycle import NodeStatus
 from cube.model.storage.volumes import volumes_of
 from cube.model.volume_claims import records_named
 from tests.support.compose_cluster import LINE, VOTERS, ComposeCluster, Tree, service
@@ -54,6 +56,7 @@ def test_adding_ro_gives_a_running_database_its_stream_and_can_be_undone(top: Tr
     after = HostLoss(cluster.state, cluster.now_ms, VOTERS).without(cluster.node(home))
     cluster.state = after.state
     cluster.now_ms = after.now_ms
+    cluster.do(SetNodeStatus(cluster.term, cluster.node(home), NodeStatus.READY))
     cluster.deploy(writable, **LINE)
     [task] = cluster.tasks_of("db")
     assert cluster.state.group_of(task) == cluster.command(writable, **LINE).spec.groups["db"]
