@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from cube.model.cluster import ClusterState, Job
-from cube.model.diagnostics.volume_failures import volumes_named
 from cube.model.spelling import Spelling
 from cube.model.storage.copies import FILE_VOLUME_SUFFIX
 from cube.model.units import listed
@@ -47,7 +46,3 @@ def data_label(state: ClusterState, volumes: tuple[str, ...]) -> str:
     if job is None or not job.spec.max_loss_ms:
         return ""
     return f"{job.name} ({data_names(state, job, volumes)})"
-
-
-def describe_data(state: ClusterState, volumes: tuple[str, ...]) -> str:
-    return data_label(state, volumes) or volumes_named(volumes)

@@ -12,8 +12,8 @@ import re
 import msgspec
 
 from cube.model.cluster import ClusterState
-from cube.model.data_names import describe_data, is_project_path
-from cube.model.diagnostics.volume_failures import describe_round_failure
+from cube.model.data_names import data_label, is_project_path
+from cube.model.diagnostics.volume_failures import describe_round_failure, volumes_named
 from cube.model.failovers import is_gone, is_stranded, usable_copy
 from cube.model.freeze_budget import BUDGET_PERCENT, FROZEN_PERCENT_MAX, forced_age_ms, has_budget
 from cube.model.ids import NodeId
@@ -263,6 +263,10 @@ def freeze_hint(state: ClusterState, node_id: NodeId, name: str, failure: Volume
     """Return postgres_hint() if the failure is a freeze that took too long, or else ""."""
     is_freeze = failure.code is FailureCode.FREEZE_TOO_LONG
     return postgres_hint(state, node_id, name) if is_freeze else ""
+
+
+def describe_data(state: ClusterState, volumes: tuple[str, ...]) -> str:
+    return data_label(state, volumes) or volumes_named(volumes)
 
 
 def describe_copy(copy: StandbyCopy) -> str:

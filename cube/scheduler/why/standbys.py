@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from cube.model.cluster import ClusterState, Node
-from cube.model.data_names import describe_data
 from cube.model.diagnostics.volume_failures import describe_failure
 from cube.model.diagnostics.volume_standbys import (
     WatchedSet,
     describe_copy,
+    describe_data,
     describe_failover,
     describe_fault,
     describe_problem,
