@@ -9,10 +9,10 @@ import click
 from cube.cli.app_addresses import print_answers
 from cube.cli.commands.jobs.job import first_job, print_jobs
 from cube.cli.commands.jobs.job_runs import next_run, print_runs
-from cube.cli.commands.jobs.plan_lose import print_verdict, project_lines, read_projects
 from cube.cli.commands.tasks.ps import present, print_tasks
 from cube.cli.context import Settings, command
 from cube.cli.exits import clean
+from cube.cli.forecasts import print_verdict, project_lines, read_projects
 from cube.cli.job_state import from_cluster, has_checks, rollout_summary
 from cube.cli.output import Style, age, note, out, table
 from cube.cli.problems import print_problems, print_with_problems

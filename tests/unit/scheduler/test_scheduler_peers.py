@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from cube.cli.commands.jobs.plan_lose import risk_lines
+from cube.cli.forecasts import risk_lines
 from cube.manager.forecast import forecast, forecast_job
 from cube.manager.suggestions import why
 from cube.model import commands as c

@@ -10,7 +10,6 @@ from cube.cli.commands.dns import wait_for_visitors
 from cube.cli.commands.hosts import health, remote, rolling
 from cube.cli.commands.hosts.rolling import Step
 from cube.cli.commands.hosts.survey import Host, survey
-from cube.cli.commands.jobs.plan_lose import print_verdict
 from cube.cli.commands.nodes.drain import (
     DEADLINE_GRACE_S,
     DrainWatch,
@@ -20,6 +19,7 @@ from cube.cli.commands.nodes.drain import (
 from cube.cli.confirm import announce_and_confirm
 from cube.cli.context import Settings
 from cube.cli.exits import TIMED_OUT, CommandError
+from cube.cli.forecasts import print_verdict
 from cube.cli.job_state import ENDED, is_everywhere, serves, spec_of
 from cube.cli.output import note
 from cube.cli.waiting.watching import display, retry_during_outages

@@ -13,13 +13,6 @@ from typing import TYPE_CHECKING
 import click
 from msgspec.structs import replace
 
-from cube.cli.commands.jobs.plan_lose import (
-    describe_project,
-    plan_any_loss,
-    print_host,
-    read_projects,
-    risk_lines,
-)
 from cube.cli.commands.jobs.run_submission import review, submission_of
 from cube.cli.commands.nodes.drain_volumes import print_volume_plan
 from cube.cli.context import Settings, command
@@ -33,6 +26,13 @@ from cube.cli.files.job_files import (
     resolve_job_files,
 )
 from cube.cli.files.stored_values import plan_to_store
+from cube.cli.forecasts import (
+    describe_project,
+    plan_any_loss,
+    print_host,
+    read_projects,
+    risk_lines,
+)
 from cube.cli.job_state import from_cluster
 from cube.cli.output import Style, note, out, print_json_result, table
 from cube.client.base import JSON

@@ -14,7 +14,6 @@ import click
 from cube.cli.app_addresses import print_answers
 from cube.cli.commands.jobs.databases import check_databases, wait_for_upgrade
 from cube.cli.commands.jobs.job_runs import next_run
-from cube.cli.commands.jobs.plan_lose import note_risks
 from cube.cli.commands.jobs.run_directory import run_here
 from cube.cli.commands.jobs.run_submission import (
     Submission,
@@ -39,6 +38,7 @@ from cube.cli.files.job_files import (
     read_job,
     resolve_job_files,
 )
+from cube.cli.forecasts import note_risks
 from cube.cli.job_state import from_cluster, has_volumes, spec_of
 from cube.cli.output import note, out, raw
 from cube.cli.waiting.rollout import Watch

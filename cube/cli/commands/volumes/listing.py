@@ -11,9 +11,9 @@ from collections.abc import Iterator, Mapping, Sequence
 import msgspec
 
 from cube.cli.backup_time import utc_time
-from cube.cli.commands.jobs.plan_lose import project_lines, read_projects
 from cube.cli.commands.volumes.salvage import abandoned_notes
 from cube.cli.context import Settings, command
+from cube.cli.forecasts import project_lines, read_projects
 from cube.cli.output import Style, age, note, out, raw, table
 from cube.client.client import Client
 from cube.client.errors import ApiProblem, ClientError
