@@ -265,6 +265,7 @@ async def test_later_volume_keeps_its_data_unless_its_node_is_lost() -> None:
     cluster.down("a")
     printed = await cluster.begin("restore shop -y")
     assert "shop_new is not in this backup, and starts empty" in printed
+    assert "a is down; if you wait and it comes back, nothing is lost" in printed
     assert f"afterwards: cube volume restore {DB} --at " in printed
     cluster.finish()
     filled = [data_on(cluster, "b", name).must_exist for name in (DB, FILES, "shop_new")]

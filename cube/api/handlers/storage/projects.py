@@ -156,12 +156,14 @@ async def plan_restore(
         warnings += _newer_commits(state, sources, point)
         for part in parts:
             warnings += _part_warnings(state, part, point)
+    lost = [part for part in parts if part.source not in state.nodes]
+    worst = lost or [part for part in parts if is_gone(state, part.source)] or parts
     return command, RestorePlan(
         project=project,
         volumes=tuple(name for part in parts for name in part.names),
-        source=", ".join(sorted({node_name(state, part.source, part.names[0]) for part in parts})),
+        source=", ".join(sorted({node_name(state, part.source, part.names[0]) for part in worst})),
         source_id="",
-        source_status="ready" if any(part.source in state.nodes for part in parts) else "removed",
+        source_status=plans.status_of(state.nodes.get(worst[0].source)),
         target=", ".join(sorted({state.name_of_node(part.target) for part in parts})),
         backup=_view(point),
         tasks=() if choice.as_name else restarted_tasks(state, project),
