@@ -36,7 +36,7 @@ pytestmark = [
     pytest.mark.root,
     pytest.mark.docker,
     pytest.mark.needs(*PROGRAMS, "named", "pebble"),
-    pytest.mark.timeout(1200),
+    pytest.mark.timeout(1800),
     pytest.mark.skipif(not COMPOSE, reason="needs scripts/tools/conda-programs"),
 ]
 

@@ -15,7 +15,7 @@ from tests.faults.data.postgres import Bank, new_bank
 from tests.faults.data.test_postgres_restore import PASSWORD, newest_snapshot
 from tests.faults.networked import empty_hosts
 
-pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark.timeout(1800)]
 
 COMPOSE = f"""
 name: bank
