@@ -9,6 +9,7 @@ from cube.model.cluster import ClusterState, Job
 from cube.model.diagnostics.explain import Explanation, ExplanationKind
 from cube.model.ids import NodeId
 from cube.model.peers import QUORUM_MIN, evident_quorums, members_of
+from cube.model.projects import parts_of
 from cube.model.storage.volumes import shared_with
 from cube.model.units import listed
 from cube.model.views.forecast import SharedHostView
@@ -24,7 +25,10 @@ def shared_hosts(
     state: ClusterState, job: Job, now_ms: int, only: NodeId | None = None
 ) -> Iterator[tuple[str, SharedHostView]]:
     """Yield each node that peers share, or `only` that one, with the name of one of their groups."""
-    for names in peers.peer_sets(state, job) if len(state.nodes) > 1 else ():
+    parts = parts_of(job.spec)
+    for alike in peers.peer_sets(state, job) if len(state.nodes) > 1 else ():
+        # The groups that a project's max_loss covers share their host on purpose.
+        names = [name for name in alike if name not in parts or parts[name].exemption]
         evident = evident_quorums(job.spec, names)
         for quorum in _sets(names, evident):
             homes = peers.homes_of(state, job, quorum)

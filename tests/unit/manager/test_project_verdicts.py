@@ -9,6 +9,7 @@ import yaml
 
 from cube.model.commands.storage import ReportVolumes, SeenVolume
 from cube.model.storage.operations import Contents
+from cube.scheduler.why.shared_hosts import shared_hosts
 from cube.scheduler.why.standbys import standby_warnings
 from tests.fakes.served import served
 from tests.support.command_line import cube
@@ -154,3 +155,16 @@ async def test_directory_that_becomes_a_named_volume_can_keep_its_data(tmp_path:
         assert (refused.code, "`name: shop.data`" in refused.err) == (2, True)
         file = write(tmp_path, named, {"volumes": {"uploads": {"name": "shop.data"}}})
         assert (await cube(api, "run", "--detach", file)).code == 0
+
+
+def test_protected_services_with_one_image_are_not_advised_to_separate() -> None:
+    cluster = ComposeCluster()
+    pair = {
+        "cache": service("redis:7", "uploads:/data"),
+        "queue": service("redis:7", "tables:/data"),
+    }
+    cluster.deploy(pair, **LINE)
+    assert cluster.hosts("cache") == cluster.hosts("queue")
+    assert not list(shared_hosts(cluster.state, cluster.shop, cluster.now_ms))
+    cluster.deploy(pair)
+    assert list(shared_hosts(cluster.state, cluster.shop, cluster.now_ms))
