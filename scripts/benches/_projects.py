@@ -80,7 +80,8 @@ class WikiBench:
 
     def standby(self) -> dict[str, Any]:
         agent = self.cluster.agents[0]
-        volumes = wait_for("n1 answers", lambda: agent.try_get("/v1/volumes"), TIMEOUT_S)["items"]
+        found = wait_for("n1 answers", lambda: agent.try_get("/v1/volumes") or {}, TIMEOUT_S)
+        volumes = found["items"]
         return next(volume.get("standby") for volume in volumes if volume["name"] == UPLOADS) or {}
 
     def wait_for_round(self) -> None:
