@@ -117,9 +117,8 @@ def back_up_and_read_with_plain_restic(team: Team, s3: S3Server) -> None:
         with team.cluster.network.outside():
             return s3.restic("--no-lock", *arguments)
 
-    for volume in ("notes_pgdata", "notes_media"):
-        wait_for("the scheduled backups have ended", is_idle, COMMAND_TIMEOUT_S)
-        team.cube("volume", "backup", volume)
+    wait_for("the scheduled backups have ended", is_idle, COMMAND_TIMEOUT_S)
+    team.cube("volume", "backup", "notes")
     wait_for(
         "the cluster has saved itself",
         lambda: all(f"cluster-{part}:" in restic("snapshots") for part in ("state", "images")),
@@ -130,7 +129,7 @@ def back_up_and_read_with_plain_restic(team: Team, s3: S3Server) -> None:
 
 
 def restore_from_the_repository(team: Team, s3: S3Server) -> None:
-    """Restore the cluster on the first host, join the others, and run the printed commands."""
+    """Restore the cluster on the first host, join the others, and run the printed command."""
     cluster = team.cluster
     first = cluster.add()
     restore = ["cluster", "restore", "--repository", s3.address(), "--bind", first.host]
@@ -144,9 +143,8 @@ def restore_from_the_repository(team: Team, s3: S3Server) -> None:
     cluster.grow(len(HOSTS))
     assert not cluster.tasks("db")
     commands = [line.split() for line in output.splitlines() if "  cube volume restore " in line]
-    assert len(commands) == 2
-    for command in commands:
-        team.cube(*command[1:], "--yes")
+    assert commands == [["cube", "volume", "restore", "notes"]]
+    team.cube("volume", "restore", "notes", "--yes")
     wait_for("the application responds", team.responds, COMMAND_TIMEOUT_S)
 
 
