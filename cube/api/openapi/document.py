@@ -87,7 +87,7 @@ _ERROR_STATUSES = {
 }
 _FORWARDED_ROUTES = re.compile(
     r"/v1/(tasks|nodes)/{\w+}/(logs|stats|exec|ports/.*|signal|.*volume.*|gc|debug|absent)"
-    r"|/v1/jobs/{job}/tags|/v1/volumes/{volume}/(move|restore|import|export)"
+    r"|/v1/jobs/{job}/tags|/v1/volumes/{volume}/(move|restore|import|export|salvage)"
     r"|/v1/volume-operations/{operation}/archive"
 )
 
