@@ -99,7 +99,7 @@ def _removal_note(name: str, copies: Sequence[SetAsideView]) -> str:
 
 
 def _nodes(copies: Sequence[SetAsideView]) -> str:
-    return " and ".join(sorted({copy.node_name for copy in copies}))
+    return ", ".join(sorted({copy.node_name for copy in copies}))
 
 
 def _show(copy: SetAsideView, result: SalvageView) -> None:
