@@ -94,17 +94,15 @@ class Client:
         own = (item for item in found["items"] if item["job"] == self.product.project)
         return [item for item in own if not item["unchanged"]]
 
-    def wait_for_protection(self) -> None:
-        """Wait until all data would fail over automatically, to a copy from the current step."""
+    def wait_for_protection(self, since: float) -> None:
+        """Wait until all data would fail over automatically, to a copy from after that time."""
 
         def is_protected() -> bool:
             standbys = [item["standby"] for item in self.volumes()]
-            return bool(standbys and self.unchecked) and all(
+            return bool(standbys) and all(
                 standby
                 and standby["automatic"]
-                and (
-                    standby["in_sync"] or seconds(standby["good_until"]) > self.unchecked[0].sent_at
-                )
+                and (standby["in_sync"] or seconds(standby["good_until"]) > since)
                 for standby in standbys
             )
 
@@ -155,10 +153,11 @@ class Scenario:
         for client in self.clients:
             team = client.product.team
             team.command_host = team.request_host = agent.number % len(HOSTS) + 1
+        began_at = time.time()
         with self._writing():
-            self._for_each(Client.wait_for_protection)
+            self._for_each(lambda client: client.wait_for_protection(began_at))
             self._for_each(Client.wait_for_writes)  # which the standbys do not have yet
-            self._for_each(Client.wait_for_protection)
+            self._for_each(lambda client: client.wait_for_protection(began_at))
             for client in self.clients:
                 self.say(f"{client.name}: {_describe(client.volumes())}")
             role = "the leader" if cluster.leader() is agent else "a follower"
@@ -234,10 +233,9 @@ class Scenario:
         self.say(f"{client.name}: {took}; {_count(writes)}")
         ledger.check_restore(writes, began_at - ROUNDING_S, ended_at)
         product.check_integrity()
-        client.unchecked = []
         with self._writing(client):
             client.wait_for_writes()
-            client.wait_for_protection()
+        client.wait_for_protection(restored_at)
 
     @contextlib.contextmanager
     def _writing(self, *only: Client) -> Iterator[None]:
