@@ -32,6 +32,7 @@ from cube.model.diagnostics.volume_standbys import (
     describe_long_freezes,
     describe_loss,
     freeze_hint,
+    present_home,
     remaining_names,
     watched_sets,
 )
@@ -436,7 +437,9 @@ def _of_failovers(state: ClusterState, now_ms: int) -> Iterator[Finding]:
         route = f"from {failover.source_name} to {failover.target_name}"
         subject = data_label(state, failover.names) or "it"
         why = f"{subject} moved{how} {route} at {format_time(failover.at_ms)}; {loss}"
-        finding = FailedOver(main_volume(names), failover.id, failover.is_lossless, detail=why)
+        name = main_volume(names)
+        volume = volume_reference(state, present_home(state, failover, name), name)
+        finding = FailedOver(volume, failover.id, failover.is_lossless, detail=why)
         key = finding.record().key
         is_recent = now_ms - failover.at_ms < ANNOUNCE_FAILOVER_MS
         is_due = (

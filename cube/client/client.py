@@ -335,6 +335,7 @@ class Client(DnsClient, NotificationClient, VolumeClient):
         *,
         origin: str = "",
         project: str = "",
+        format_: str = "",
         inputs_changed: bool = False,
     ) -> PreparedJob:
         """Return what to ask before submitting a job.
@@ -342,6 +343,7 @@ class Client(DnsClient, NotificationClient, VolumeClient):
         With `project`, the nodes are searched for the data of that Docker Compose project.
         """
         query = given(origin=origin, project=project, inputs_changed="1" if inputs_changed else "")
+        query |= given(format=format_)
         return self._plan("/v1/jobs/prepare", PreparedJob, data, content_type, query)
 
     def delete_job(self, name: str) -> JobChanged:

@@ -61,6 +61,7 @@ _DOTENV_NAME = re.compile(r"[.]env([.][^/]*)?$")  # .env, .env.production or app
 _JOB_KEYS = ("name", "type", "priority", "meta", "cron", "max_loss")
 _VOLUME_KEYS = VOLUME.keys.keys() - GROUP.keys.keys()
 _MOVE_TO_VOLUME = "this is a setting of a volume; move it to volumes.NAME.x-cube"
+_MOVE_TO_TOP = "this is a setting of the project; move it to x-cube at the top of the file"
 
 
 class Composed(msgspec.Struct, frozen=True):
@@ -684,8 +685,7 @@ def _spec(reading: Reading) -> JobSpec:
         for error in bad.errors:
             path = reading.errors.at(reading.origin(error.path))
             if not any(_within(path, other) or _within(other, path) for other in taken):
-                hint = _MOVE_TO_VOLUME if _is_volume_key_in_group(error) else error.hint
-                errors.append(ConfigError(path, error.problem, hint))
+                errors.append(ConfigError(path, error.problem, _hint(error)))
     if errors:
         more = len(errors) - ERRORS_MAX + reading.errors.more
         errors = errors[:ERRORS_MAX]
@@ -696,9 +696,12 @@ def _spec(reading: Reading) -> JobSpec:
     return spec
 
 
-def _is_volume_key_in_group(error: ConfigError) -> bool:
+def _hint(error: ConfigError) -> str:
+    """Return the error's hint, or say where a key belongs that was given to a service."""
     key = error.path.split(".", 2)[-1] if error.path.startswith("groups.") else ""
-    return error.is_unknown_key and key in _VOLUME_KEYS
+    if not error.is_unknown_key or key not in _VOLUME_KEYS:
+        return error.hint
+    return _MOVE_TO_TOP if key in _JOB_KEYS else _MOVE_TO_VOLUME
 
 
 def _within(path: str, other: str) -> bool:

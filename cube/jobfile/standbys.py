@@ -98,6 +98,9 @@ def check_project(job: JobSpec, root: Table) -> None:
     """Record an error for everything that the job's own `max_loss` could not protect."""
     if job.max_loss_ms > MAX_LOSS_MS_MAX:
         root.error("max_loss", f"must be at most {format_duration(MAX_LOSS_MS_MAX)}")
+    if job.max_loss_ms and job.type is JobType.SYSTEM:
+        root.error("max_loss", "has no effect, because everything runs on every node", "remove it")
+        return
     if job.max_loss_ms and job.type is not JobType.SERVICE:
         root.error("max_loss", "applies only to service jobs", "set it for each volume instead")
         return

@@ -6,6 +6,7 @@ import msgspec
 
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
+from cube.model.project_backups import is_project
 from cube.model.storage.operations import Abandonment, SetAsideCopy, VolumeData
 from cube.model.volume_claims import records_named, volume_reference
 
@@ -24,7 +25,7 @@ class AbandonedCopy(msgspec.Struct, frozen=True):
 
     def argument(self, state: ClusterState) -> str:
         """Return the project's name, unless a command would take that for a volume's."""
-        if records_named(state, self.job):
+        if records_named(state, self.job) and not is_project(state, self.job):
             return volume_reference(state, self.current.node_id, self.current.name)
         return self.job
 

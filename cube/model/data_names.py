@@ -13,7 +13,9 @@ from cube.model.volume_claims import NAMES_SHOWN_MAX, records_named
 
 def is_project_path(spelling: Spelling, volume: str) -> bool:
     """Return True if the volume stands for a path such as `./data`, which cannot have options."""
-    return spelling.is_compose and f"{volume}.".startswith(f"{spelling.job}.")
+    return spelling.is_compose and (
+        volume.startswith(f"{spelling.job}.") or volume in spelling.paths
+    )
 
 
 def written_name(spelling: Spelling, volume: str) -> str:
@@ -21,7 +23,7 @@ def written_name(spelling: Spelling, volume: str) -> str:
     if not is_project_path(spelling, volume):
         return spelling.volume_key(volume)
     stem = volume.removesuffix(FILE_VOLUME_SUFFIX)[len(spelling.job) + 1 :]
-    path = spelling.paths.get(volume, stem or ".")
+    path = spelling.paths.get(volume, stem)
     return path if path.partition("/")[0] in (".", "..") else f"./{path}"
 
 

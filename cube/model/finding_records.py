@@ -91,7 +91,7 @@ class FindingRecord(msgspec.Struct, frozen=True):
             case FindingCode.TASKS_DOWN:
                 return f"{key}#{self.number}"
             case FindingCode.FAILED_OVER:
-                return f"{key}.{self.name}"
+                return f"{key.partition('@')[0]}.{self.name}"  # the volume may move again
             case _:
                 return key
 

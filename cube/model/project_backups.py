@@ -15,7 +15,7 @@ from cube.model.projects import Exemption, parts_of
 from cube.model.security.apps import NameKind
 from cube.model.storage.operations import OperationKind, OperationStep, StartVolumeOperation
 from cube.model.storage.volumes import Volume, retired_id, written_by
-from cube.model.volume_claims import records_named
+from cube.model.volume_claims import names_protected_project, records_named
 from cube.model.volume_options import archives_wal, options_of_set
 from cube.model.volume_sets import VolumeSet, app_of, jobs_of_set, set_or_alone
 
@@ -48,10 +48,16 @@ def project_sets(state: ClusterState, project: str) -> list[VolumeSet]:
 
 
 def is_project(state: ClusterState, name: str) -> bool:
-    """Return True if the name stands for a project's volumes. A volume of that name comes first."""
-    is_volume = records_named(state, name) or any(
-        data.name == name and data.must_exist for data in state.storage.data.values()
-    )
+    """Return True if the name stands for a project's volumes.
+
+    A volume of that name comes first, unless it is a part of the project and that has `max_loss`.
+    """
+    if records_named(state, name):
+        is_volume = not names_protected_project(state, name)
+    else:
+        is_volume = any(
+            data.name == name and data.must_exist for data in state.storage.data.values()
+        )
     return not is_volume and bool(project_records(state, name))
 
 

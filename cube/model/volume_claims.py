@@ -197,9 +197,18 @@ def node_name(state: ClusterState, node_id: NodeId, volume: str) -> str:
 
 
 def volume_reference(state: ClusterState, node_id: NodeId, name: str) -> str:
-    """Return `NAME`, or `NAME@NODE` if another node has a volume of that name too."""
+    """Return `NAME`, or `NAME@NODE` if the name could stand for other data too."""
     others = (one for one in records_named(state, name) if one.node_id != node_id)
-    return f"{name}@{node_name(state, node_id, name)}" if any(others) else name
+    is_ambiguous = any(others) or names_protected_project(state, name)
+    return f"{name}@{node_name(state, node_id, name)}" if is_ambiguous else name
+
+
+def names_protected_project(state: ClusterState, name: str) -> bool:
+    """Return True if a job with `max_loss` has this name, and no other job's volume has."""
+    job = state.job_named(name)
+    if job is None or not job.spec.max_loss_ms:
+        return False
+    return all(record.job == name for record in records_named(state, name))
 
 
 def records_named(state: ClusterState, name: str) -> list[Volume]:

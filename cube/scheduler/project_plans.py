@@ -179,6 +179,11 @@ def _about_part(state: ClusterState, job: Job, part: Part, spelling: Spelling) -
     if part.exemption is Exemption.PEERS and has_data and not declared.requested:
         is_single = not any(spec.groups[name].is_replicated for name in declared.groups)
         why = "it seems to be a member of a quorum" if is_single else "its replicas share no volume"
+        named = [name for name in declared.volumes if not is_project_path(spelling, name)]
+        if is_single and named:
+            loss = f'"{exact_duration(spec.max_loss_ms)}"'
+            keys = [spelling.pair(spelling.volume(name, "max_loss"), loss) for name in named]
+            why += f"; if it is not, set {listed(keys, NAMES_SHOWN_MAX)}"
         yield f"does not cover {groups}, because {why}"
     if part.exemption:
         return

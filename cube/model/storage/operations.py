@@ -554,4 +554,4 @@ def copied_name(name: str, project: str, other: str) -> str:
     """Return the name that a project's volume has when its file is deployed as `other`."""
     prefix = name[: len(project)].replace("_", "-")  # a job's name has no underscores
     rest = name[len(project) :]
-    return other + rest if prefix == project and rest.startswith(("_", ".")) else f"{other}_{name}"
+    return other + rest if prefix == project and rest[:1] in ("", "_", ".") else f"{other}_{name}"

@@ -49,7 +49,7 @@ async def test_volumes_are_listed_with_the_replica_that_owns_them_and_the_tasks_
             "standby": None,
             "failover": None, "target": "", "missing": False, "unchanged": False,
             "wal_archived": False,
-            "copied_from": [],
+            "copied_from": [], "label": "",
         }  # fmt: skip
         api.world.do(c.StopJob("shop"))
         (task,) = api.world.state.tasks.values()

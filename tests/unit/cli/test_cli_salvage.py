@@ -11,7 +11,7 @@ from cube.model import commands as c
 from cube.model.abandoned_copies import abandoned_copies
 from cube.model.commands.storage import ReportVolumes, SeenVolume
 from cube.model.finding_records import FindingCode
-from cube.model.lifecycle import NodeStatus
+from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.storage.operations import BackupRecord, Contents, data_key
 from cube.model.storage.standbys import AcknowledgeFailover, RecordSalvage
 from cube.model.storage.volumes import RelocateVolume
@@ -163,3 +163,12 @@ async def test_commands_name_a_single_file_as_its_project_does() -> None:
         results += [await cube(api, line) for line in ("volume ls", "volume ack shop")]
     for text in (result.out + result.err for result in results):
         assert "shop (uploads, ./app.conf)" in text and "cube-file" not in text, text
+
+
+async def test_copies_of_a_removed_project_are_still_found_by_its_name() -> None:
+    world = failed_over_through("n2", "n1")
+    world.do(c.DeleteJob("shop"))
+    for task in list(world.state.tasks.values()):
+        world.report(task, TaskState.COMPLETED, released=True)
+    async with served(world) as api:
+        assert "permanently delete" in (await cube(api, "volume rm shop --abandoned")).err

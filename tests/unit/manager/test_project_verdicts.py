@@ -8,7 +8,10 @@ import pytest
 import yaml
 
 from cube.model.commands.storage import ReportVolumes, SeenVolume
+from cube.model.project_backups import is_project
 from cube.model.storage.operations import Contents
+from cube.model.volume_claims import volume_reference
+from cube.scheduler import project_plans
 from cube.scheduler.why.shared_hosts import shared_hosts
 from cube.scheduler.why.standbys import standby_warnings
 from tests.fakes.served import served
@@ -168,3 +171,33 @@ def test_protected_services_with_one_image_are_not_advised_to_separate() -> None
     assert not list(shared_hosts(cluster.state, cluster.shop, cluster.now_ms))
     cluster.deploy(pair)
     assert list(shared_hosts(cluster.state, cluster.shop, cluster.now_ms))
+
+
+@pytest.mark.parametrize("command", ["plan", "run"])
+async def test_refusal_names_the_keys_of_the_compose_file(command: str, tmp_path: Path) -> None:
+    pinned = {"placement": {"constraints": ["node.hostname == n1"]}}
+    file = write(tmp_path, service("a", "uploads:/uploads", deploy=pinned), LINE)
+    async with served(three()) as api:
+        assert "volumes.uploads.x-cube.standby" in (await cube(api, command, file)).err
+
+
+def test_services_that_only_look_like_a_quorum_can_be_protected() -> None:
+    sites = {f"site{number}": service("blog", f"v{number}:/data") for number in (1, 2, 3)}
+    volumes: Tree = {"v1": {}, "v2": {}, "v3": {}}
+    cluster = ComposeCluster()
+    cluster.deploy(sites, volumes=volumes, **LINE)
+    lines = project_plans.warnings(cluster.state, cluster.shop.spec, cluster.shop.spelling)
+    assert "if it is not, set volumes.v1.x-cube.max_loss" in lines[0]
+    [project] = cluster.preview(sites, volumes=dict.fromkeys(volumes, LINE), **LINE).projects
+    assert project.verdict.endswith("a dead host loses at most 1m of v1, v2, v3")
+
+
+def test_volume_with_the_name_of_its_project_does_not_hide_the_project() -> None:
+    cluster = ComposeCluster()
+    services = {"web": service("web:1", "uploads:/uploads"), "db": POSTGRES}
+    cluster.deploy(services, volumes={"uploads": {"name": "shop"}}, **LINE)
+    cluster.fill_standbys()
+    assert "at most 1m of shop;" in cluster.forecast().projects[0].verdict
+    assert is_project(cluster.state, "shop")
+    [home] = cluster.hosts()
+    assert volume_reference(cluster.state, cluster.node(home), "shop") == f"shop@{home}"

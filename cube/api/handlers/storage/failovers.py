@@ -225,7 +225,7 @@ def _find_failovers(state: ClusterState, name: str, node: str) -> list[Failover]
 
 
 async def acknowledge_failovers(call: Call) -> Reply[Acknowledged]:
-    """Acknowledge the data loss from the failovers of a volume or project, and clear the warnings.
+    """Acknowledge the failovers of a volume or project, which clears their warnings.
 
     No data is deleted.
     """

@@ -32,7 +32,7 @@ from cube.model.storage.operations import (
 from cube.model.storage.volumes import written_by
 from cube.model.units import format_time
 from cube.model.views.volumes import BackupView, RestorePlan, VolumeHistory
-from cube.model.volume_claims import all_volumes, node_name
+from cube.model.volume_claims import all_volumes, node_name, volume_reference
 from cube.model.volume_options import archives_wal
 from cube.model.volume_sets import VolumeSet, set_or_alone
 from cube.scheduler.move_targets import best_target, move_obstacles, needed_by
@@ -197,7 +197,11 @@ def _candidates(
     if not (points := restore_points(state, sources)):
         lacking = next((source.data.name for source in sources if not source.snapshots), "")
         detail = f"project {project} has no complete backup{lacking and f'; {lacking} has none'}"
-        saved = {source.volume_set: source.data.name for source in sources if source.snapshots}
+        saved = {
+            source.volume_set: volume_reference(state, source.data.node_id, source.data.name)
+            for source in sources
+            if source.snapshots
+        }
         hint = "\n".join(f"cube volume restore {name}" for name in saved.values())
         raise Problem("not_found", detail, hint=hint or f"cube volume backup {project}")
     if prefix := choice.snapshot:

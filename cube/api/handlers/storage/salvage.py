@@ -19,6 +19,7 @@ from cube.model.abandoned_copies import abandoned_copies, find_unsalvaged
 from cube.model.diagnostics.volume_failures import describe_command_failure
 from cube.model.errors import VolumeFailed
 from cube.model.failovers import is_gone
+from cube.model.project_backups import is_project
 from cube.model.views.volumes import AbandonedCopies, SalvageView
 from cube.model.volume_claims import all_volumes, records_named
 
@@ -28,12 +29,15 @@ async def list_abandoned(call: Call) -> Reply[AbandonedCopies]:
     state = call.state
     name = call.path("volume")
     places = {(one.node_id, one.name) for one in all_volumes(state) if one.job == name}
-    if records_named(state, name) or not (places or state.job_named(name)):
+    copies = abandoned_copies(state)
+    places |= {(copy.current.node_id, copy.current.name) for copy in copies if copy.job == name}
+    is_volume = records_named(state, name) and not is_project(state, name)
+    if is_volume or not (places or state.job_named(name)):
         data, _ = find_volume(state, name)
         places = {(data.node_id, data.name)}
     views = (
         set_aside_view(state, copy.old)
-        for copy in abandoned_copies(state)
+        for copy in copies
         if (copy.current.node_id, copy.current.name) in places
     )
     return call.json(AbandonedCopies(tuple(views)))

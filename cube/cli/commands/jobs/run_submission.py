@@ -108,6 +108,7 @@ def review(client: Client, new: Submission) -> Review:
         new.content_type,
         origin=new.origin,
         project=new.project,
+        format_=new.format_ if "max_loss" in tree else "",  # older agents know neither
         inputs_changed=inputs_changed,
     )
     job = found.job
