@@ -89,6 +89,7 @@ FEATURES = {
         "tests/e2e/jobs/test_large_projects.py::test_large_directories_are_sent_once_and_follow_edits_and_rollbacks"
     ),
     "standbys and failover": "tests/faults/data/test_volume_failovers.py",
+    "protected projects": "tests/faults/data/test_project_rounds.py",
     "PostgreSQL's standby": (
         "tests/faults/data/test_postgres_standby.py"
         "::test_no_commit_is_lost_when_the_homes_plug_is_pulled_after_a_minor_update"

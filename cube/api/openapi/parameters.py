@@ -110,7 +110,7 @@ QUERIES: Mapping[str, tuple[str, Schema]] = {
     ),
     "upgrade": ("Upgrade a PostgreSQL database if its image has a newer major version.", _FLAG),
     "adopt": ("Take over these volumes from Docker Compose: `NAME,NAME`.", _TEXT),
-    "prepare.format": ("Spell keys as in a file of this format.", enum_list_schema(("compose",))),
+    "prepare.format": ("Spell keys as in a file of this format.", enum_list_schema(["compose"])),
     "jobs.format": (
         "`compose`: the job was written as a compose file.",
         enum_list_schema(["compose"]),

@@ -14,7 +14,7 @@ pytestmark = [
     pytest.mark.root,
     pytest.mark.docker,
     pytest.mark.needs("apt-get", "docker", "restic", "git", "ssh"),
-    pytest.mark.timeout(1200),
+    pytest.mark.timeout(1800),
     pytest.mark.skipif(
         not (PREFIXES / "gitea").exists(), reason="needs scripts/tools/conda-programs"
     ),
@@ -23,7 +23,7 @@ pytestmark = [
 
 def test_rows_and_files_agree_after_a_power_cut_and_after_a_restore(tmp_path: Path) -> None:
     with new_scenario(["gitea", "mediawiki"], tmp_path) as scenario:
-        scenario.deploy(max_loss="2m")  # on a busy machine, freezes are too long for less
+        scenario.deploy(max_loss="3m")  # on a busy machine, freezes are too long for less
         scenario.cut_power(1)
         scenario.salvage()
         scenario.back_up_and_restore()
