@@ -195,7 +195,7 @@ class PsqlPrimary:
         self._files: list[str] = []  # the output of scripts.LOOK
         self._hba_file = ""
         self._make_way_at_s = 0.0
-        self._had_role = False
+        self._last_role: bytes | None = None  # the last answer to _CHECK_ROLE
         self._loaded_at: bytes | None = None  # when the server read the files that were checked
 
     async def open(self, *, is_exclusive: bool = True) -> bool:
@@ -242,10 +242,12 @@ class PsqlPrimary:
     async def prepare(self, password: str) -> None:
         verifier = scram_verifier(password)
         found = (await self.psql.run(_CHECK_ROLE)).strip()
-        # A dump drops the role just before it creates it, which would fail if it were back already.
-        if found != verifier.encode() and (found or not self._had_role):
+        # A dump drops, creates and alters the role in turn, and a repair in between makes it fail.
+        is_settled = self._last_role in (None, found)
+        self._last_role = found
+        if found != verifier.encode() and is_settled:
             await self.psql.run(f"\\set verifier '{verifier}'{_REPAIR_ROLE}")
-        self._had_role = bool(found) or not self._had_role
+            self._last_role = verifier.encode()
         # Waiting for the user's own reload avoids loading files that are still being edited.
         loaded_at = await self.psql.run("select pg_conf_load_time();")
         if loaded_at != self._loaded_at:
