@@ -697,7 +697,7 @@ def _spec(reading: Reading) -> JobSpec:
 
 
 def _hint(error: ConfigError) -> str:
-    """Return the error's hint, or say where a key belongs that was given to a service."""
+    """Return the error's hint, or say where a service's misplaced key belongs."""
     key = error.path.split(".", 2)[-1] if error.path.startswith("groups.") else ""
     if not error.is_unknown_key or key not in _VOLUME_KEYS:
         return error.hint

@@ -37,7 +37,7 @@ _DEFAULTS = VolumeOptions()
 
 
 class Advice(msgspec.Struct, frozen=True):
-    """The edit that protects a project, or what is in its way, and the groups that it would cover.
+    """Advice on how to protect a project, and the groups that would then be protected.
 
     `fix` is empty if the file needs no edit.
     """

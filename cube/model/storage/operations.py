@@ -259,7 +259,7 @@ class SetAsideReason(enum.Enum):
 
 
 class Abandonment(msgspec.Struct, frozen=True):
-    """What is known of the writes after `since_ms`, which a failover has left in a copy."""
+    """The status of the writes after `since_ms`, which a failover has left in an old copy."""
 
     since_ms: int
     files: int | None = None  # how many can be salvaged; None until they have been counted

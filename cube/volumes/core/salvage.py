@@ -72,7 +72,7 @@ class Differences(msgspec.Struct, frozen=True):
 
 
 class Selection(msgspec.Struct, frozen=True):
-    """What to copy. `paths` adds the directories, and has Git's objects before its references."""
+    """The files to copy. `paths` includes directories, and lists Git's objects before its refs."""
 
     files: list[bytes]
     paths: list[bytes]

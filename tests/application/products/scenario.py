@@ -138,7 +138,7 @@ class Scenario:
         self._for_each(deploy_one)
 
     def cut_power(self, count: int) -> None:
-        """Cut the power of `count` hosts in turn, each time of the one with most projects' data."""
+        """Cut the power of `count` hosts in turn, always choosing the one with most projects."""
         remaining = {agent.name: agent for agent in self.cluster.agents}
         for _ in range(count):
             volumes = (item for client in self.clients for item in client.volumes())

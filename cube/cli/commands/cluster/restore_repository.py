@@ -146,7 +146,7 @@ def restore_images(
 
 
 def volume_steps(state: ClusterState, address: str) -> list[str]:
-    """Return the commands that restore the cluster's volumes, for each project or other set."""
+    """Return one restore command for each project, and for each remaining volume set."""
     from cube.model.project_backups import project_sets
     from cube.model.volume_claims import all_volumes
     from cube.model.volume_sets import jobs_of_set, sets_on

@@ -62,7 +62,7 @@ def volume_salvage(settings: Settings, name: str, dry_run: bool, yes: bool) -> N
         confirm(
             f"copy {plural(count, 'file')} into {name}{settings.at_cluster}", [_CAUTION], yes=yes
         )
-        # This also closes the copies without files, which could otherwise undo a later deletion.
+        # Close the copies that offer nothing too, or a later salvage could revive deleted files.
         for copy in results:
             results[copy] = request(copy, is_dry_run=False)
         count = sum(result.count for result in results.values())
