@@ -104,7 +104,7 @@ def operation_view(state: ClusterState, operation: VolumeOperation) -> Operation
 
 
 def _backup_warnings(state: ClusterState, parts: Sequence[VolumeOperation]) -> Iterator[str]:
-    """Yield what a finished backup of a project does not promise."""
+    """Yield warnings about omitted or inconsistent volumes in a finished project backup."""
     if not parts or any(part.step is not OperationStep.DONE for part in parts):
         return
     if (job := state.job_named(parts[0].request.project)) is None:

@@ -45,7 +45,7 @@ def plan_any_loss(settings: Settings) -> int:
 def print_host(style: Style, host: HostForecastView, projects: Sequence[ProjectView]) -> None:
     """Print the fate of each job after the loss of the host, worst first.
 
-    The fixes that the verdicts on `projects` give are left out.
+    Omit fixes that already appear in the verdicts in `projects`.
     """
     given = {(one.job, one.fix) for one in projects}
 
@@ -142,7 +142,7 @@ def note_risks(client: Client, job: str) -> None:
 def risk_lines(
     hosts: Sequence[HostForecastView], projects: Sequence[ProjectView] = ()
 ) -> list[str]:
-    """Return the verdict on a job, after any risks that its fix does not remove."""
+    """Return lines for the risks that a verdict's fix would not remove, then for the verdicts."""
     given = {one.fix for one in projects}
     lines = [
         clean(f"{job.job}: {one.reason}; fix: {one.fix}")

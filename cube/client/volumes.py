@@ -78,7 +78,7 @@ class VolumeClient(BaseClient):
         if plan.until is not None:
             body |= {"snapshot": "", "at": plan.until}
         path = _volume(f"{volume.partition('@')[0]}@{plan.source_id}", "restore")
-        if plan.project:  # unless `node` is given, each of its sets has its own
+        if plan.project:  # each volume set has its own target, unless `node` is given
             body["node"] = node
             path = _volume(plan.project, "restore")
         return self._write_json("POST", path, OperationView, body)

@@ -84,7 +84,7 @@ class Composed(msgspec.Struct, frozen=True):
     assumed: dict[str, str] = {}
     to_send: tuple[BundleToSend, ...] = ()
     depends_on_volumes: bool = False  # ProjectInputs.volumes could change how a path is mounted
-    checkout: Checkout = Checkout()  # says nothing about files, because that needs Git
+    checkout: Checkout = Checkout()  # only variables and paths; the other fields require Git
     volume_paths: dict[str, str] = {}  # maps volumes to the local paths that they stand for
 
     @property

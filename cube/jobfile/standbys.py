@@ -48,7 +48,7 @@ def _in_project(group: GroupSpec, table: Table) -> GroupSpec:
     """Apply the explicit keys of a group that the job's own `max_loss` covers."""
     if not table.has("on_partition"):
         return replace(group, on_partition=OnPartition.STOP) if table.has("lost_after") else group
-    # Any other tree may come from render(), which writes the default out.
+    # Only compose files are checked: other input may come from render(), which writes the default.
     if table.spelling is COMPOSE_FILE and table.ok("on_partition") and not group.is_leased:
         table.error(
             "on_partition",

@@ -98,10 +98,11 @@ def forecast_job(
     name: str,
     submit: SubmitJob | None,
 ) -> Forecast:
-    """Return one job's fate, once it is rolled out and its standbys are filled, for `cube run`.
+    """Forecast how one job would fare after the loss of a host, for `cube run`.
 
-    `submit` is applied first. Only the loss of a few hosts is considered: those that the quorum
-    depends on, then those that have its data, and then those that run it.
+    The simulation first applies `submit`, rolls the job out and fills its standbys. It considers
+    only a few hosts: first hosts that the quorum depends on, then hosts with the job's data, and
+    then hosts that run its tasks.
     """
     before = HostLoss(state, now_ms, surroundings)
     if submit is not None:

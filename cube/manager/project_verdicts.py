@@ -120,8 +120,8 @@ def verdict(
 ) -> ProjectView | None:
     """Return the verdict on a project, or None if it has no data or its hosts were not checked.
 
-    `state` is the one in which the hosts were lost, and may be ahead of `real`. `fates` has the
-    job's fate by the name of the lost host, and `failovers` the volumes that failed over.
+    `state` is the simulated state, which may be ahead of `real`. `fates` maps the name of each lost
+    host to the job's forecast. `failovers` holds the volumes that failed over.
     """
     if len(state.nodes) < 2 or not (sets := _data_sets(state, job)):
         return None
@@ -166,7 +166,7 @@ def verdict(
 def _losses(
     state: ClusterState, job: Job, advice: Advice, sets: Sequence[VolumeSet]
 ) -> tuple[str, str]:
-    """Say what a dead host costs, and how to make the remaining data agree if it would not."""
+    """Return a description of the data lost with a host, and a fix for any inconsistency."""
     databases = [one for one in sets if options_of_set(state, one).is_postgres]
     copied = [one for one in sets if one not in databases]
     losses = [f"no commit in {_names(state, job, databases)}"] if databases else []

@@ -24,14 +24,21 @@ class AbandonedCopy(msgspec.Struct, frozen=True):
         return bool(self.status.files) and not self.status.is_acknowledged
 
     def argument(self, state: ClusterState) -> str:
-        """Return the project's name, unless a command would take that for a volume's."""
+        """Return the command-line argument that selects this copy.
+
+        This is the project's name, or a reference to the volume if commands would mistake the
+        project's name for a volume name.
+        """
         if records_named(state, self.job) and not is_project(state, self.job):
             return volume_reference(state, self.current.node_id, self.current.name)
         return self.job
 
 
 def as_abandoned(state: ClusterState, old: SetAsideCopy) -> AbandonedCopy | None:
-    """Pair the copy with its volume. Return None if that is gone, or no failover abandoned it."""
+    """Pair a set-aside copy with its volume.
+
+    Return None if the volume no longer exists, or if the copy was not abandoned by a failover.
+    """
     if old.abandoned is None:
         return None
     records = records_named(state, old.name)
@@ -43,7 +50,7 @@ def as_abandoned(state: ClusterState, old: SetAsideCopy) -> AbandonedCopy | None
 
 
 def abandoned_copies(state: ClusterState) -> list[AbandonedCopy]:
-    """Return the copies newest first, so that a file's last version is the one to come back."""
+    """Return the copies newest first, so that the latest version of each file is salvaged."""
     return [copy for old in reversed(state.storage.set_aside) if (copy := as_abandoned(state, old))]
 
 

@@ -1,8 +1,9 @@
 """Space a standby's rounds so that they freeze its tasks for only a small share of the time.
 
-Each freeze is a debt, which the tasks' running time repays. A round normally waits until nothing is
-owed. But after an unusually long freeze, that would leave the copy older than `max_loss`, so rounds go
-on and repay it gradually. If the usual freeze is too long, the budget wins, and the user is told.
+Each freeze adds to a debt, which is repaid as the tasks run. A round normally waits until the debt
+is zero. After an unusually long freeze, waiting would let the copy get older than `max_loss`, so
+rounds continue and the debt is repaid gradually. If even the usual freeze is too long, the budget
+takes precedence over `max_loss`, and the user is warned.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ def after_round(standby: Standby, copy: StandbyCopy, lag_ms: int, *, is_budgeted
     owed_ms = max(0, before.debt_ms - passed_ms * BUDGET_PERCENT // 100)
     return Freezes(
         recent_ms=(*before.recent_ms, copy.freeze_ms)[-RECENT_FREEZES_MAX:],
-        # Rounds that were asked for, as by a backup, do not wait, and must not pile up debt.
+        # Requested rounds, such as a backup's, do not wait for the budget, so the debt is capped.
         debt_ms=min(owed_ms, DEBT_MS_MAX) + copy.freeze_ms if is_budgeted else 0,
         lag_ms=lag_ms,
     )
@@ -58,7 +59,7 @@ def round_period_ms(state: ClusterState, volume_set: VolumeSet, standby: Standby
     if not has_budget(state, volume_set):
         return max(interval_ms, last_ms * 100 // FROZEN_PERCENT_MAX)
     debt_ms = standby.freezes.debt_ms
-    # The more is owed, the closer to max_loss the copy may get.
+    # The larger the debt, the closer the copy's age may get to max_loss.
     slack_ms = options.max_loss_ms * min(debt_ms, DEBT_MS_MAX) // DEBT_MS_MAX // 4
     return max(
         interval_ms,
@@ -69,7 +70,7 @@ def round_period_ms(state: ClusterState, volume_set: VolumeSet, standby: Standby
 
 
 def forced_age_ms(state: ClusterState, volume_set: VolumeSet, standby: Standby) -> int:
-    """Return how old the freezes let the copy get if that is beyond `max_loss`, or else 0."""
+    """Return the age that the copy reaches if long freezes push it past `max_loss`, or else 0."""
     freezes = standby.freezes
     usual_ms = usual_freeze_ms(freezes)
     period_ms = usual_ms * 100 // FROZEN_PERCENT_MAX

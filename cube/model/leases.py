@@ -36,7 +36,10 @@ PROJECT_STOP_TIMEOUT_MS_MAX = 5_000
 
 
 def with_project_lease(group: GroupSpec) -> GroupSpec:
-    """Return the group with the terms of a project lease. Other stops keep their own timeout."""
+    """Return a copy of the group with the terms of a project lease.
+
+    The shortened stop timeout applies only when the lease expires.
+    """
     return replace(
         group,
         on_partition=OnPartition.STOP,
@@ -72,10 +75,10 @@ def _is_in_joined_set(state: ClusterState, job: Job, task: Task) -> bool:
 
 
 def project_loss_ms(spec: JobSpec) -> tuple[int, int]:
-    """Return the most that a project loses if its host dies, and if it is only cut off.
+    """Return the longest span of writes lost if a project's host dies, and if it is cut off.
 
-    A host that is cut off accepts its visitors' writes until its leases end. That figure is rounded
-    up to a second, and counts every group that may turn out to have joined data.
+    A host that is cut off keeps accepting writes until its leases expire. The second value is
+    rounded up to a whole second, and covers every group that may turn out to have joined data.
     """
     groups = (spec.groups[name] for name, part in parts_of(spec).items() if not part.exemption)
     lease_ms = max((stopped_within_ms(with_project_lease(group)) for group in groups), default=0)
@@ -108,7 +111,10 @@ def wait_ms(job: Job, task: Task) -> int | None:
 
 
 def projects_stopped_ms(state: ClusterState, node_id: NodeId) -> int | None:
-    """Return the silence after which a project's lease has stopped a task of the node, or None."""
+    """Return how long the node must be silent before a project lease has stopped a task.
+
+    Return None if no live task on the node has a project lease.
+    """
     tasks = (task for task in state.tasks_of_node(node_id) if task.live and task.has_project_lease)
     waits_ms = (wait_ms(state.jobs[task.job_id], task) for task in tasks)
     return min(filter(None, waits_ms), default=None)

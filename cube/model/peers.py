@@ -123,7 +123,11 @@ def members_of(spec: JobSpec, names: Iterable[str]) -> list[tuple[str, int]]:
 
 
 def quorums(spec: JobSpec, names: Iterable[str]) -> list[list[str]]:
-    """Split peers into quorums: those that are numbered alike, if they are enough, and the rest."""
+    """Split peers into quorums by name.
+
+    Each numbered series, such as db1, db2 and db3, is a quorum if it has at least QUORUM_MIN
+    members. The remaining peers form one more quorum.
+    """
     alike = numbered_alike(names)
     large = [series for series in alike if len(members_of(spec, series)) >= QUORUM_MIN]
     rest = [name for series in alike if series not in large for name in series]
@@ -140,10 +144,11 @@ def evident_quorums(spec: JobSpec, names: Iterable[str]) -> list[list[str]]:
 
 
 def _acquainted(spec: JobSpec, names: Sequence[str]) -> list[list[str]]:
-    """Split groups into sets that are connected by the names in their commands and variables.
+    """Split groups into sets that refer to each other in their commands and variables.
 
-    An application's worker and scheduler may both name its web server. A name that is not returned
-    therefore counts only if it comes from several members that are alike, as from a master's copies.
+    An application's worker and scheduler may both refer to its web server without being its peers.
+    A one-way reference therefore counts only if it comes from several similar members, such as the
+    replicas of a master.
     """
     texts: dict[str, list[str]] = {}
     for name in names:

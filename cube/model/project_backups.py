@@ -50,7 +50,8 @@ def project_sets(state: ClusterState, project: str) -> list[VolumeSet]:
 def is_project(state: ClusterState, name: str) -> bool:
     """Return True if the name stands for a project's volumes.
 
-    A volume of that name comes first, unless it is a part of the project and that has `max_loss`.
+    A volume with the same name takes precedence, unless the project owns that volume and has
+    `max_loss`.
     """
     if records_named(state, name):
         is_volume = not names_protected_project(state, name)
@@ -62,7 +63,7 @@ def is_project(state: ClusterState, name: str) -> bool:
 
 
 def written_originals(state: ClusterState, spec: JobSpec) -> list[Volume]:
-    """Return the volumes to which a project's copy would write, although they are the original's."""
+    """Return the original project's volumes that a copy deployed as `spec` would write to."""
     job = state.job_named(spec.name)
     originals = {
         project
@@ -96,9 +97,10 @@ def is_replayable(state: ClusterState, volume_set: VolumeSet) -> bool:
 
 
 def scheduled_with(state: ClusterState, due: VolumeSet) -> tuple[str, list[VolumeSet]]:
-    """Return the project and the sets of a scheduled backup, or no sets if `due` goes alone.
+    """Return the project's name and the volume sets to back up together, including `due`.
 
-    No set is backed up more often than it asks, and peers are never frozen at the same time.
+    Return ("", []) if `due` is backed up alone. No set is backed up more often than its options
+    specify, and peers are never frozen at the same time.
     """
     interval_ms = options_of_set(state, due).backup_ms
     for job in jobs_of_set(state, due):

@@ -40,7 +40,7 @@ class Exemption(enum.Enum):
     OWN_OPTIONS = enum.auto()
     DISPOSABLE = enum.auto()
     EVERYWHERE = enum.auto()
-    PEERS = enum.auto()  # they run on several hosts, and whatever they store is their own
+    PEERS = enum.auto()  # peers run on several hosts, and each keeps its own data
 
 
 class Part(msgspec.Struct, frozen=True, kw_only=True):
@@ -84,7 +84,8 @@ def _quorum_members(spec: JobSpec) -> set[str]:
     members: set[str] = set()
     for family in set(families_of(spec).values()):
         members.update(*evident_quorums(spec, sorted(family.declared)))
-        # The others may keep their data in the image's VOLUME, but may as well be an app's workers.
+        # Groups that declare no storage may keep data in the image's VOLUME, but they could also be
+        # an application's workers. They count only if they form a numbered series.
         alike = numbered_alike(set(family.names) - family.declared)
         members.update(*(series for series in alike if len(series) >= QUORUM_MIN))
     return members
@@ -146,7 +147,7 @@ def stores_joined_data(state: ClusterState, job: Job, group: str) -> bool:
 
 
 def is_joined_volume(job: Job, record: Volume) -> bool:
-    """Return True if the record is that of joined data which the job's newest version mounts."""
+    """Return True if the volume holds joined data and the job's newest version mounts it."""
     if not is_joined(job, record.group):
         return False
     group = job.spec.groups[record.group]
@@ -155,7 +156,10 @@ def is_joined_volume(job: Job, record: Volume) -> bool:
 
 
 def asks_for_stream(job: Job | None, name: str) -> bool:
-    """Return True if the job wants a streaming standby for the volume. Others may only mount it."""
+    """Return True if the job requests a streaming standby for the volume.
+
+    A job can mount the volume without requesting a standby.
+    """
     return job is not None and (
         job.spec.volumes.get(name, _DEFAULTS).is_postgres
         or any(streamed_volume(job, group) == name for group in parts_of(job.spec))

@@ -55,7 +55,7 @@ def with_sharing(
 
 
 def _is_undecided(spec: JobSpec, group: GroupSpec) -> bool:
-    """Return True if the group has replicas, and its file neither spreads nor gathers them."""
+    """Return True if the group has replicas and its spec does not say whether they share a node."""
     is_spread = spec.is_everywhere(group) or 0 < group.placement.max_per_node < group.count
     is_gathered = any(mount.shared for mount in group.mounts)
     return group.count > 1 and not (is_spread or is_gathered or group.disposable)
@@ -97,8 +97,8 @@ def _data_volumes(
 ) -> list[str]:
     """Return the volumes that the group may write to, except those with only the project's files.
 
-    Settings and code are often mounted without `:ro`. But any directory may hold uploads, unless Git
-    tracks all of it, and `max_loss` promises to protect even that one.
+    Settings and code are often mounted without `:ro`. However, a directory may hold uploads, so it
+    counts as data unless Git tracks all of its files. With `max_loss`, every directory counts.
     """
     group = spec.groups[name]
     untracked = checkout.untracked if checkout and not spec.max_loss_ms else {}

@@ -144,7 +144,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     # Why the last attempt ended, if `message` also says what follows, such as a restart.
     cause: Prose = ""
     is_upgrade: bool = False  # set with `is_standby` for the tasks of cube.model.major_upgrades
-    has_project_lease: bool = False  # its node is known to enforce one; see cube.model.leases
+    has_project_lease: bool = False  # known to be enforced by its node; see cube.model.leases
 
     @property
     def name(self) -> str:

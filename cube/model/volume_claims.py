@@ -204,7 +204,7 @@ def volume_reference(state: ClusterState, node_id: NodeId, name: str) -> str:
 
 
 def names_protected_project(state: ClusterState, name: str) -> bool:
-    """Return True if a job with `max_loss` has this name, and no other job's volume has."""
+    """Return True if `name` names a job with `max_loss`, and not another job's volume."""
     job = state.job_named(name)
     if job is None or not job.spec.max_loss_ms:
         return False

@@ -187,8 +187,8 @@ class VolumeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     size_bytes: int = 0  # the total size of the volumes, or 0 if it is unknown
     apps: dict[str, str] = {}  # the application that owned each volume, if any did, by volume name
     wal: WalSpan = WalSpan()
-    clock_ahead_ms: int = 0  # the least by which the times in `wal` are ahead of cluster time
-    batch: str = ""  # the same for the snapshots of one backup of a project
+    clock_ahead_ms: int = 0  # a lower bound on how far the times in `wal` lead cluster time
+    batch: str = ""  # an id shared by all snapshots of one project backup
 
     @property
     def reach_ms(self) -> int:

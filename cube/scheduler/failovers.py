@@ -51,7 +51,7 @@ FAULT_WAIT_MS = 60_000  # how long a database's server may have a fault before i
 # A fault that appears this soon after a failover for another may have come along with the data.
 RECURRENCE_MS = 3_600_000
 FAULT_FAILOVERS_MAX = 2  # in a row
-# Hosts that keep failing must not keep losing a set's writes while nobody is watching.
+# Limit the writes that repeated host failures can lose before a user notices.
 LOSSES_MAX = 6
 LOSS_WINDOW_MS = 3_600_000
 

@@ -353,7 +353,7 @@ class GroupPass:
         for number in self.fresh:
             version = self._version_for(number, None)
             if version is None:
-                self._in_transit -= 1  # it waits for the canary, so it must not hold that back
+                self._in_transit -= 1  # a slot that waits for the canary must not block it
                 self._waiting.setdefault((WaitCause.ROLLOUT, 0), []).append(number)
             elif version == self.draft.job.version:
                 fresh.append(number)

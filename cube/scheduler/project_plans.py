@@ -33,7 +33,10 @@ from cube.scheduler.projects import best_host, can_run, joined_sets, storing_gro
 
 
 def is_newly_protected(state: ClusterState, spec: JobSpec) -> bool:
-    """Return True if the spec adds `max_loss` to its job. Later deploys are never held up for it."""
+    """Return True if the spec adds `max_loss` to its job.
+
+    Only such a deploy can be blocked by the requirements of `max_loss`.
+    """
     known = state.job_named(spec.name)
     return bool(spec.max_loss_ms) and not (known and known.spec.max_loss_ms)
 
@@ -129,7 +132,7 @@ def gathering_fix(state: ClusterState, spec: JobSpec) -> str:
 
 
 def warnings(state: ClusterState, spec: JobSpec, spelling: Spelling) -> list[str]:
-    """Return `path: message` lines about the limits of the promise, and its cost if it is new."""
+    """Return `path: message` warnings about the limits of `max_loss`, and its cost if changed."""
     if not spec.max_loss_ms:
         return []
     job = _as_submitted(state, spec)

@@ -39,7 +39,7 @@ def warnings(state: ClusterState, spec: JobSpec, spelling: Spelling) -> list[str
 
 
 def _told(state: ClusterState, spec: JobSpec) -> set[str]:
-    """Return what was said about the volumes' `max_loss` when this spec was deployed."""
+    """Return the warnings about the volumes' `max_loss` that deploying this spec produced."""
     sets = (one for one in standby_sets(spec) if one.automatic)
     return {line for declared in sets for line in _about_loss(state, spec, declared)}
 

@@ -269,8 +269,8 @@ class StandbyLoop:
     def _read_clocks(self) -> tuple[int, int]:
         """Return the monotonic time, and a cluster time that has certainly passed."""
         monotonic_ms = self._clock.monotonic_ms()
-        # This node's idea of cluster time may be ahead. The state machine's limit is not enough,
-        # because it is too late by however long the record takes to reach the leader.
+        # This node's estimate of cluster time may be ahead. The state machine caps the time too,
+        # but its cap is too high by however long the record takes to reach the leader.
         return monotonic_ms, min(self._clock.now_ms(), self._log_epoch_ms + monotonic_ms)
 
     async def _record(self, record: RecordStandbyRound) -> int | None:

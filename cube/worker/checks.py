@@ -120,7 +120,8 @@ async def _is_paused(probe: Probe, driver: Driver) -> bool:
 async def _execute(probe: Probe, driver: Driver) -> ProbeResult:
     check = probe.check
     try:
-        # A check that skipped its turn could meet the next round too, if their intervals are equal.
+        # Wait for the thaw: if checks and rounds have the same interval, a skipped check could
+        # coincide with the next freeze too.
         result = await when_thawed(
             lambda: driver.execute(probe.task_id, probe.attempt, check.command, check.timeout_ms)
         )

@@ -164,7 +164,7 @@ class WorkerLoop:
         self._lease: tuple[int, int] | None = None
         self._last_queued: tuple[list[Task], bool, Storage, object] | None = None
         self._projects = Projects()
-        self._seen_index = 0  # of the newest state that the assignments were compared with
+        self._seen_index = 0  # the index of the newest state checked for new assignments
         self._lease_report: asyncio.Task[None] | None = None
         self._settled_holds: frozenset[str] = frozenset()
         self._holds_changed = asyncio.Event()

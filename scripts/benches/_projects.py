@@ -12,7 +12,8 @@ import time
 from pathlib import Path
 from typing import Any
 
-from cube.volumes.adapters.toolbox import LABEL_TOOL
+from benches._standbys import tools_cpu_s
+
 from tests.application.products.clients import MediaWiki, load_images
 from tests.e2e.harness import wait_for
 from tests.faults.data.databases import connect
@@ -88,16 +89,6 @@ class WikiBench:
         last = self.standby().get("good_until")
         wait_for("a round ends", lambda: self.standby().get("good_until") != last, TIMEOUT_S)
 
-    def tools_cpu_s(self) -> float:
-        """Return the processor time that the running helper containers have used."""
-        total_ns = 0
-        for host in HOSTS:
-            with connect(self.cluster.network.engine(host)) as client:
-                for tool in client.containers(filters={"label": LABEL_TOOL}):
-                    stats: Any = client.stats(tool["Id"], stream=False, one_shot=True)
-                    total_ns += stats["cpu_stats"]["cpu_usage"]["total_usage"]
-        return total_ns / 1e9
-
     def has_copies(self) -> bool:
         for host in HOSTS:
             with connect(self.cluster.network.engine(host)) as client:
@@ -108,7 +99,7 @@ class WikiBench:
 
     def load_with_rounds(self, seconds: float) -> dict[str, Any]:
         first = self.standby()
-        cpu_s = self.tools_cpu_s()
+        cpu_s = tools_cpu_s(self.cluster, HOSTS)
         freezes_s: dict[str, float] = {}
         ages_s = []
         with concurrent.futures.ThreadPoolExecutor(1) as pool:
@@ -124,7 +115,7 @@ class WikiBench:
             "freezes_s": list(freezes_s.values()),
             "frozen_percent": round(100 * sum(freezes_s.values()) / seconds, 1),
             "greatest_age_s": round(max(ages_s)),
-            "copying_cores": round((self.tools_cpu_s() - cpu_s) / seconds, 3),
+            "copying_cores": round((tools_cpu_s(self.cluster, HOSTS) - cpu_s) / seconds, 3),
             "problem": self.standby()["problem"],
         }
 
@@ -143,7 +134,7 @@ def _figures(requests_s: list[float]) -> dict[str, Any]:
 
 
 def measure(cluster: Networked, size_mb: int, files: int, seconds: int) -> dict[str, Any]:
-    """Run the load with the line for `seconds`, and without it both before and afterwards."""
+    """Run the load with `max_loss` for `seconds`, and without it both before and afterwards."""
     bench = WikiBench(cluster)
     bench.fill(size_mb, files)
     bench.warm_up()

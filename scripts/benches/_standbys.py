@@ -8,6 +8,7 @@ import json
 import statistics
 import sys
 import time
+from collections.abc import Iterable
 from typing import Any
 
 from cube.volumes.adapters.toolbox import LABEL_TOOL
@@ -33,6 +34,17 @@ _LOAD = (
 )
 # Reused WAL files would otherwise make the volume several times larger than the database.
 _COMMAND = ["postgres", "-c", "max_wal_size=256MB"]
+
+
+def tools_cpu_s(cluster: Networked, hosts: Iterable[int]) -> float:
+    """Return the processor time that the running helper containers on `hosts` have used."""
+    total_ns = 0
+    for host in hosts:
+        with connect(cluster.network.engine(host)) as client:
+            for tool in client.containers(filters={"label": LABEL_TOOL}):
+                stats: Any = client.stats(tool["Id"], stream=False, one_shot=True)
+                total_ns += stats["cpu_stats"]["cpu_usage"]["total_usage"]
+    return total_ns / 1e9
 
 
 class StandbyBench:
@@ -89,16 +101,6 @@ class StandbyBench:
             time.sleep(0.2)
         return False
 
-    def tools_cpu_s(self) -> float:
-        """Return the processor time that the helper containers of both hosts have used."""
-        total_ns = 0
-        for host in HOSTS:
-            with connect(self.cluster.network.engine(host)) as client:
-                for tool in client.containers(filters={"label": LABEL_TOOL}):
-                    stats: Any = client.stats(tool["Id"], stream=False, one_shot=True)
-                    total_ns += stats["cpu_stats"]["cpu_usage"]["total_usage"]
-        return total_ns / 1e9
-
     def load(self, seconds: int) -> dict[str, float]:
         numbers = [int(word) for word in self.run(_LOAD.format(seconds)).split()]
         return {
@@ -110,7 +112,7 @@ class StandbyBench:
         self, seconds: int, rounds: dict[float, dict[str, Any]], lags_s: list[float]
     ) -> Any:
         """Run the load, and note each round that ends and the copy's age after the first one."""
-        first_s, cpu_s = self.good_until_s(self.standby()), self.tools_cpu_s()
+        first_s, cpu_s = self.good_until_s(self.standby()), tools_cpu_s(self.cluster, HOSTS)
         self.set_interval(f"{INTERVAL_S}s")
         with concurrent.futures.ThreadPoolExecutor(1) as pool:
             load = pool.submit(self.load, seconds)
@@ -119,7 +121,7 @@ class StandbyBench:
                 if (good_until_s := self.good_until_s(standby)) > first_s:
                     rounds[good_until_s] = standby
                     lags_s.append(time.time() - good_until_s)
-        cores = round((self.tools_cpu_s() - cpu_s) / seconds, 3)
+        cores = round((tools_cpu_s(self.cluster, HOSTS) - cpu_s) / seconds, 3)
         self.suspend_after_round()
         return load.result() | {"copying_cores": cores}
 

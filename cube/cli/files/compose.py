@@ -217,7 +217,8 @@ def with_free_sites(client: Client, composed: Composed) -> Composed:
     from cube.compose.project import yield_taken_sites
     from cube.jobfile.render import render
 
-    format_ = "compose" if composed.spec.max_loss_ms else ""  # older agents know neither
+    # Older agents support neither `format` nor a job's `max_loss`.
+    format_ = "compose" if composed.spec.max_loss_ms else ""
     prepared = client.prepare_job(json.dumps(render(composed.spec)).encode(), format_=format_)
     composed, warnings = yield_taken_sites(composed, prepared.refused_sites)
     for warning in warnings:

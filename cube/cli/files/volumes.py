@@ -82,7 +82,7 @@ def _has_got_files(client: Client, job: str, volume: str) -> bool:
 
 
 def _retired_volumes(client: Client, job: str) -> dict[str, bool]:
-    """Map each volume that awaits the job to whether it is a copy of another project's."""
+    """Map each of the job's retired volumes to whether it was copied from another project."""
     items = client.volumes(retired=True)
     return {item.name: bool(item.copied_from) for item in items if item.job == job}
 

@@ -83,7 +83,7 @@ class WatchedSet(msgspec.Struct, frozen=True, kw_only=True):
         return self.options.is_postgres and self.is_used and not self.in_sync
 
     def awaits_budget(self, now_ms: int) -> bool:
-        """Return True if the standby is late only because long freezes keep its rounds apart."""
+        """Return True if the standby is late only because the freeze budget delays its rounds."""
         if self.copy is None or self.is_home_gone or self.status is not StandbyStatus.LATE:
             return False
         return max(0, now_ms - self.copy.at_ms) < 2 * self.forced_age_ms

@@ -264,7 +264,7 @@ class Abandonment(msgspec.Struct, frozen=True):
     since_ms: int
     files: int | None = None  # how many can be salvaged; None until they have been counted
     is_acknowledged: bool = False
-    is_closed: bool = False  # it has been salvaged, or cannot have files to salvage
+    is_closed: bool = False  # the copy has been salvaged, or cannot have files to salvage
 
 
 class SetAsideCopy(msgspec.Struct, frozen=True, kw_only=True):

@@ -56,7 +56,8 @@ DELAYS_MS = {
     FindingCode.TASKS_WAITING: 60_000,
     FindingCode.FILES_ABANDONED: 0,
     FindingCode.STANDBY_BEHIND: 60_000,
-    FindingCode.MAX_LOSS_UNMET: 600_000,  # outlasts a few slow rounds, and those that clear it
+    # Long enough for a few slow rounds, and for the faster rounds that clear the finding.
+    FindingCode.MAX_LOSS_UNMET: 600_000,
     FindingCode.BACKUP_FAILED: 60_000,
     FindingCode.BACKUP_LATE: 60_000,
     FindingCode.DNS_FAILED: 60_000,

@@ -125,7 +125,11 @@ def archive_of(snapshots: Iterable[tuple[str, Sequence[str]]]) -> Archive:
 
 
 def with_pins(archive: Archive, backups: Sequence[VolumeSnapshot]) -> Archive:
-    """Pin the last freeze of each project backup that has one of the bases. `backups` is sorted."""
+    """Return the archive with the times of its project's backups pinned.
+
+    For each project backup that includes one of the archive's base backups, pin the time of the
+    last freeze. `backups` must be sorted oldest first.
+    """
     ends_ms = {backup.batch: backup.at_ms for backup in backups}
     began_ms = {base.snapshot: base.began_at_ms for base in archive.bases}
     pinned_ms = [

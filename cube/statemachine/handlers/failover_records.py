@@ -31,7 +31,7 @@ def add_failover(draft: Draft, failover: Failover) -> None:
         earlier.remove(max(earlier, key=lambda one: counts[one.names]))
     draft.storage = msgspec.structs.replace(draft.storage, failovers=(*earlier, failover))
     if failover.is_lossless:
-        acknowledge(draft, failover)  # there is no loss for anybody to see
+        acknowledge(draft, failover)  # nothing was lost, so there is nothing to report
 
 
 def acknowledge(draft: Draft, failover: Failover) -> None:

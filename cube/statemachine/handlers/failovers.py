@@ -94,7 +94,7 @@ def _acknowledge(draft: Draft, body: AcknowledgeFailover) -> Outcome:
     if failover is None:
         return Rejected(RejectReason.NOT_FOUND, f"there is no failover {body.id}")
     volumes = set(zip(failover.names, failover.series, strict=False))
-    # Files that have not been counted yet will still be news.
+    # Skip copies whose files have not been counted yet, so that they are still reported later.
     reported = [
         copy
         for copy in abandoned_copies(draft.base)

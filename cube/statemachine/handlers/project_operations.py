@@ -162,7 +162,7 @@ def _data_time_ms(state: ClusterState, part: VolumeOperation) -> int:
 
 
 def _restart(draft: Draft, project: str, at_ms: int) -> None:
-    """Replace all tasks, whose caches describe other data, and repeat the migrations since then."""
+    """Replace all tasks to clear their stale caches, and rerun migrations that the data lacks."""
     job = draft.job_named(project)
     migrations = migrations_since(draft.base, project, at_ms)
     reason = StopReason.VOLUME_RESTORED

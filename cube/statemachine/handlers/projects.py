@@ -28,7 +28,7 @@ def find_databases(draft: Draft, job_id: JobId) -> None:
     job = draft.job(job_id)
     if job is None or not (job.spec.max_loss_ms or job.databases):
         return
-    # A refusal is carried forward, because its version is pruned in time.
+    # Move each refusal to the current job version, because old versions are eventually pruned.
     databases = {
         name: replace(one, version=job.version) if one.refusal else one
         for name, one in job.databases.items()
@@ -44,7 +44,11 @@ def find_databases(draft: Draft, job_id: JobId) -> None:
 
 
 def _is_current(job: Job, group: str, found: ProjectDatabase) -> bool:
-    """Return False if the group has another volume by now, or a server that deserves another try."""
+    """Return True if `found` still applies to the group.
+
+    A record stops applying when the group's volume changes, or when a refused server has changed
+    enough to be checked again.
+    """
     if (part := parts_of(job.spec).get(group)) is None:
         return False
     is_same = _server_key(job, group, found.version) == _server_key(job, group, job.version)
@@ -56,7 +60,7 @@ def _is_current(job: Job, group: str, found: ProjectDatabase) -> bool:
 def _server_key(job: Job, name: str, version: int) -> object:
     """Return a value that changes when a server may have become suitable.
 
-    The database has no standby while it is checked again, so a mere patch must not count.
+    The database has no standby while it is checked again, so the value ignores minor upgrades.
     """
     entry = job.entry_of(version)
     if entry is None or (group := entry.spec.groups.get(name)) is None:
@@ -66,10 +70,10 @@ def _server_key(job: Job, name: str, version: int) -> object:
 
 
 def note_verdict(draft: Draft, standby: Standby, stream: Stream) -> None:
-    """Record whether a home has accepted a project's server, or else join it to the other data.
+    """Record whether the home node has accepted a project's database server for streaming.
 
-    Only the first verdict counts. Otherwise, any user of the database could end the promise that no
-    commit is lost, and nobody would be told.
+    A refused database is joined to the project's other data. Only the first verdict counts.
+    Otherwise, any database user could silently void the guarantee that no commit is lost.
     """
     refusal = stream.refusal
     if refusal is None and stream.database and stream.database.beside:
@@ -92,9 +96,10 @@ def note_verdict(draft: Draft, standby: Standby, stream: Stream) -> None:
 
 
 def is_spool(draft: Draft, emptied: VolumeData) -> bool:
-    """Return True if the volume seems to be a project's inbox, while its other data is intact.
+    """Return True if the emptied volume looks like a spool in an otherwise intact project.
 
-    Setting the standby's copy aside for that would leave the whole project unprotected.
+    A spool is emptied routinely. Setting the standby's copy aside each time would leave the whole
+    project unprotected.
     """
     volume_set = set_or_alone(draft.base, emptied.node_id, emptied.name)
     owners = ((draft.job(job_id), group) for job_id, group, _ in volume_set.slots)

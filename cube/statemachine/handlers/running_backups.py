@@ -47,7 +47,7 @@ def backup_limit(state: ClusterState, request: StartVolumeOperation, volume_set:
 
 
 def displaced_backups(state: ClusterState, request: StartVolumeOperation) -> list[VolumeOperation]:
-    """Return the running backups of the request's volumes that do not keep it from starting."""
+    """Return the running backups to cancel so that the requested operation can start."""
     is_urgent = request.for_drain or (request.kind in _URGENT and state.level >= FAULTS_LEVEL)
     return [
         other
@@ -59,6 +59,10 @@ def displaced_backups(state: ClusterState, request: StartVolumeOperation) -> lis
 
 
 def _gives_way(backup: StartVolumeOperation, request: StartVolumeOperation) -> bool:
-    """Return True for a scheduled backup, unless the request is for a backup that is no better."""
+    """Return True if `backup` is a scheduled backup that `request` should displace.
+
+    Among backups, only a project backup displaces another, and not if both are scheduled project
+    backups.
+    """
     is_better = bool(request.project) and not (request.is_scheduled and backup.project)
     return backup.is_scheduled and (request.kind is not OperationKind.BACKUP or is_better)

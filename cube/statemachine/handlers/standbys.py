@@ -98,7 +98,10 @@ def _assign(draft: Draft, body: AssignStandby) -> Outcome:
 
 
 def _extending(draft: Draft, standby: Standby) -> Standby:
-    """Let a new standby continue one that has some of its volumes, so that these are not sent again."""
+    """Return the new standby as a continuation of an old standby for a subset of its volumes.
+
+    This avoids sending those volumes again. Return `standby` unchanged if no old standby qualifies.
+    """
     storage = draft.storage
     old = storage.standby_of(standby.source, standby.copy.names[0]) if standby.copy else None
     if old is None or old.stream or old.target != standby.target:

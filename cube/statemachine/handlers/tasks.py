@@ -246,7 +246,7 @@ def report(draft: Draft, body: c.ReportTasks) -> Outcome:
 
 
 def _note_lease(draft: Draft, task: Task, body: c.ReportTasks) -> bool:
-    """Set Task.has_project_lease, unless the node may have changed its mind since the report."""
+    """Set Task.has_project_lease unless the report may be stale. Return True if it changed."""
     has_lease = body.leases[task.id]
     job = owner_of_volumes(draft.base, task)
     if job is None or job.modified_index > body.seen_index or has_lease == task.has_project_lease:

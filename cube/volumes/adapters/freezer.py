@@ -44,7 +44,8 @@ class Freeze:
     def allow_starts(self) -> None:
         """Tolerate containers that start from now on, because the caller will detect their writes.
 
-        Unlike older ones, they cannot write through a mapping without changing a file's ctime.
+        Unlike containers that are already running, a new container cannot write through a memory
+        mapping without changing the file's ctime.
         """
         self.starts_allowed_at_ms = time.time() * 1000
 

@@ -46,7 +46,7 @@ async def salvage(
         await stack.enter_async_context(receiver.connected())
         shell = await stack.enter_async_context(opening)
         listed = await receiver.exchange(t.ListFiles(), shell, scripts.RECEIVE_LISTING)
-        # A clock that is ahead now may have been right before the reboot.
+        # Correct only for a slow clock: a fast clock may have been accurate before the reboot.
         behind_ms = max(0, clock.now_ms() - listed.wall_ms) + CLOCK_MARGIN_MS
         since_s = (copy.status.since_ms - behind_ms) / 1000
         compared = await _run(toolbox, shell, scripts.COMPARE, LANDMARKS, FALSE_LANDMARKS)

@@ -88,7 +88,7 @@ class StandbySession:
         return self._turns.take(standby_owner(self._states.state, self._standby))
 
     async def _create_volume(self, mount: MountSpec) -> None:
-        """Create a volume as its first task would, so that one that cannot start blocks no round."""
+        """Create a volume as its first task would, so that rounds need not wait for that task."""
         labels = {LABEL_CLUSTER: str(self._toolbox.cluster_id)}
         if app := app_of_volume(self._states.state, mount.source):
             labels[LABEL_APP] = app

@@ -1,7 +1,8 @@
 """Find the instants to which a whole project can be restored.
 
-They follow from the repository alone, because a restored cluster's state may be older than its
-backups. Each backup of the project's files is one, and databases are replayed up to it.
+These restore points are derived from the repository alone, because a restored cluster's state may
+be older than its backups. Each backup of the project's files is a restore point, and databases are
+replayed up to its time.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from cube.model.volume_sets import VolumeSet
 from cube.ports.volumes import VolumeSnapshot
 from cube.volumes.core.owners import changed_owners
 
-# A point whose volumes agree is preferred to a newer one, unless it is this much older.
+# Prefer a point with consistent volumes to the newest point if it is at most this much older.
 PREFERENCE_MS = 2 * 86_400_000
 BASES_TRIED_MAX = 10  # the newest backups may be unfinished, or may have been made without a server
 
@@ -50,13 +51,16 @@ class Pick(NamedTuple):
 
 
 class Point(NamedTuple):
-    """The project's data as of `at_ms`. `picks` is by Source.key, and omits later volumes."""
+    """The project's data as of `at_ms`.
 
-    id: str  # that of one of its snapshots
+    `picks` is keyed by Source.key, and omits volumes that were created later.
+    """
+
+    id: str  # the id of one of the point's snapshots
     at_ms: int
     picks: dict[str, Pick]
-    earliest_ms: int  # the time of the project's oldest volume in it
-    is_together: bool  # it is of one instant, or else from one backup of the project
+    earliest_ms: int  # the time of the point's oldest copy of a project volume
+    is_together: bool  # whether the volumes are from one instant or one project backup
     is_foreign: bool  # see BackupView
 
 
@@ -72,7 +76,7 @@ def sources_of(
             found = [snapshot for snapshot in snapshots if name in snapshot.series]
             own = [snapshot for snapshot in found if snapshot.series[name] == data.series]
             if all(record.node_id == data.node_id for record in records_named(state, name)):
-                # The earlier ones are from before the volume was emptied or recreated.
+                # Include the snapshots from before the volume was emptied or recreated.
                 own = found[: found.index(own[0])] + own if own else found
             joined = job is not None and is_joined(job, groups.get(name, ""))
             # The archive outlives the job, and the option that turned it on.
@@ -82,7 +86,10 @@ def sources_of(
 
 
 def restore_points(state: ClusterState, sources: Sequence[Source]) -> list[Point]:
-    """Return the points that lack none of the sets that the project had then, oldest first."""
+    """Return the restore points, oldest first.
+
+    Omit any point that lacks a volume set which the project had at that time.
+    """
     own = [source for source in sources if source.is_own and source.snapshots]
     files = [source for source in own if not source.is_database]
     main = [source for source in files if source.is_joined] or files or own
@@ -155,7 +162,7 @@ def _lacks_set(state: ClusterState, sources: Sequence[Source], point: Point) -> 
 
 
 def best_point(points: Sequence[Point]) -> Point:
-    """Return the newest point, or a slightly older one if only that one's volumes agree."""
+    """Return the newest recent point whose volumes are consistent, or else the newest point."""
     newest = points[-1]
     recent = (point for point in reversed(points) if newest.at_ms - point.at_ms <= PREFERENCE_MS)
     return next((point for point in recent if point.is_together and not point.is_foreign), newest)

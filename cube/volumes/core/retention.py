@@ -54,7 +54,7 @@ def expired_backups(state: ClusterState, backups: Sequence[StoredBackup]) -> lis
     for series, group in by_series.items():
         if series <= in_use.keys():
             retention = _longest(*(in_use[pair] for pair in series))
-            # A backup of one set must not take the place of the period's first whole one.
+            # A backup of a single set must not displace the period's first project backup.
             whole = [backup for backup in group[:-1] if parts[backup.snapshot.batch] > 1]
             needed = {backup.snapshot.id for backup in whole}
             needed.difference_update(expired([*whole, group[-1]], retention))

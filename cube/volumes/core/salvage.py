@@ -1,7 +1,8 @@
 """Choose the files of an abandoned copy that can safely be added to the current copy.
 
-A file comes back if the current copy lacks it, and it is newer than the standby's copy was. Any
-older one has been deleted since. Age is judged by ctime, which a rename changes and a task cannot set.
+A file is salvaged if the current copy lacks it and it is newer than the standby's copy was. An
+older file that is missing must have been deleted after the failover. Age is judged by ctime, which
+a rename changes and a task cannot set.
 """
 
 from __future__ import annotations
@@ -143,7 +144,7 @@ class _Rules:
         self._incomplete = set(self._incomplete_repositories())
 
     def omission(self, path: bytes, entry: Entry) -> Omission | None:
-        """Return why the entry is left out, or None if it comes back."""
+        """Return why the entry is left out, or None if it is salvaged."""
         above = _ancestors(path)
         name = posixpath.basename(path)
         if above[-1] or len(path) > PATH_BYTES_MAX:
@@ -180,7 +181,7 @@ class _Rules:
     def _incomplete_repositories(self) -> Iterator[bytes]:
         """Yield the repositories that would not end up with every object of the abandoned copy.
 
-        Only in the others is a new reference sure to have its whole history.
+        In such a repository, a salvaged reference could point to incomplete history.
         """
         for path, entry in (self._lacking | self._changed).items():
             repository, inner = self._in_repository(path)

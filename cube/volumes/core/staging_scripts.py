@@ -101,7 +101,8 @@ root=/volumes
 COPY_LIVE = f"{_IN_PASS}copy <quiet; true"
 # Cloning a file flushes it, which should not happen while the tasks are frozen.
 BEFORE_CLONE = "sync -f /volumes/*"
-# Neither should reading from the disk. A database with direct I/O keeps its files out of the cache.
+# Fill the page cache to avoid disk reads during the freeze. A database that uses direct I/O keeps
+# its files out of the cache.
 BEFORE_COPY = f"""{_IN_PASS}
 only ^f recent | paths | (cd /volumes && xargs -0 -r sh -c '
     find "$@" -maxdepth 0 -type f -size -{CACHED_MIB_MAX}M -exec timeout 5 cat {{}} +' cache) >/dev/null
@@ -146,7 +147,8 @@ DIGEST = f"{_PRELUDE}{{ scan || echo failed; }} | sort -z | md5sum"
 IS_QUIET = f"[ ! -s {_PASS}/recent ]"
 # Complete such a pass without a freeze, and print the digest of `settled`.
 COPY_QUIET = f"{_IN_PASS}{_COMPLETE.rstrip()} && md5sum <../settled"
-# End a complete copy. No pass would repair what somebody has deleted from it, so count its entries.
+# Finish a complete copy. Count its entries, because no later pass would restore an entry that was
+# deleted from the copy outside Cube.
 COMMIT = f"""
 cd {NOTES} && rm unchecked && [ "$(find /staging/* -printf . | wc -c)" = "$(grep -azc '' all)" ] ||
     {{ echo 'the staging copy was changed outside Cube' >&2; exit 1; }}

@@ -103,10 +103,11 @@ def round_gap_ms(state: ClusterState, volume_set: VolumeSet, standby: Standby, t
 
 
 def frozen_percent_max(state: ClusterState, standby: Standby, frozen_at_ms: int) -> int:
-    """Return the share of the time that the source allows for its last freeze.
+    """Return the percentage of time that tasks may be frozen, which sets the next freeze's delay.
 
-    The target spaces the rounds that succeed, but never learns what the others have cost. One retry
-    is prompt, so that a hiccup does not cost `max_loss`. For FREEZE_TOO_LONG, see round_gap_ms().
+    The target spaces out successful rounds, but only the source knows how long a failed round froze
+    the tasks. The first retry is prompt, so that a brief fault does not violate `max_loss`. For
+    FREEZE_TOO_LONG, see round_gap_ms().
     """
     failure = standby.failure
     if failure is None or failure.code is FailureCode.FREEZE_TOO_LONG or standby.failures == 1:

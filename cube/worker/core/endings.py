@@ -94,8 +94,8 @@ def lose_lease(local: LocalTask, step: StepContext) -> None:
     """Stop a task whose lease has expired, and mark it as failed once it has exited.
 
     The node's heartbeats have gone unacknowledged for so long that the leader may soon replace the
-    task. Only a failover replaces a task with a project lease, so that one is merely interrupted,
-    and restarts in its container with the next lease.
+    task. A task with a project lease is replaced only by a failover, so such a task is merely
+    interrupted, and restarts in its container when the lease is renewed.
     """
     silence = format_duration(local.lease_terms.lost_after_ms)
     message = f"its node had no contact with a leader for {silence}"

@@ -27,7 +27,7 @@ def leased_attempts(tasks: Iterable[LocalTask], driver: str) -> dict[TaskId, Lea
         for local in tasks
         if local.driver == driver and local.phase in _STARTED
         if local.may_run and local.has_template and local.view.handle
-        # An earlier agent may have reported the lease that this one has yet to take.
+        # A previous agent process may have reported a lease that this process has yet to take.
         if local.has_project_lease or not local.needs_project_lease
     }
 
@@ -91,7 +91,7 @@ class Lease:
         if local.task.has_project_lease or not local.needs_project_lease:
             local.has_project_lease = local.task.has_project_lease
             return
-        # A node renews its lease only while a task wants it, and an old one would stop this task.
+        # A node renews its lease only while a task needs it. A stale lease would stop this task.
         is_fresh = self.from_ms is not None and now_ms - self.from_ms < FRESH_MS
         is_idle = not local.may_run and local.phase is not Phase.HELD
         local.has_project_lease |= is_fresh or is_idle

@@ -99,7 +99,7 @@ class LocalTask:
     is_database: bool = False  # see AssignedTask.is_database
     is_updating: bool = False  # see AssignedTask.is_updating
     needs_project_lease: bool = False  # see Projects.leased
-    has_project_lease: bool = False  # whether this worker enforces one; see Lease.follow
+    has_project_lease: bool = False  # whether this worker enforces the lease; see Lease.follow
     awaited: str = ""  # see projects.awaited_service
     preparing_ms: int = 0  # when the attempt began to be prepared
     has_rounds: bool = False  # see AssignedTask.has_rounds

@@ -19,11 +19,12 @@ from cube.model.projects import streamed_volume
 from cube.model.task import Task
 from cube.worker.core.local_task import BEFORE_ENDING, LocalTask, Phase
 
-# How long a task waits for its dependencies, by restart policy. It may be useful without them.
+# How long a task waits for its dependencies, by restart policy. The wait is limited because the
+# task may be useful without them.
 PATIENCE_MS = {
     RestartCondition.ALWAYS: 0,  # Docker also starts these in any order after a power cut
     RestartCondition.ON_FAILURE: 60_000,
-    RestartCondition.NEVER: 600_000,  # it gets only one chance
+    RestartCondition.NEVER: 600_000,  # the task is not restarted if it starts too early
 }
 DEPENDENCY_POLL_MS = 250
 
@@ -40,8 +41,8 @@ class Projects(msgspec.Struct, frozen=True):
     """The facts about a node's tasks that may change although their records do not."""
 
     leased: frozenset[TaskId] = frozenset()  # the tasks that should have a project lease
-    # When a service with data last came up. The others may have been crashing for lack of it, and
-    # their restart delay must not add up to a minute to a failover.
+    # When a service with data last came up. Other services may have been crashing while it was
+    # down, and their restart delay could otherwise prolong a failover by as much as a minute.
     data_up_at_ms: dict[JobId, int] = {}
     dependencies: dict[tuple[JobId, str], tuple[Dependency, ...]] = {}  # by job and group
 
@@ -77,7 +78,10 @@ def awaited_service(projects: Projects, local: LocalTask, tasks: Collection[Loca
 
 
 def _dependencies(state: ClusterState, job: Job, name: str) -> Iterator[Dependency]:
-    """Yield a group's dependencies. A migration does not run again, so its own take its place."""
+    """Yield a group's dependencies.
+
+    A migration does not run again, so yield the migration's own dependencies in its place.
+    """
     groups = job.spec.groups
     dependents = [name] if name in groups else []
     for dependent in map(groups.__getitem__, dependents):

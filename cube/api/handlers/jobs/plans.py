@@ -126,7 +126,7 @@ async def prepare_job(call: Call) -> Reply[PreparedJob]:
     job's secrets and images are stored. Set `inputs_changed` if any of those will change.
     """
     read = await read_job(call)
-    # Alone, `format` only chooses how messages spell the keys.
+    # Without `project`, `format` only chooses how messages spell the keys.
     project = call.query.get("project", "") if "format" in call.query else read.project
     data = await adoption.find_compose_data(call, read.spec, project)
     adoption.check_takeover(call, data)

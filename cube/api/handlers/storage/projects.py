@@ -54,7 +54,7 @@ def checked(
     command = StartProjectOperation(project, tuple(parts))
     if rejection := refusal(state, command):
         for request in command.requests():
-            plans.check_start(state, request)  # this has better hints
+            plans.check_start(state, request)  # raises a Problem with a better hint
         raise refused(rejection)
     return command
 
@@ -226,7 +226,10 @@ def _candidates(
 
 
 def _last_commit_ms(sources: Sequence[Source], choice: RestoreChoice, now_ms: int) -> int:
-    """Return the time to which a project with nothing but databases is replayed, or else 0."""
+    """Return the time to replay the databases to, or 0 if the project has other data too.
+
+    Also return 0 if a snapshot was chosen or a database has no backup.
+    """
     if choice.snapshot or not all(source.is_database and source.snapshots for source in sources):
         return 0
     newest = (max(source.snapshots, key=lambda found: found.reach_ms) for source in sources)
@@ -333,7 +336,7 @@ def _data_warnings(
 
 
 def _newer_commits(state: ClusterState, sources: Sequence[Source], point: Point) -> Iterator[str]:
-    """Yield how to keep the commits that a restore after the loss of a host gives up."""
+    """Yield advice on recovering the commits that a restore discards after a host is lost."""
     if not any(is_stranded(state, source.volume_set) for source in sources):
         return
     for source in sources:

@@ -65,9 +65,9 @@ def _old_copy(client: Client, upgrade: OperationView) -> str:
 
 
 def check_databases(client: Client, job: JobView) -> list[str]:
-    """Return a line for each protected database. Seeding is not waited for.
+    """Return a status line for each protected database, without waiting for seeding.
 
-    Raise CommandError if a home has refused its server.
+    Raise CommandError if a database's home node finds the server unsuitable for streaming.
     """
     volumes = job.spec.get("volumes")
     options = volumes.values() if isinstance(volumes, dict) else ()

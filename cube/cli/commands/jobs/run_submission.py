@@ -108,7 +108,8 @@ def review(client: Client, new: Submission) -> Review:
         new.content_type,
         origin=new.origin,
         project=new.project,
-        format_=new.format_ if "max_loss" in tree else "",  # older agents know neither
+        # Older agents support neither `format` nor a job's `max_loss`.
+        format_=new.format_ if "max_loss" in tree else "",
         inputs_changed=inputs_changed,
     )
     job = found.job

@@ -212,7 +212,10 @@ def _size(disks: Mapping[str, Disk], node: str, engine_name: str) -> str:
 
 
 def _file_label(volume: str, label: str) -> str:
-    """Return the label of a single file, or "". Commands reach it through the rest of its project."""
+    """Return `label` if the volume holds a single file, or "" otherwise.
+
+    Such a volume's name is not needed, because commands handle it with the rest of its project.
+    """
     return label if volume.endswith(FILE_VOLUME_SUFFIX) else ""
 
 
@@ -339,7 +342,7 @@ def standby_notes(volumes: Sequence[VolumeView]) -> list[str]:
 
 
 def _standby_advice(volumes: Sequence[VolumeView]) -> Iterator[str]:
-    # The volumes of a set have equal standbys, so the last one speaks for them all.
+    # All volumes in a set have the same standby, so the last volume represents the set.
     files_first = sorted(volumes, key=lambda one: not one.name.endswith(FILE_VOLUME_SUFFIX))
     by_set = {(one.job, one.node_id, one.standby): one for one in files_first}
     standbys = [(one, one.standby) for one in by_set.values() if one.standby is not None]

@@ -125,7 +125,7 @@ def _until_done(
 
 
 def _urgency(part: OperationView) -> tuple[bool, bool, bool]:
-    """Rank a project's parts, so that the highest stands for the whole operation."""
+    """Rank a part of a project operation. The highest-ranked part represents the operation."""
     failure = part.failure
     return part.is_active, bool(failure and failure.code != "other_part"), bool(failure)
 

@@ -49,7 +49,7 @@ def volume_salvage(settings: Settings, name: str, dry_run: bool, yes: bool) -> N
     for copy in settings.client.abandoned_copies(name):
         try:
             results[copy] = request(copy, is_dry_run=True)
-        except CommandError as error:  # one dead host must not keep the others' files away
+        except CommandError as error:  # a dead host must not block salvage from the others
             if copy.files != 0:
                 errors.append(error)
             continue
@@ -62,7 +62,7 @@ def volume_salvage(settings: Settings, name: str, dry_run: bool, yes: bool) -> N
         confirm(
             f"copy {plural(count, 'file')} into {name}{settings.at_cluster}", [_CAUTION], yes=yes
         )
-        # Close the copies that offer nothing too, or a later salvage could revive deleted files.
+        # Also close copies with nothing to salvage, or a later salvage could revive deleted files.
         for copy in results:
             results[copy] = request(copy, is_dry_run=False)
         count = sum(result.count for result in results.values())

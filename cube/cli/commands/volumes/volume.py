@@ -85,7 +85,7 @@ def _remove_abandoned(settings: Settings, name: str, node: str | None, *, yes: b
         losses.append(f"warning: {unsalvaged}")
     what = f"the abandoned copies of {name}{where}"
     announce_and_confirm(f"permanently delete {what}{settings.at_cluster}", losses, yes=yes)
-    # A dead host must not keep the others' disks full.
+    # Start with the ready nodes, so that their space is freed even if another host is dead.
     ready = {one.name for one in client.nodes() if one.status == "ready"}
     for copy in sorted(copies, key=lambda copy: copy.node_name not in ready):
         with _reaching(copy.node_name, copy.reference):
