@@ -1,10 +1,13 @@
 """Time everyday work with containers on Cube, Docker Compose and Swarm. Requires root.
 
     scripts/tools/conda-programs
-    scripts/bench everyday --systems cube1 compose --only change logs
+    scripts/bench everyday --systems cube1 compose --only http logs
 
-It needs the packages from .ci/install, and wrk for the `http` row. Progress and a table of medians go
-to stderr. Compare cube1 (one host) with compose, and cube3 (three hosts) with swarm.
+It needs the packages from .ci/install, and wrk for the `http` row. Progress and the tables go to stderr.
+
+It compares cube1 (one host) with compose, and then cube3 (three hosts) with swarm. Both systems of a
+pair stay up and take short samples in turn. A ratio is Cube's sample divided by its rival's. The
+`http` row includes a control, which does identical work on both; the run warns if it is over 5 % off.
 
 A host is a set of namespaces with a stock Docker Engine. Every image is already on every host, and
 all systems build with the classic builder. Swarm uses an overlay network with `endpoint_mode: dnsrr`
@@ -16,20 +19,22 @@ Otherwise, every system has its default settings.
 from __future__ import annotations
 
 import argparse
+import compileall
 import contextlib
 import os
 import shlex
 import signal
-import statistics
 import subprocess
 import sys
+import sysconfig
 import tempfile
 import time
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 from pathlib import Path
 
-from benches._everyday.lab import Lab, remove_cgroups
-from benches._everyday.rows import ROWS
+from benches._everyday.lab import ROOT, Lab, in_parallel, remove_cgroups
+from benches._everyday.report import control_warning, format_table
+from benches._everyday.rows import ROWS, SINGLE_SERVICES, Row
 from benches._everyday.systems import Compose, Cube, Swarm, System
 from benches._everyday.trial import Sizes, Trial
 
@@ -46,14 +51,6 @@ SYSTEMS: dict[str, tuple[type[System], int]] = {
 RIVALS = (("cube1", "compose"), ("cube3", "swarm"))
 
 
-@dataclass(frozen=True)
-class Result:
-    samples: dict[str, list[float]]
-    details: dict[str, list[object]]
-    load: dict[str, float]  # the load average at the start of each row
-    errors: dict[str, str]  # by row
-
-
 def parse(args: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         "scripts/bench everyday", description=__doc__, formatter_class=argparse.RawTextHelpFormatter
@@ -61,15 +58,15 @@ def parse(args: list[str]) -> argparse.Namespace:
     add = parser.add_argument
     add("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS))
     add("--only", nargs="+", choices=ROWS, metavar="ROW", help=", ".join(ROWS))
-    add("--repeat", type=int, default=1, metavar="N", help="run each row except `kill` N times")
+    add("--repeat", type=int, default=1, metavar="N", help="take N times as many samples")
     add("--scale", type=int, default=Sizes.scaled_replicas, help="replicas in the `scale` row")
     add("--idle", type=int, default=Sizes.idle_containers, help="containers in the `idle` row")
     add("--lines", type=int, default=Sizes.log_lines, help="lines in the `logs` row")
     add("--hold", action="store_true", help="keep the hosts until Ctrl-C, for profiling")
     options = parser.parse_args(args)
     options.sizes = Sizes(options.scale, options.idle, options.lines)
-    if min(options.repeat, options.scale, options.lines) < 1 or options.idle < 3:
-        parser.error("--repeat, --scale and --lines must be at least 1, and --idle at least 3")
+    if min(options.repeat, options.scale, options.lines) < 1 or options.idle <= SINGLE_SERVICES:
+        parser.error("--repeat, --scale and --lines must be at least 1, and --idle at least 4")
     if "http" in (options.only or ROWS) and not find_program("wrk"):
         parser.error("the `http` row needs wrk; run apt-get install wrk")
     if not (find_program("caddy") and find_program("docker-compose")):
@@ -80,65 +77,66 @@ def parse(args: list[str]) -> argparse.Namespace:
     return options
 
 
-def measure(name: str, options: argparse.Namespace, images: Path) -> Result:
-    """Run the rows on one system. If a row fails, record its error and run the next one."""
-    kind, host_count = SYSTEMS[name]
-    rows = [row for row in ROWS if row in (options.only or ROWS)]
-    if name == "cube1" and not options.only:
-        rows.remove("rolling")  # slow, and the same as on cube3
+def alternate(row: Row, trials: list[Trial], repeat: int) -> None:
+    """Sample the systems in turn. Their order changes every round, so that it favours neither."""
+    for number in range(row.rounds * repeat):
+        for step in row.steps:
+            for trial in reversed(trials) if number % 2 else trials:
+                in_parallel(row.prepare, trials)
+                step(trial)
+
+
+def measure(
+    names: list[str], options: argparse.Namespace, images: Path
+) -> tuple[dict[str, Trial], list[str]]:
+    """Run the rows on a pair of systems, or on one. Return the trials, and the rows' errors."""
+    trials = {}
+    errors = []
     with contextlib.ExitStack() as stack:
-        trial = Trial(kind(Lab(host_count, images, stack)), options.sizes)
-        result = Result(trial.samples, trial.details, {}, {})
-        for row in rows:
-            print(time.strftime("%T"), name, row, file=sys.stderr)
-            result.load[row] = round(os.getloadavg()[0], 1)
+        for name in names:
+            kind, host_count = SYSTEMS[name]
+            trials[name] = Trial(kind(Lab(host_count, images, stack)), options.sizes)
+        os.sync()  # or the images would be written to disk during the samples
+        for row in filter((options.only or ROWS).__contains__, ROWS):
+            print(time.strftime("%T"), *names, row, file=sys.stderr)
             try:
-                for _ in range(options.repeat):
-                    ROWS[row](trial)
+                alternate(ROWS[row], list(trials.values()), options.repeat)
             except (OSError, AssertionError, ValueError, subprocess.SubprocessError) as error:
-                result.errors[row] = repr(error)
+                errors.append(f"{' and '.join(names)}, {row}: {error!r}")
                 print(f"  failed: {error}", file=sys.stderr)
         if options.hold:
-            for host in trial.lab.hosts:
-                print(shlex.join(host.wrap("bash")), file=sys.stderr)
+            for name, trial in trials.items():
+                for host in trial.lab.hosts:
+                    print(f"{name}: {shlex.join(host.wrap('bash'))}", file=sys.stderr)
             with contextlib.suppress(KeyboardInterrupt):
                 signal.pause()
-    return result
-
-
-def format_number(value: float) -> str:
-    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
-
-
-def format_table(results: dict[str, Result]) -> str:
-    """Return the medians as Markdown. A ratio above 1 means that Cube is that many times worse."""
-    pairs = [pair for pair in RIVALS if set(pair) <= set(results)]
-    head = ["", "n", *results, *(f"{cube} vs {rival}" for cube, rival in pairs)]
-    lines = [head, ["---"] * len(head)]
-    for label in dict.fromkeys(label for one in results.values() for label in one.samples):
-        found = {name: one.samples[label] for name, one in results.items() if label in one.samples}
-        medians = {name: statistics.median(values) for name, values in found.items()}
-        cells = [format_number(medians[name]) if name in medians else "–" for name in results]
-        for pair in pairs:
-            is_rate = label.endswith("/s)")
-            a, b = (medians.get(name) for name in (pair[::-1] if is_rate else pair))
-            cells.append(f"{a / b:.2f}" if a is not None and b else "–")
-        lines.append([label, str(min(map(len, found.values()))), *cells])
-    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+    return trials, errors
 
 
 def main(args: list[str]) -> dict[str, object]:
     options = parse(args)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the hosts are removed
+    # An installed Cube has its bytecode. Compiling at every start would cost time and memory.
+    for directory in (ROOT / "cube", sysconfig.get_path("purelib")):
+        compileall.compile_dir(directory, quiet=2)
+    pairs = [[name for name in pair if name in options.systems] for pair in RIVALS]
     try:
         with tempfile.TemporaryDirectory(prefix="everyday-images-") as images:
-            results = {name: measure(name, options, Path(images)) for name in options.systems}
+            results = [measure(names, options, Path(images)) for names in pairs if names]
     finally:
         remove_cgroups()
-    print(format_table(results), file=sys.stderr)
-    failed = [f"{name} {row}" for name, one in results.items() for row in one.errors]
-    print(
-        f"\nRatios above 1: Cube is worse. Failed: {', '.join(failed) or 'none'}", file=sys.stderr
-    )
-    by_system = {name: vars(one) for name, one in results.items()}
+    by_system = {}
+    for trials, _ in results:
+        samples = {name: trial.samples for name, trial in trials.items()}
+        warning = control_warning(*samples.values())
+        print("", format_table(samples), warning, sep="\n\n", file=sys.stderr)
+        for name, trial in trials.items():
+            by_system[name] = {
+                "warning": warning,
+                "samples": trial.samples,
+                "details": trial.details,
+            }
+    failed = [error for _, errors in results for error in errors]
+    for error in failed:
+        print(f"failed: {error}", file=sys.stderr)
     return {"sizes": asdict(options.sizes), "failed": failed, **by_system}

@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -33,6 +34,8 @@ _ENVIRONMENT = {
     "DOCKER_BUILDKIT": "0",
     "LANG": "C.UTF-8",
 }
+# Each lab has its own copies. Otherwise two labs would share the pages, and each count half of them.
+_ENGINE_PROGRAMS = ("dockerd", "containerd", "containerd-shim-runc-v2", "docker-proxy")
 # These reap each other, so their CPU time cannot be told apart.
 _CONTAINER_PROGRAMS = re.compile("sh|cat|runc|containerd-shim|docker-init|server|wget")
 
@@ -93,7 +96,8 @@ class Host:
         self._pid = run("pgrep", "-P", str(self._init.pid)).strip()
 
     def start_engine(self) -> None:
-        self.spawn("dockerd", f"dockerd --insecure-registry {REGISTRY} --cgroup-parent /{_CGROUP}")
+        options = f"--insecure-registry {REGISTRY} --cgroup-parent /{_CGROUP}"
+        self.spawn("dockerd", f"env PATH={self._directory}:$PATH dockerd {options}")
         wait_until(lambda: self.run("docker version"))
 
     def wrap(self, script: str) -> list[str]:
@@ -132,6 +136,8 @@ class Lab:
 
     def __init__(self, count: int, images: Path, stack: contextlib.ExitStack) -> None:
         self.directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="everyday-")))
+        for name in _ENGINE_PROGRAMS:
+            shutil.copy(run("which", name).strip(), self.directory)
         self.network = stack.enter_context(contextlib.closing(Hosts(count)))
         self.hosts: list[Host] = []
         for number in range(1, count + 1):

@@ -1,4 +1,4 @@
-"""The measurements. Each row deploys what it needs, so any of them can run alone."""
+"""The measurements. Each function takes one sample of one system."""
 
 from __future__ import annotations
 
@@ -8,14 +8,17 @@ import time
 from collections import defaultdict
 from collections.abc import Callable
 from datetime import UTC, datetime
+from typing import NamedTuple
 
-from benches._everyday.lab import growth, run, wait_until
-from benches._everyday.systems import CUBE, FRONT_PORT, REPLICAS, SHOP_PORT, SITE, Cube
+from benches._everyday import loads
+from benches._everyday.lab import growth, wait_until
+from benches._everyday.systems import CUBE, REPLICAS, SHOP_PORT, Cube
 from benches._everyday.trial import Trial, failure_times, parse_attempts, percentile_ms
 
 from tests.faults.networked import ask
 
-IDLE_S = 15
+IDLE_S = 10  # a multiple of the health checks' interval
+SINGLE_SERVICES = 3  # client, front and origin
 RECOVERED_AFTER_S = 4  # without a failed request
 
 
@@ -29,24 +32,18 @@ def _ask_shop_version(trial: Trial) -> str:
 
 
 def first_deploy(trial: Trial) -> None:
-    if "shop" in trial.system.deployed:
-        trial.system.do("remove")
     trial.system.write_project("shop")
     trial.time_command(
         "first deploy", "build", "shop", first_answer=lambda: _ask_shop_version(trial) == "v0"
     )
-    trial.system.deployed.add("shop")
 
 
 def unchanged_deploy(trial: Trial) -> None:
-    trial.system.ensure_deployed("shop")
-    for _ in range(3):
-        trial.time_command("deploy without a change", "up", "shop")
+    trial.time_command("deploy without a change", "up", "shop")
 
 
 def one_line_change(trial: Trial) -> None:
     """Rebuild and redeploy one service. Its downtime is the gap before the first new answer."""
-    trial.system.ensure_deployed("shop")
     label, version = "one-line change, --build", _new_version()
     trial.system.write_project("shop", version)
     answered_s = [time.monotonic()]
@@ -61,9 +58,7 @@ def one_line_change(trial: Trial) -> None:
 
 
 def remove_project(trial: Trial) -> None:
-    trial.system.ensure_deployed("shop")
     trial.time_command("remove 5 services", "remove")
-    trial.system.deployed.remove("shop")
 
 
 def first_request(trial: Trial) -> None:
@@ -71,27 +66,21 @@ def first_request(trial: Trial) -> None:
 
     Emptying both neighbour caches makes the containers strangers again, so that it can be repeated.
     """
-    trial.system.ensure_deployed("fleet")
     probe = trial.probe_command("once")
-    for _ in range(5):
-        for pid in map(trial.system.find_pid, ("client", "front")):
-            trial.lab.last.run(f"nsenter -t {pid} -n ip neigh flush all")
-        attempts = parse_attempts(trial.lab.last.run(f"{probe}; {probe}"))
-        assert not failure_times(attempts), "a request failed"
-        for which, attempt in zip(("first", "second"), attempts, strict=True):
-            trial.record(f"{which} request on the same host (ms)", 1000 * attempt.duration_s)
+    for pid in map(trial.system.find_pid, ("client", "front")):
+        trial.lab.last.run(f"nsenter -t {pid} -n ip neigh flush all")
+    attempts = parse_attempts(trial.lab.last.run(f"{probe}; {probe}"))
+    assert not failure_times(attempts), "a request failed"
+    for which, attempt in zip(("first", "second"), attempts, strict=True):
+        trial.record(f"{which} request on the same host (ms)", 1000 * attempt.duration_s)
 
 
 def exec_command(trial: Trial) -> None:
-    trial.system.ensure_deployed("fleet")
-    for _ in range(7):
-        trial.time_command("exec true", "exec")
+    trial.time_command("exec true", "exec")
 
 
 def one_off_run(trial: Trial) -> None:
-    trial.system.ensure_deployed("fleet")
-    for _ in range(3):
-        trial.time_command("one-off run", "run")
+    trial.time_command("one-off run", "run")
 
 
 def _write_logs(trial: Trial, burst_lines: int, spaced_lines: int) -> None:
@@ -109,7 +98,6 @@ def _write_logs(trial: Trial, burst_lines: int, spaced_lines: int) -> None:
 
 
 def read_logs(trial: Trial) -> None:
-    trial.system.ensure_deployed("fleet")
     burst_lines, spaced_lines = trial.sizes.log_lines, trial.sizes.log_lines // 10
     if not trial.has_logs:
         trial.has_logs = True
@@ -126,53 +114,17 @@ def read_logs(trial: Trial) -> None:
 
 
 def dns_lookups(trial: Trial) -> None:
-    trial.system.ensure_deployed("fleet")
-    for _ in range(3):
-        with trial.probing("flood") as attempts:
-            time.sleep(0.7)
-        made = attempts()
-        assert not failure_times(made), "a lookup failed"
-        trial.record(
-            "DNS, one client (lookups/s)", len(made) / (made[-1].start_s - made[0].start_s)
-        )
-        trial.record("DNS: median (ms)", percentile_ms(made, 50))
-        trial.record("DNS: p99 (ms)", percentile_ms(made, 99))
-
-
-def http_throughput(trial: Trial) -> None:
-    lab = trial.lab
-    if len(lab.hosts) > 1:  # without IPVS and kernel WireGuard, no cluster shows its real speed
-        return
-    trial.system.ensure_deployed("fleet")
-    pid, wrk = trial.system.find_pid("front"), "wrk -t1 -c16 -d1"
-    published, hosts = f"http://{lab.last.address}:{FRONT_PORT}", lab.directory / "hosts"
-    hosts.write_text(f"{lab.last.address} {SITE}\n")
-
-    def run_outside(script: str) -> str:
-        with lab.network.outside():
-            return run("unshare", "-m", "sh", "-ec", f"mount --bind {hosts} /etc/hosts; {script}")
-
-    wait_until(lambda: run_outside(f"curl -fsk https://{SITE}"))
-    loads: list[tuple[str, Callable[[str], str], str]] = [
-        ("inside the container", lab.last.run, f"nsenter -t {pid} -n {wrk} http://127.0.0.1"),
-        ("published port", run_outside, f"{wrk} {published}"),
-        (
-            "published port, new connections",
-            run_outside,
-            f"{wrk} -H 'Connection: close' {published}",
-        ),
-        ("site with TLS", run_outside, f"{wrk} https://{SITE}"),
-    ]
-    for label, runner, script in 3 * loads:
-        output = runner(script)
-        assert "Non-2xx" not in output, output
-        [rate] = re.findall(r"Requests/sec: +(\S+)", output)
-        trial.record(f"HTTP, {label} (requests/s)", float(rate))
+    with trial.probing("flood") as attempts:
+        time.sleep(0.7)
+    made = attempts()
+    assert not failure_times(made), "a lookup failed"
+    trial.record("DNS, one client (lookups/s)", len(made) / (made[-1].start_s - made[0].start_s))
+    trial.record("DNS: median (ms)", percentile_ms(made, 50))
+    trial.record("DNS: p99 (ms)", percentile_ms(made, 99))
 
 
 def rolling_update(trial: Trial) -> None:
     system, label, version = trial.system, f"update {REPLICAS} replicas", _new_version()
-    system.ensure_deployed("fleet")
     system.write_project("fleet", version)
     with trial.probing("http") as attempts:
         trial.time_command(
@@ -183,7 +135,6 @@ def rolling_update(trial: Trial) -> None:
 
 def scale_up(trial: Trial) -> None:
     system, count = trial.system, trial.sizes.scaled_replicas
-    system.ensure_deployed("fleet")
     label = f"scale from {REPLICAS} to {count}"
     with trial.probing("dns") as attempts:
         trial.time_command(
@@ -194,8 +145,6 @@ def scale_up(trial: Trial) -> None:
 
 def idle_usage(trial: Trial) -> None:
     lab, count = trial.lab, trial.sizes.idle_containers
-    trial.system.ensure_deployed("fleet", count - 2)  # plus the client and the front
-    time.sleep(3)
     cpu_s, written_kib = lab.cpu_s(), lab.written_kib()
     time.sleep(IDLE_S)
     for label, by_program in {
@@ -203,7 +152,7 @@ def idle_usage(trial: Trial) -> None:
         "disk writes (KiB a second)": growth(written_kib, lab.written_kib(), 1 / IDLE_S),
         "memory (MiB, PSS)": growth(defaultdict(float), lab.memory_mib()),
     }.items():
-        trial.record(f"idle with {count} containers, all hosts: {label}", sum(by_program.values()))
+        trial.record(f"idle with {count} containers: {label}", sum(by_program.values()))
         trial.details[f"idle: {label}"].append(by_program)
 
 
@@ -211,7 +160,6 @@ def restart_agent(trial: Trial) -> None:
     system, host, label = trial.system, trial.lab.last, "agent stopped and started"
     if not isinstance(system, Cube):  # by default, stopping dockerd stops its containers
         return
-    system.ensure_deployed("fleet", system.count_replicas() or REPLICAS)
     with trial.probing("dns") as attempts:
         host.run(f"kill {host.find_pids(f'{CUBE} agent')[0]}")
         wait_until(lambda: not host.find_pids(f"{CUBE} agent"), 0.02)
@@ -226,7 +174,6 @@ def kill_host(trial: Trial) -> None:
     lab = trial.lab
     if len(lab.hosts) < 3:  # also true after this row, so it is never repeated
         return
-    trial.system.ensure_deployed("fleet")
     assert lab.first.find_pids("server 80 replica"), "the host has no replica to lose"
     with trial.probing("http") as attempts:
         lab.network.set_plugged(1, False)
@@ -243,21 +190,39 @@ def kill_host(trial: Trial) -> None:
     trial.record("host killed: failed requests, at 50 a second", len(failure_times(attempts())))
 
 
-# Rows run in this order.
-ROWS: dict[str, Callable[[Trial], None]] = {
-    "deploy": first_deploy,
-    "noop": unchanged_deploy,
-    "change": one_line_change,
-    "remove": remove_project,
-    "first": first_request,
-    "exec": exec_command,
-    "run": one_off_run,
-    "logs": read_logs,
-    "dns": dns_lookups,
-    "http": http_throughput,
-    "rolling": rolling_update,
-    "scale": scale_up,
-    "idle": idle_usage,
-    "restart": restart_agent,
-    "kill": kill_host,
+def _prepare_fleet(trial: Trial) -> None:
+    trial.system.ensure_deployed("fleet")
+
+
+def _prepare_idle(trial: Trial) -> None:
+    loads.prepare(trial)
+    trial.system.ensure_deployed("fleet", trial.sizes.idle_containers - SINGLE_SERVICES)
+
+
+class Row(NamedTuple):
+    """Steps that the systems take in turn. `prepare` runs on both before either takes a step."""
+
+    steps: list[Callable[[Trial], None]]
+    rounds: int
+    prepare: Callable[[Trial], None] = _prepare_fleet
+
+
+# Rows run in this order. `http` comes first, while no health checks are running.
+ROWS = {
+    "http": Row(
+        [loads.control, loads.published_port, loads.new_connections, loads.site], 11, loads.prepare
+    ),
+    "deploy": Row(
+        [first_deploy, unchanged_deploy, one_line_change, remove_project], 3, lambda _: None
+    ),
+    "first": Row([first_request], 7),
+    "exec": Row([exec_command], 7),
+    "run": Row([one_off_run], 3),
+    "logs": Row([read_logs], 3),
+    "dns": Row([dns_lookups], 5),
+    "rolling": Row([rolling_update], 1),
+    "scale": Row([scale_up], 1),
+    "idle": Row([idle_usage], 3, _prepare_idle),
+    "restart": Row([restart_agent], 1, _prepare_idle),
+    "kill": Row([kill_host], 1),
 }

@@ -1,7 +1,8 @@
-"""The systems that are compared, and the two projects that they run.
+"""The systems that are compared, and the three projects that they run.
 
 `shop` has five services that depend on each other, one of which is built. `fleet` has the replicas
-of `web`, a `client` to send requests from, and a `front` with a published port and a site.
+of `web`, and a `client` that sends requests to them and to `front`. `site` has an `origin` with a
+published port and a site, and no health check to disturb the samples.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import abc
 import json
 import re
 import sys
+import time
 from collections.abc import Mapping
 from typing import Any, ClassVar
 
@@ -26,7 +28,9 @@ from benches._everyday.lab import (
 from tests.support.programs import find_program
 
 SITE = "shop.example.com"
-SHOP_PORT, FRONT_PORT = 8080, 8081
+SHOP_PORT = 8080
+ORIGIN_PORT = 8081
+SETTLE_S = 4  # after scaling, the engines take this long to clean up
 REPLICAS = 6
 COMPOSE = find_program("docker-compose")
 CUBE = f"{sys.executable} -m cube"
@@ -51,10 +55,10 @@ def _service(word: str, *dependencies: str, **more: object) -> dict[str, Any]:
 
 def _add_proxy(services: Services) -> None:
     """Replace Cube's site with a proxy of the user's own."""
-    if services.get("front", {}).pop("x-cube", None):
+    if services.get("origin", {}).pop("x-cube", None):
         services["proxy"] = {
             "image": PROXY_IMAGE,
-            "command": f"caddy reverse-proxy --internal-certs --from {SITE} --to front:80",
+            "command": f"caddy reverse-proxy --internal-certs --from {SITE} --to origin:80",
             "ports": ["443:443"],
             "deploy": {"mode": "global"},
         }
@@ -97,29 +101,33 @@ class System(abc.ABC):
                     "web", "api", deploy=on_last_host(), ports=[f"{SHOP_PORT}:80"], **built
                 ),
             }
+        elif project == "site":
+            site = {"ports": [f"{ORIGIN_PORT}:80"], "x-cube": {"ingress": SITE}}
+            services = {"origin": _service("origin", deploy=on_last_host(), **site)}
+            del services["origin"]["healthcheck"]
         else:
-            site = {"ports": [f"{FRONT_PORT}:80"], "x-cube": {"ingress": SITE}}
             services = {
                 "web": _service(f"replica-{version}", deploy={"replicas": REPLICAS}),
                 "client": _service("client", deploy=on_last_host()),
-                "front": _service("front", deploy=on_last_host(), **site),
+                "front": _service("front", deploy=on_last_host()),
             }
         (directory / "compose.yaml").write_text(json.dumps(self.adapt(services), indent=1))
 
     def ensure_deployed(self, project: str, replicas: int = REPLICAS) -> None:
         if project not in self.deployed:
             self.write_project(project)
-            self.do("build" if project == "shop" else "up", project)
+            self.do("up", project)
             self.deployed.add(project)
         if project == "fleet" and self.count_replicas() != replicas:
             self.do("scale", replicas)
             wait_until(lambda: self.count_replicas() == replicas)
+            time.sleep(SETTLE_S)
 
     def count_replicas(self, version: str = "") -> int:
         return sum(len(host.find_pids(f"server 80 replica-{version}")) for host in self.lab.hosts)
 
     def find_pid(self, service: str) -> str:
-        """Return the pid of `client` or `front` on the last host."""
+        """Return the pid of a service with one container, on the last host."""
         [pid] = self.lab.last.find_pids(f"server 80 {service}")
         return pid
 

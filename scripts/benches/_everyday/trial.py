@@ -59,7 +59,7 @@ class Trial:
 
     def record(self, label: str, value: float) -> None:
         self.samples[label].append(round(value, 3))
-        print(f"  {label}: {value:.3f}", file=sys.stderr)
+        print(f"  {type(self.system).__name__}: {label}: {value:.3f}", file=sys.stderr)
 
     def time_command(
         self, label: str, verb: str, argument: object = "", **conditions: Callable[[], bool]

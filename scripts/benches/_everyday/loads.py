@@ -1,0 +1,86 @@
+"""Load the `site` project with wrk, and record the rate and the CPU time of its requests.
+
+Requests enter on the first host and are served on the last. The CPU time is that of the whole
+machine, because the kernel charges its work on a packet to whichever process happens to be running.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+from collections.abc import Callable
+from functools import partial
+
+import psutil
+from benches._everyday.lab import Lab, run, wait_until
+from benches._everyday.report import CONTROL
+from benches._everyday.systems import ORIGIN_PORT, SITE, Cube, Swarm
+from benches._everyday.trial import Trial
+
+from cube.sites.traffic_loop import POLL_INTERVAL_S
+
+# The rate depends on whether the client and the server share a core, so each is given its own.
+CLIENT_CPU = min(os.sched_getaffinity(0))
+SERVER_CPU = max(os.sched_getaffinity(0))
+WRK = f"taskset -c {CLIENT_CPU} wrk -t1 -c16"
+
+
+def prepare(trial: Trial) -> None:
+    if "site" not in trial.system.deployed:
+        trial.system.ensure_deployed("site")
+        trial.lab.last.run(f"taskset -pc {SERVER_CPU} {trial.system.find_pid('origin')}")
+        (trial.lab.directory / "hosts").write_text(f"{trial.lab.first.address} {SITE}\n")
+        wait_until(lambda: _run_outside(trial.lab, f"curl -fsk https://{SITE}"))
+
+
+def control(trial: Trial) -> None:
+    script = f"nsenter -t {trial.system.find_pid('origin')} -n {WRK} -d1 http://127.0.0.1"
+    _sample(trial, CONTROL, partial(trial.lab.last.run, script))
+
+
+def published_port(trial: Trial, label: str = "published port", options: str = "") -> None:
+    if isinstance(trial.system, Swarm):  # it cannot forward a port without IPVS
+        return
+    script = f"{WRK} -d1 {options} http://{trial.lab.first.address}:{ORIGIN_PORT}"
+    _sample(trial, _on_path(trial, label), partial(_run_outside, trial.lab, script))
+
+
+def new_connections(trial: Trial) -> None:
+    published_port(trial, "new connections", "-H 'Connection: close'")
+
+
+def site(trial: Trial) -> None:
+    # The agent reads the access log with a delay. The warm-up gives it a steady amount of work
+    # during the sample, and the pause keeps the rest out of the other system's sample.
+    load = partial(_run_outside, trial.lab, f"{WRK} -d1 https://{SITE}")
+    load()
+    _sample(trial, _on_path(trial, "site with TLS"), load)
+    if isinstance(trial.system, Cube):
+        time.sleep(1.3 * POLL_INTERVAL_S)
+
+
+def _on_path(trial: Trial, label: str) -> str:
+    return label if len(trial.lab.hosts) == 1 else f"{label}, across hosts"
+
+
+def _run_outside(lab: Lab, script: str) -> str:
+    resolve = f"mount --bind {lab.directory}/hosts /etc/hosts"
+    with lab.network.outside():
+        return run("unshare", "-m", "sh", "-ec", f"{resolve}; {script}")
+
+
+def _busy_s() -> float:
+    """Return a counter of all cores' busy time. Linux samples busy time, but measures idle time."""
+    return sum(time.monotonic() - cpu.idle - cpu.iowait for cpu in psutil.cpu_times(percpu=True))
+
+
+def _sample(trial: Trial, label: str, load: Callable[[], str]) -> None:
+    before_s = _busy_s()
+    output = load()
+    cpu_s = _busy_s() - before_s
+    [count] = map(int, re.findall(r"(\d+) requests in", output))
+    [rate] = map(float, re.findall(r"Requests/sec: +(\S+)", output))
+    assert not re.search("Non-2xx|Socket errors| 0 requests", output), output
+    trial.record(f"{label} (requests/s)", rate)
+    trial.record(f"{label}: CPU (µs)", cpu_s / count * 1e6)
