@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import socket
+import ssl
 import subprocess
 import sys
+import time
+from pathlib import Path
 
 import pytest
 
 from cube.model.notifications import SendError, SendFailure
 from cube.notify.adapters.sender import TIMEOUT_S, ProcessSender
 from cube.ports.notify import Message
+from cube.sites.adapters.site_certificates import X509SiteCertificates
 from tests.support.ports import free_ports
 from tests.support.servers.receivers import mail_server, mail_url, webhook
 
@@ -56,6 +60,21 @@ async def test_heartbeat_requests_the_url() -> None:
         assert (await sender.ping("ops"), inbox.pings) == (None, ["/alive"])
         inbox.refusal = 404
         assert await sender.ping("ops") == SendFailure(SendError.REJECTED, 404)
+
+
+async def test_heartbeat_trusts_authorities_that_were_hidden_while_aiohttp_was_imported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    certificate = X509SiteCertificates().make(b"k" * 32, "localhost", int(time.time() * 1000))
+    pem = tmp_path / "localhost.pem"
+    pem.write_text(certificate.chain + certificate.key)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(pem)
+    with webhook(tls=tls) as inbox:
+        url = f"https://localhost:{inbox.port}/alive"
+        assert await sender_to(url).ping("ops") is not None
+        monkeypatch.setenv("SSL_CERT_FILE", str(pem))
+        assert (await sender_to(url).ping("ops"), inbox.pings) == (None, ["/alive"])
 
 
 @pytest.mark.parametrize(

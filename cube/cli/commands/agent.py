@@ -92,8 +92,7 @@ def _quick_loading() -> Iterator[None]:
 
     Garbage collection is disabled, because imported objects are never freed. The system's CA
     certificates are hidden, so that aiohttp does not load them into its default TLS context. That
-    context then trusts no certificates, but Cube never uses it, because an agent trusts only its
-    cluster's CA.
+    context then trusts no certificates, so every HTTPS request must bring its own.
     """
     names = ("SSL_CERT_FILE", "SSL_CERT_DIR")
     before = {name: os.environ.get(name) for name in names}

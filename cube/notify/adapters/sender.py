@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import ssl
 import sys
 from asyncio.subprocess import DEVNULL, PIPE
 from collections.abc import Callable
@@ -28,6 +29,7 @@ class ProcessSender:
         self._read_secret = read_secret
         self._timeout_s = timeout_s
         self._slots = asyncio.Semaphore(PROCESSES_MAX)
+        self._tls: ssl.SSLContext | None = None
 
     async def check(self, url: str) -> SendFailure | None:
         return await self._run(url, None)
@@ -42,11 +44,14 @@ class ProcessSender:
         url = self._read_secret(secret_name(target))
         if url is None:
             return SendFailure(SendError.NO_SECRET)
+        # In an agent, aiohttp's default context trusts nobody (see cube.cli.commands.agent).
+        if self._tls is None:
+            self._tls = await asyncio.to_thread(ssl.create_default_context)
         try:
             async with (
                 asyncio.timeout(self._timeout_s),
                 aiohttp.ClientSession() as session,
-                session.get(url.decode()) as response,
+                session.get(url.decode(), ssl=self._tls) as response,
             ):
                 return None if response.ok else SendFailure(SendError.REJECTED, response.status)
         except TimeoutError:

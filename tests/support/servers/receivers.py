@@ -6,6 +6,7 @@ import contextlib
 import email
 import email.policy
 import json
+import ssl
 import threading
 import time
 from collections.abc import Iterator
@@ -35,7 +36,7 @@ class Inbox:
 
 
 @contextlib.contextmanager
-def webhook(host: str = "127.0.0.1") -> Iterator[Inbox]:
+def webhook(host: str = "127.0.0.1", tls: ssl.SSLContext | None = None) -> Iterator[Inbox]:
     inbox = Inbox()
 
     class Handler(BaseHTTPRequestHandler):
@@ -56,6 +57,8 @@ def webhook(host: str = "127.0.0.1") -> Iterator[Inbox]:
         def log_message(self, *_: object) -> None: ...
 
     with ThreadingHTTPServer((host, 0), Handler) as server:
+        if tls is not None:
+            server.socket = tls.wrap_socket(server.socket, server_side=True)
         inbox.port = server.server_port
         threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
         try:
