@@ -193,6 +193,8 @@ class RenderedTasks:
             public_ports_of(state, task),
         )
         raw = cast("TaskView", msgspec.Raw(msgspec.json.encode(view)))
+        if len(self._cache) > 2 * len(state.tasks):  # old entries keep whole jobs in memory
+            self._cache = {id_: entry for id_, entry in self._cache.items() if id_ in state.tasks}
         if cached is None and len(self._cache) >= CACHED_TASKS_MAX:
             del self._cache[next(iter(self._cache))]
         self._cache[task.id] = (task, node, job, raw)

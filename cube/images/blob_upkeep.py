@@ -70,6 +70,8 @@ class BlobUpkeep:
         self._missing: dict[str, int] = {}
         # maps each digest to the time of its last full verification
         self._verified_at_ms: dict[str, int] = {}
+        # maps the digest of each local blob that has lost its last image to the time of that loss
+        self._retired_at_ms: dict[str, int] = {}
 
     async def run(self) -> None:
         """Open the blob store and run the maintenance loops until cancelled."""
@@ -139,11 +141,19 @@ class BlobUpkeep:
     async def _plan(self, idle_ms: Mapping[str, int]) -> Upkeep:
         wanted = self._members.wanted()
         nodes = self._members.places()
+        now_ms = self._monotonic_ms()
+        wanted_before = self._share[0] if self._share else {}
+        self._retired_at_ms = {
+            digest: self._retired_at_ms.get(digest, now_ms)
+            for digest in idle_ms.keys() - wanted.keys()
+            if digest in wanted_before or digest in self._retired_at_ms
+        }
+        retired_ms = {digest: now_ms - at_ms for digest, at_ms in self._retired_at_ms.items()}
         if self._share is None or self._share[0] is not wanted or self._share[1] != nodes:
             share = await asyncio.to_thread(share_of, self._members.me, wanted, nodes)
             self._share = (wanted, nodes, share)
         is_short = bool(self._keeper.full)
-        return upkeep(wanted, self._share[2], idle_ms, is_short=is_short)
+        return upkeep(wanted, self._share[2], idle_ms, retired_ms, is_short=is_short)
 
     async def _hand_over(self, digest: str, idle_ms: int) -> None:
         """Remove the local copy of a blob if all nodes assigned to store it confirm they have it.

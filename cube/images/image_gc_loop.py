@@ -1,4 +1,4 @@
-"""Track the images that Cube pulled on this node, and remove unused ones when the disk fills up.
+"""Track the images that Cube pulled on this node, and remove those that it no longer needs.
 
 The records are stored on the node's disk. cube.images.core.image_gc makes the decisions.
 """
@@ -13,6 +13,7 @@ from functools import partial
 import msgspec
 
 from cube.images.core.image_gc import (
+    NEVER_PERCENT,
     ImageMemory,
     ImageRecord,
     ImageSettings,
@@ -169,9 +170,12 @@ class ImageGc:
         assert isinstance(store, ImageStore)
         asked_at_ms = self._clock.now_ms()
         images = await store.images()
-        found = self._memories[driver].assess(
-            images, self.wanted(), asked_at_ms, self._clock.now_ms()
-        )
+        memory = self._memories[driver]
+        repositories = self._state().repositories.values()
+        memory.stored_digests = {
+            image.digest for repository in repositories for image in repository.images
+        }
+        found = memory.assess(images, self.wanted(), asked_at_ms, self._clock.now_ms())
         self._changed.set()
         return found
 
@@ -193,6 +197,11 @@ class ImageGc:
         space = self._disk_space(path) if path else None
         return path, space, 0 if space is None else free_space_target_bytes(space, self._settings)
 
+    def _is_due(self, driver: str, image_id: str) -> bool:
+        if self._settings.disk_percent >= NEVER_PERCENT:
+            return False
+        return self._memories[driver].is_obsolete(image_id) or self._is_low_on_space(driver)
+
     def _is_low_on_space(self, driver: str) -> bool:
         _, space, wanted_bytes = self.space(driver)
         if space is None or not wanted_bytes:
@@ -204,7 +213,7 @@ class ImageGc:
     # Image removal
 
     async def run_once(self) -> int:
-        """Record image usage, remove unused images from full disks and return the number removed."""
+        """Record image usage, remove the images that are due, and return the number removed."""
         count = 0
         for name in self.drivers:
             if not self._memories[name].records:
@@ -226,9 +235,9 @@ class ImageGc:
         }
         count = tried = 0
         for verdict in await self.verdicts(driver):
-            if verdict.keep or tried == REMOVALS_PER_PASS_MAX or not self._is_low_on_space(driver):
+            if verdict.keep or tried == REMOVALS_PER_PASS_MAX:
                 break
-            if verdict.id in self._retry_at_ms:
+            if verdict.id in self._retry_at_ms or not self._is_due(driver, verdict.id):
                 continue
             tried += 1
             count += await self.remove(driver, verdict)

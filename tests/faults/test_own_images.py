@@ -67,6 +67,28 @@ def test_image_built_from_source_runs_on_every_host(cluster: Networked, tmp_path
     assert "from this cluster" in cluster.cube("status", "own")
 
 
+def test_removed_image_and_its_build_steps_leave_every_engine(
+    cluster: Networked, tmp_path: Path
+) -> None:
+    def images() -> list[set[str]]:
+        return [set(cluster.run(host, "docker", "images", "-aq").split()) for host in (1, 2, 3)]
+
+    before = images()
+    (tmp_path / "compose.yaml").write_text(COMPOSE.replace("name: own", "name: old"))
+    (tmp_path / "Dockerfile").write_text(f"{DOCKERFILE}ENV STEP=2\n")
+    (tmp_path / "page").write_text("old")
+    cluster.cube("run", "--build", str(tmp_path / "compose.yaml"))
+    cluster.run(1, "docker", "tag", "server", "old-web")  # the next build moves the tag too
+    cluster.cube("rm", "--yes", "--purge", "old")
+
+    def is_clean() -> bool:
+        for agent in cluster.agents:
+            cluster.cube("node", "gc", agent.name)
+        return images() == before
+
+    cluster.wait_for("the engines have only their earlier images", is_clean)
+
+
 def test_image_runs_even_if_the_node_that_received_it_dies_right_after_the_push(
     cluster: Networked, tmp_path: Path
 ) -> None:

@@ -119,13 +119,12 @@ def with_image_labels_cleared(client: Client, config: Raw) -> Raw:
 
 
 def _remove(client: Client, reference: str) -> None:
-    """Remove an image reference, but leave its parent images alone.
+    """Remove an image reference, and the unnamed build steps that only this image needs.
 
     The SDK's method is not used because it applies the general call timeout.
     """
     response = client.delete(
         f"{client.base_url}/v{client.api_version}/images/{quote(reference, safe='')}",
-        params={"noprune": "1"},
         timeout=(CONNECT_S, REMOVE_TIMEOUT_S),
     )
     if response.status_code in (requests.codes.ok, NOT_FOUND):

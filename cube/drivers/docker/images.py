@@ -413,7 +413,14 @@ class Images:
             _, names_now = await self._engine.call(image_store.ids_by_name)
             image_id = names_now.get(wanted)
             if image_id is not None and names.get(wanted) != image_id:
-                self.on_pulled(ImagePulled(id=image_id, name=wanted, was_here=image_id in ids))
+                self.on_pulled(
+                    ImagePulled(
+                        id=image_id,
+                        name=wanted,
+                        was_here=image_id in ids,
+                        is_from_cluster=bool(pull.source),
+                    )
+                )
         return pulled
 
     async def _tag(self, name: str, image: str) -> None:

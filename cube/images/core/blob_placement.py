@@ -31,6 +31,9 @@ DOWN_FOR_MS = 600_000
 # a slow link takes hours.
 UNNEEDED_MS = 86_400_000
 UNNEEDED_DISK_FULL_MS = 3_600_000  # how long unreferenced blobs are kept when the disk is full
+# How long a blob is kept after the last image that had it was removed, unless it is used again. A
+# push that has already found the blob needs this time to finish.
+RETIRED_MS = 300_000
 CACHED_MS = 3_600_000  # how long a surplus copy is kept after its last use
 # How long a surplus copy is kept when the disk is full. A reader may still resume its download.
 CACHED_DISK_FULL_MS = 60_000
@@ -189,12 +192,18 @@ def share_of(me: NodeId, wanted: Iterable[str], nodes: Sequence[NodeId]) -> froz
 
 
 def upkeep(
-    wanted: Mapping[str, int], share: Set[str], idle_ms: Mapping[str, int], *, is_short: bool
+    wanted: Mapping[str, int],
+    share: Set[str],
+    idle_ms: Mapping[str, int],
+    retired_ms: Mapping[str, int],
+    *,
+    is_short: bool,
 ) -> Upkeep:
     """Plan which blobs a node should fetch, delete or hand over.
 
     `wanted` comes from needed() and `share` from share_of(). `idle_ms` is the idle time of each
-    local blob. `is_short` means that the disk is too full.
+    local blob, and `retired_ms` the time since a blob's last image was removed, if that is known.
+    `is_short` means that the disk is too full.
     """
     cached_ms = CACHED_DISK_FULL_MS if is_short else CACHED_MS
     unneeded_ms = UNNEEDED_DISK_FULL_MS if is_short else UNNEEDED_MS
@@ -205,7 +214,8 @@ def upkeep(
         drop=tuple(
             digest
             for digest, idle in idle_ms.items()
-            if digest not in wanted and idle >= unneeded_ms
+            if digest not in wanted
+            and (idle >= unneeded_ms or idle >= retired_ms.get(digest, 0) >= RETIRED_MS)
         ),
         leave=tuple(
             digest

@@ -3,6 +3,9 @@
 This module is pure; images/image_gc_loop acts on its decisions. An image is removed only if Cube
 pulled it and assigned all of its names. When in doubt, an image counts as in use.
 
+An image is obsolete if it came from the cluster's own store, which has since dropped it. No task can
+ask for it again, so it is removed without waiting for the disk to fill up.
+
 Usage is sampled once a minute. Timestamps use the wall clock, so they stay valid across agent
 restarts. To protect an image that Cube pulled, use `docker tag`; pulling it again manually has no
 effect.
@@ -28,9 +31,9 @@ NEVER_PERCENT = 100  # a threshold that disk usage can never exceed
 class ImageSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The `[gc]` settings for images.
 
-    An image can be removed once it has been unused for `unused_for_ms`. Removal happens only while
-    disk usage exceeds `disk_percent`, free space is close to `free_min_bytes`, or the node's blob
-    store is full.
+    An image can be removed once it has been unused for `unused_for_ms`. Unless it is obsolete,
+    that happens only while disk usage exceeds `disk_percent`, free space is close to
+    `free_min_bytes`, or the node's blob store is full.
     """
 
     unused_for_ms: int = 86_400_000
@@ -45,6 +48,7 @@ class ImageRecord(msgspec.Struct, frozen=True, kw_only=True):
     names: tuple[str, ...]
     pulled_at_ms: int
     used_at_ms: int  # time at which the image was last pulled or seen in use
+    is_from_cluster: bool = False
 
 
 class ImageMemory:
@@ -56,6 +60,7 @@ class ImageMemory:
     def __init__(self, records: Sequence[ImageRecord], unused_for_ms: int) -> None:
         self._records = {one.id: one for one in records[:RECORDS_MAX]}
         self.unused_for_ms = unused_for_ms
+        self.stored_digests: Set[str] = frozenset()  # of the images in the cluster's own store
 
     @property
     def records(self) -> tuple[ImageRecord, ...]:
@@ -65,17 +70,25 @@ class ImageMemory:
     def pulled(self, pulled: ImagePulled, now_ms: int) -> None:
         """Record that an image was pulled.
 
-        An image that was already present but untracked remains untracked.
+        An image that was already present but untracked remains untracked, unless it came from the
+        cluster. It was then built on this host, and its tag protects it until the next build.
         """
         known = self._records.get(pulled.id)
         if known is not None:
             names = tuple(sorted({*known.names, pulled.name}))[:NAMES_MAX]
             self._records[pulled.id] = msgspec.structs.replace(
-                known, names=names, used_at_ms=max(known.used_at_ms, now_ms)
+                known,
+                names=names,
+                used_at_ms=max(known.used_at_ms, now_ms),
+                is_from_cluster=known.is_from_cluster and pulled.is_from_cluster,
             )
-        elif not pulled.was_here and len(self._records) < RECORDS_MAX:
+        elif (pulled.is_from_cluster or not pulled.was_here) and len(self._records) < RECORDS_MAX:
             self._records[pulled.id] = ImageRecord(
-                id=pulled.id, names=(pulled.name,), pulled_at_ms=now_ms, used_at_ms=now_ms
+                id=pulled.id,
+                names=(pulled.name,),
+                pulled_at_ms=now_ms,
+                used_at_ms=now_ms,
+                is_from_cluster=pulled.is_from_cluster,
             )
 
     def assess(
@@ -131,16 +144,25 @@ class ImageMemory:
             return f"tagged {foreign} outside Cube"
         if image.is_base:
             return "another image is based on it"
-        unused_ms = now_ms - record.used_at_ms
-        if unused_ms < self.unused_for_ms:
-            least = format_duration(self.unused_for_ms)
-            return f"last used {format_duration(unused_ms)} ago (kept for {least})"
+        if self._may_be_reused(record, now_ms):
+            unused = format_duration(now_ms - record.used_at_ms)
+            return f"last used {unused} ago (kept for {format_duration(self.unused_for_ms)})"
         return ""
+
+    def _may_be_reused(self, record: ImageRecord, now_ms: int) -> bool:
+        return now_ms - record.used_at_ms < self.unused_for_ms and not self.is_obsolete(record.id)
+
+    def is_obsolete(self, image_id: str) -> bool:
+        """Return True if the image came from the cluster's store, which no longer has it."""
+        record = self._records.get(image_id)
+        if record is None or not record.is_from_cluster:
+            return False
+        return self.stored_digests.isdisjoint(map(digest_in, record.names))
 
     def may_remove(self, verdict: ImageVerdict, wanted: Set[str], now_ms: int) -> bool:
         """Check again, just before removal, that no new task has started to use the image."""
         record = self._records.get(verdict.id)
-        if verdict.keep or record is None or now_ms - record.used_at_ms < self.unused_for_ms:
+        if verdict.keep or record is None or self._may_be_reused(record, now_ms):
             return False
         return not _references(verdict.names) & wanted
 

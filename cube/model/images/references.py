@@ -95,3 +95,4 @@ class ImagePulled(msgspec.Struct, frozen=True, kw_only=True):
     id: str
     name: str  # image name in canonical form
     was_here: bool
+    is_from_cluster: bool = False  # whether it came from the cluster's own image store

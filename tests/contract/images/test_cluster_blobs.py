@@ -12,7 +12,7 @@ import pytest
 
 from cube.images.blob_keeper import FAILED_UPLOAD_MS, UPLOAD_IDLE_DISK_FULL_MS, UPLOAD_IDLE_MS
 from cube.images.blob_upkeep import FETCH_BUDGET_MS
-from cube.images.core.blob_placement import CACHED_DISK_FULL_MS, CACHED_MS, UNNEEDED_MS
+from cube.images.core.blob_placement import CACHED_DISK_FULL_MS, CACHED_MS, RETIRED_MS, UNNEEDED_MS
 from cube.model import commands as c
 from cube.model.diagnostics.node_gc import DiskSpace
 from cube.model.errors import Unavailable
@@ -334,6 +334,30 @@ async def test_unreferenced_blob_is_removed_after_grace_period(three: BlobWorld)
         node.clock.advance(1)
         await node.upkeep.run_once()
     assert three.having(digest) == []
+
+
+@pytest.mark.parametrize("meanwhile", ["nothing", "a push finds it", "a push uses it"])
+async def test_blob_of_removed_image_is_soon_deleted_unless_it_is_needed_again(
+    three: BlobWorld, meanwhile: str
+) -> None:
+    async def wait(duration_ms: int) -> None:
+        for node in three.nodes:
+            node.clock.advance(duration_ms)
+            await node.upkeep.run_once()
+
+    digest = await push_blob(three, three.nodes[0], b"old")
+    await wait(CACHED_MS)
+    three.world.do(c.RemoveImage("shop", digest))
+    await wait(1)
+    await wait(RETIRED_MS - 1)
+    assert len(three.having(digest)) == 2
+    if meanwhile == "a push finds it":
+        [stranger] = [node for node in three.nodes if not node.has(digest)]
+        assert await stranger.blobs.find(digest)
+    elif meanwhile == "a push uses it":
+        three.push(digest)
+    await wait(2 * RETIRED_MS)
+    assert bool(three.having(digest)) == (meanwhile != "nothing")
 
 
 async def test_node_with_full_disk_keeps_its_copy_of_blob_in_two_node_cluster(

@@ -97,7 +97,7 @@ A, B, C = DIGESTS[:3]
 def test_node_fetches_the_blobs_assigned_to_it_and_evicts_unused_blobs(
     share: set[str], idle_ms: dict[str, int], is_short: bool, found: Upkeep
 ) -> None:
-    assert upkeep({A: 7, B: 8}, share, idle_ms, is_short=is_short) == found
+    assert upkeep({A: 7, B: 8}, share, idle_ms, {}, is_short=is_short) == found
 
 
 def test_disk_full_state_has_hysteresis() -> None:

@@ -16,8 +16,10 @@ from cube.images.image_gc_loop import (
     REMOVALS_PER_PASS_MAX,
     ImageGc,
 )
+from cube.model import commands as c
 from cube.model.errors import DriverFailed
 from cube.model.images.references import ImagePulled, ImageSeen
+from cube.model.images.repository import Blob, PushedImage
 from cube.model.lifecycle import TaskState
 from tests.fakes.gc_node import FULL_BYTES, GcNode
 from tests.fakes.images import SIZE_BYTES
@@ -77,6 +79,43 @@ async def test_disk_threshold_of_100_percent_disables_automatic_image_removal(pe
     rig.clock.advance(2 * DAY_MS)
     rig.others_bytes = FULL_BYTES
     assert await rig.images.run_once() == 0
+
+
+@pytest.mark.parametrize(
+    ("situation", "is_removed"),
+    [
+        ("pulled", True),
+        ("built here", True),
+        ("tagged by its builder", False),
+        ("also pulled from a registry", False),
+        ("removal is disabled", False),
+    ],
+)
+async def test_image_that_the_cluster_has_dropped_is_removed_from_an_empty_disk(
+    situation: str, is_removed: bool
+) -> None:
+    rig = GcNode(disk_percent=100 if situation == "removal is disabled" else 80)
+    await rig.pull("r.test/older:1")
+    rig.clock.advance(2 * DAY_MS)
+    digest = "sha256:" + "a" * 64
+    image = PushedImage(digest=digest, media_type="x", blobs=(Blob(digest, 1),))
+    rig.world.do(c.PushImage("shop", "latest", image, 10))
+    name = f"127.0.0.1:7705/shop@{digest}"
+    rig.host.images.names[digest] = {name}
+    was_here = situation in ("built here", "tagged by its builder")
+    rig.driver._on_pulled(
+        ImagePulled(id=digest, name=name, was_here=was_here, is_from_cluster=True)
+    )
+    if situation == "tagged by its builder":
+        rig.host.images.names[digest].add("docker.io/library/shop:latest")
+    elif situation == "also pulled from a registry":
+        rig.driver._on_pulled(ImagePulled(id=digest, name="r.test/shop:1", was_here=True))
+    await rig.images.save()
+    rig.start()
+    assert await rig.images.run_once() == 0
+    rig.world.do(c.RemoveImage("shop", digest))
+    assert await rig.images.run_once() == is_removed
+    assert "r.test/older:1" in local_images(rig)
 
 
 async def test_image_records_survive_an_agent_restart() -> None:
