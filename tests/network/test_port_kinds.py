@@ -141,6 +141,27 @@ def test_internal_task_reaches_its_peers_and_nothing_else(lab: Lab) -> None:
         assert lab.ask_udp("1t2", gateway(RANGE, 1), 53) == f"names saw {WEB}"
 
 
+def test_task_that_becomes_internal_loses_only_its_outbound_connections(lab: Lab) -> None:
+    lab.cluster.published = {(TCP, 8090): (Endpoint(DB1, PORT),)}
+    lab.apply()
+    with (
+        lab.listening("clients", "outside"),
+        lab.connection("1t2", CLIENT, PORT) as outbound,
+        lab.connection("1t2", lab.address(1), 8090) as published,
+        lab.connection("1t2", DB1, PORT) as peer,
+    ):
+        assert all(connection.recv(100) for connection in (outbound, published, peer))
+        node, client = lab.cluster.tasks[WEB]
+        lab.cluster.tasks[WEB] = (node, msgspec.structs.replace(client, is_internal=True))
+        lab.apply()
+        for connection in (outbound, published, peer):
+            connection.sendall(b"more")
+        assert peer.recv(100) == b"more"
+        for connection in (outbound, published):
+            with pytest.raises(ConnectionResetError):
+                connection.recv(100)
+
+
 @contextlib.contextmanager
 def relaying(lab: Lab, host: int, ports: frozenset[tuple[Protocol, int]]) -> Iterator[None]:
     """Run the agent's IPv6 relay on the host."""

@@ -30,23 +30,26 @@ REFUSAL_KEPT = "1h"
 _MAC = re.compile(r"(?:[0-9a-f]{2}:){5}[0-9a-f]{2}")
 
 
-def chains(*senders: str) -> str:
-    """Return the egress chain, and the hooks that apply it to packets that match a sender.
+def hook(name: str, *senders: str) -> str:
+    """Return a chain that applies the egress chain at a hook, to packets that match a sender."""
+    jumps = "\n    ".join(f"{sender} goto egress" for sender in senders)
+    return f"""
+  chain egress_{name} {{ type filter hook {name} priority filter - 15;
+    {jumps}
+  }}
+"""
+
+
+def chains() -> str:
+    """Return the egress chain, which either refuses a packet or returns, and its subchains.
 
     Replies pass, because clouds check a host's health from these addresses. Clouds also serve DNS
     and NTP there. The original destination counts, in case the host redirects it to a proxy.
     """
-    jumps = "\n    ".join(f"{sender} goto egress" for sender in senders)
     ipv4, ipv6 = ", ".join(METADATA_IPV4), ", ".join(METADATA_IPV6)
     return f"""
-  chain egress_forward {{ type filter hook forward priority filter - 15;
-    {jumps}
-  }}
-  chain egress_input {{ type filter hook input priority filter - 15;
-    {jumps}
-  }}
   chain egress {{
-    ct direction reply accept
+    ct direction reply return
     meta l4proto . th dport @own_agents fib daddr type local goto to_agents
     ip daddr . meta l4proto . th dport @agents goto to_agents
     ip6 daddr . meta l4proto . th dport @agents6 goto to_agents
@@ -59,8 +62,8 @@ def chains(*senders: str) -> str:
     goto refuse
   }}
   chain to_metadata {{
-    meta l4proto . th dport {{ tcp . 53, udp . 53, udp . 123 }} accept
-    ether saddr @metadata_users accept
+    meta l4proto . th dport {{ tcp . 53, udp . 53, udp . 123 }} return
+    ether saddr @metadata_users return
     update @refused_{Refused.METADATA} {{ ether saddr }}
     goto refuse
   }}
@@ -115,7 +118,8 @@ class LinuxEgress:
             self._disk.replace(TABLE_FILE, b"")
         declared = "".join(one.declared() for one in sets(resolved(agents), metadata_users))
         is_marked = f"ether saddr & ff:ff:ff:00:00:00 == {BRIDGE_MAC_PREFIX}:00:00:00"
-        rules = chains('iifname "cbr-*"', is_marked)
+        senders = ('iifname "cbr-*"', is_marked)
+        rules = hook("forward", *senders) + hook("input", *senders) + chains()
         table = f"table inet {self._names.gateway} {{\n{declared}{rules}}}\n"
         run("nft", "-f", "-", text=self._deletion() + table)
 

@@ -1,4 +1,9 @@
-"""Generate a node's nftables rules as transactions for `nft -f -`. This module does no I/O."""
+"""Generate a node's nftables rules as transactions for `nft -f -`. This module does no I/O.
+
+Every packet of every request passes the filter chains that have a hook. Each of them therefore
+begins with the cheapest test that rules most packets out: an address, a protocol or a connection's
+state costs less than an interface's name, which costs less than a lookup in a set or a route.
+"""
 
 from __future__ import annotations
 
@@ -98,20 +103,22 @@ def table(
     all_interfaces = ", ".join([inside, names.inbound, *[sibling.inbound for sibling in siblings]])
     tunnels = ", ".join(sibling.tunnel for sibling in (names, *siblings))
     chains = (
-        _entry(wanted, names, all_interfaces),
-        _forged_tunnels(wanted, names, port),
+        _entry(wanted, names, port, all_interfaces),
+        _forged_tunnels(wanted, port),
+        _around_nat(wanted, names),
         _reply_routing(names),
         _destination_nat(wanted, names, processes_at),
         _dns(wanted, names),
         _resolver_impostors(wanted, names),
         _to_node(wanted, names, inside),
-        egress.chains(f"iifname {names.gateway}"),
+        egress.hook("input", f"iifname {names.gateway}"),
+        egress.chains(),
         _input(wanted, names, port, all_interfaces, tunnels),
         _forward(wanted, names, all_interfaces),
-        _engine_bridges(all_interfaces, lan_bridges),
+        _engine_bridges(lan_bridges),
         _task_access(wanted, inside, names),
         _postrouting(wanted, names, all_interfaces),
-        _gateway_impostors(wanted),
+        _gateway_impostors(),
         _port_impostors(wanted),
     )
     metadata_users = [macs[task.address] for task in wanted.local_tasks if task.may_use_metadata]
@@ -132,29 +139,41 @@ def _each(before: str, matches: list[str], verdict: str) -> str:
     return "\n    ".join(f"{before} {match} {verdict}" for match in matches)
 
 
-def _entry(wanted: NodeNetwork, names: Names, all_interfaces: str) -> str:
+def _entry(wanted: NodeNetwork, names: Names, port: int, all_interfaces: str) -> str:
     """Return the address checks that all later rules rely on, on this node and on other nodes.
 
     The checks run before NAT, so traffic to published ports and replies from the internet are not
     yet addressed to the cluster's range. Packet marks are cleared because macvlan keeps the marks
     that a container sets. IPv6 is off on these interfaces, but a write to the host's
     `all.disable_ipv6` turns it on again.
+
+    A container on an engine's bridge can send packets to its own host with another node's source
+    address. Incoming VXLAN packets must therefore arrive on the interface that leads to that node.
     """
-    own = f"{names.gateway}, {names.tunnel}, {names.inbound}"
+    wrong_interface = ""
+    if wanted.transport is Transport.PLAIN:
+        wrong_interface = f"udp dport {port} iifname != lo fib saddr . iif oif missing drop"
     return f"""
   chain entry {{ type filter hook prerouting priority {BEFORE_REASSEMBLY};
-    iifname != {{ lo, {all_interfaces} }} ip daddr {wanted.range} drop
-    iifname != {{ lo, {all_interfaces} }} ip saddr {wanted.range} drop
-    iifname {{ {own} }} meta mark set 0
-    iifname {{ {own} }} meta nfproto ipv6 drop
-    iifname {{ {own} }} ip daddr 127.0.0.0/8 drop
-    iifname {names.tunnel} ip saddr != {tasks_network(wanted.range)} drop
-    iifname {names.gateway} ether saddr . ip saddr != @bound drop
+    {wrong_interface}
+    iifname {names.gateway} goto from_task
+    iifname {{ {names.tunnel}, {names.inbound} }} goto from_tunnel
+    ip daddr {wanted.range} iifname != {{ lo, {all_interfaces} }} drop
+    ip saddr {wanted.range} iifname != {{ lo, {all_interfaces} }} drop
+  }}
+  chain from_task {{
+    ip daddr != 127.0.0.0/8 ether saddr . ip saddr @bound meta mark set 0 accept
+    drop
+  }}
+  chain from_tunnel {{
+    ip saddr != {tasks_network(wanted.range)} iifname {names.tunnel} drop
+    ip daddr != 127.0.0.0/8 meta mark set 0 accept
+    drop
   }}
 """
 
 
-def _forged_tunnels(wanted: NodeNetwork, names: Names, port: int) -> str:
+def _forged_tunnels(wanted: NodeNetwork, port: int) -> str:
     """Return the rules that let only the kernel send to the VXLAN ports of other nodes.
 
     VXLAN packets are trusted based on their source address. However, local users and containers
@@ -163,31 +182,39 @@ def _forged_tunnels(wanted: NodeNetwork, names: Names, port: int) -> str:
     the ACCEPTED mark counts, because a process's replies to outside clients carry Cube's other
     marks.
 
-    A container on an engine's bridge can also send packets to its own host with another node's
-    source address. Incoming VXLAN packets must therefore arrive on the interface that leads to the
-    source node. Both VXLAN interfaces listen only on IPv4, so IPv6 needs no such rules.
+    Both VXLAN interfaces listen only on IPv4, so IPv6 needs no such rules.
     """
-    matches = [f"ip daddr @gateways udp dport {INBOUND_PORT}"]
-    wrong_interface = ""
+    matches = [f"udp dport {INBOUND_PORT} ip daddr @gateways"]
     if wanted.transport is Transport.PLAIN:
         ports = ", ".join(map(str, sorted({port, *(peer.port for peer in wanted.peers)})))
         matches.append(f"ip daddr != {wanted.range} udp dport {{ {ports} }}")
-        wrong_interface = f"iifname != lo udp dport {port} fib saddr . iif oif missing drop"
     drops = "\n    ".join(f"{match} drop" for match in matches)
     return f"""
   chain tunnel_ports {{
     {drops}
   }}
-  chain from_tunnel {{ type filter hook prerouting priority {BEFORE_REASSEMBLY};
-    {wrong_interface}
-  }}
-  chain forwarded_to_tunnel {{ type filter hook forward priority filter - 10;
-    jump tunnel_ports
-  }}
   chain sent_to_tunnel {{ type filter hook output priority filter - 10;
     meta mark != {ACCEPTED:#x} jump tunnel_ports
   }}
-  chain into_tunnel {{ type filter hook postrouting priority srcnat + 10;
+"""
+
+
+def _around_nat(wanted: NodeNetwork, names: Names) -> str:
+    """Return the two hooks that see a packet with the addresses that it has on the wire.
+
+    The last rule sets the mark that `_forged_tunnels` requires of the kernel's own VXLAN packets.
+    """
+    gate = gateway(wanted.range, wanted.number)
+    return f"""
+  chain before_nat {{ type filter hook prerouting priority mangle;
+    ip daddr {gate} jump to_gateway_port
+    ct status & snat == snat ct direction reply meta l4proto {{ tcp, udp }} jump to_host_port
+    ct state established ct mark 0 accept
+    goto came_from
+  }}
+  chain after_nat {{ type filter hook postrouting priority srcnat + 1;
+    ip saddr {gate} jump from_gateway_port
+    ct state new ct status & snat == snat meta l4proto {{ tcp, udp }} jump from_host_port
     oifname {{ {names.tunnel}, {names.inbound} }} meta mark set {ACCEPTED:#x}
   }}
 """
@@ -201,12 +228,12 @@ def _reply_routing(names: Names) -> str:
     """
     is_own_mark = f"ct mark & {NODE_MASK:#x} == {names.marks:#x}"
     return f"""
-  chain came_from {{ type filter hook prerouting priority mangle;
-    iifname {names.inbound} ct state new ct mark set ether saddr map @node_by_mac
-    iifname != {names.inbound} {is_own_mark} meta mark set ct mark
+  chain came_from {{
+    ct state new iifname {names.inbound} ct mark set ether saddr map @node_by_mac
+    {is_own_mark} iifname != {names.inbound} meta mark set ct mark
   }}
   chain answers {{ type route hook output priority mangle;
-    fib saddr type local ct state established {is_own_mark} meta mark set ct mark
+    {is_own_mark} ct state established fib saddr type local meta mark set ct mark
   }}
 """
 
@@ -218,29 +245,12 @@ def _destination_nat(wanted: NodeNetwork, names: Names, processes_at: str) -> st
     """
     services = services_network(wanted.range)
     tasks = tasks_network(wanted.range)
-    local = f"ip daddr != {tasks} fib daddr type local dnat ip to meta l4proto . th dport"
-    at_one = f"ip daddr != {{ 127.0.0.0/8, {wanted.range} }} fib daddr type local"
-    lines = [
-        f"{at_one} dnat ip to ip daddr . meta l4proto . th dport map @loopback",
-        f"{local} map @host_ports",
-    ]
-    for count in (SLOTS_FEW, SLOTS_MANY):
-        slot = f"numgen random mod {count} map"
-        port = f"ip daddr {services} dnat ip to ip daddr . meta l4proto . th dport"
-        lines.append(f"{port} . {slot} @vip_ports_{count}")
-        lines.append(f"{local} . {slot} @published_{count}")
-    lines.append(f"{local} map @shifted")
-    for protocol in Protocol:
-        to_range = f"dnat ip to {protocol} dport map @{protocol}_ranges"
-        lines.append(f"ip daddr != {tasks} fib daddr type local {to_range}")
-    for count in (SLOTS_FEW, SLOTS_MANY):
-        slot = f"numgen random mod {count} map"
-        lines.append(f"ip daddr {services} dnat ip to ip daddr . {slot} @vips_{count}")
-    rules = "\n    ".join(lines)
+    is_local = f"ip daddr != {tasks} fib daddr type local"
+    port = "meta l4proto . th dport"
+    is_host_address = f"ip daddr != 127.0.0.0/8 ip daddr != {wanted.range}"
     loopback = "ip daddr 127.0.0.0/8 dnat ip to ip daddr . meta l4proto . th dport"
-    spread = [f". numgen random mod {n} map @at_loopback_{n}" for n in (SLOTS_FEW, SLOTS_MANY)]
-    kept = f"iifname {names.gateway} ip saddr . ip daddr != @direct dnat ip to ip daddr"
-    kept_spread = [f". numgen random mod {n} map @forwards_{n}" for n in (SLOTS_FEW, SLOTS_MANY)]
+    kept = f"ip daddr {tasks} iifname {names.gateway} ip saddr . ip daddr != @direct dnat ip to ip daddr"
+    ranges = [f"{protocol} dport map @{protocol}_ranges" for protocol in Protocol]
     gate = gateway(wanted.range, wanted.number)
     process = f"ip daddr {gate} meta l4proto . th dport @processes dnat ip to {processes_at}"
     processes = f"meta l4proto tcp {process}\n    iifname {names.inbound} {process}"
@@ -248,20 +258,35 @@ def _destination_nat(wanted: NodeNetwork, names: Names, processes_at: str) -> st
   chain prerouting {{ type nat hook prerouting priority dstnat - 5;
     ip daddr {gate} meta l4proto {{ tcp, udp }} th dport {NAMES_PORT} goto names
     {processes if processes_at != gate else ""}
-    {_each(kept, [*kept_spread, "map @forwards"], "")}
-    ip saddr @outside_nodes {local} map @private_ports
+    {_each(kept, [*_spread("forwards"), "map @forwards"], "")}
+    ip saddr @outside_nodes {is_local} dnat ip to {port} map @private_ports
     jump to_task
   }}
   chain output {{ type nat hook output priority -105;
-    {_each(loopback, spread, "")}
+    {_each(loopback, _spread("at_loopback"), "")}
     {loopback} map @loopback
-    {local} map @private_ports
+    {is_local} dnat ip to {port} map @private_ports
     jump to_task
   }}
   chain to_task {{
-    {rules}
+    ip daddr {services} goto to_service
+    {is_local} goto to_port
+  }}
+  chain to_service {{
+    {_each(f"dnat ip to ip daddr . {port}", _spread("vip_ports"), "")}
+    {_each("dnat ip to ip daddr", _spread("vips"), "")}
+  }}
+  chain to_port {{
+    {is_host_address} dnat ip to ip daddr . {port} map @loopback
+    {_each(f"dnat ip to {port}", ["map @host_ports", *_spread("published"), "map @shifted"], "")}
+    {_each("dnat ip to", ranges, "")}
   }}
 """
+
+
+def _spread(name: str) -> list[str]:
+    """Return the ends of the lookups that choose a random endpoint from a pair of maps."""
+    return [f". numgen random mod {n} map @{name}_{n}" for n in (SLOTS_FEW, SLOTS_MANY)]
 
 
 def _dns(wanted: NodeNetwork, names: Names) -> str:
@@ -312,8 +337,8 @@ def _to_node(wanted: NodeNetwork, names: Names, inside: str) -> str:
     mark = "ct mark set ip daddr map @node_by_net meta mark set ct mark"
     return f"""
   chain to_node {{ type filter hook prerouting priority dstnat + 5;
-    iifname != {{ {inside}, {names.inbound} }} {far} {mark}
-    iifname {names.gateway} ct original ip daddr != {wanted.range} {far} {mark}
+    {far} iifname != {{ {inside}, {names.inbound} }} {mark}
+    {far} iifname {names.gateway} ct original ip daddr != {wanted.range} {mark}
   }}
   chain relayed_to_node {{ type route hook output priority -95;
     {IS_RELAYED} {far} {mark}
@@ -376,55 +401,73 @@ def _input(wanted: NodeNetwork, names: Names, port: int, all_interfaces: str, tu
 
 
 def _forward(wanted: NodeNetwork, names: Names, ours: str) -> str:
+    """Return the rules for forwarded packets, and their counterparts for the host's own.
+
+    `established` is a shortcut, and must accept only what the rest of `forward` would: a task's
+    replies to outside clients, and packets for a local task. It leaves out all that can be cut off
+    later, such as outbound connections and those to other nodes.
+    """
+    accept = f"meta mark set {ACCEPTED:#x} accept"
+    net = node_network(wanted.range, wanted.number)
     services = services_network(wanted.range)
-    clamp = "tcp flags & syn == syn tcp option maxseg size set rt mtu"
+    clamp = "tcp option maxseg size set rt mtu"
     far = f"{names.tunnel}, {names.inbound}"
     reset = f"ct mark {DOOMED:#x} tcp flags & rst == 0 goto refuse"
     # A client that was sent to a dead node repeats its SYN. Once flush_connections() has forgotten
     # the first one, the next goes to another task, so the client must not be refused before then.
-    await_flush = "ip daddr @gone ct state new ct status dnat ct status confirmed drop"
+    await_flush = "ct state new ct status dnat ct status confirmed ip daddr @gone drop"
     return f"""
   chain forward {{ type filter hook forward priority filter - 5;
-    iifname {{ {ours} }} meta mark set {ACCEPTED:#x}
+    ct state established ct mark != {DOOMED:#x} tcp flags & syn == 0 jump established
+    iifname {names.gateway} jump egress
+    meta l4proto udp jump tunnel_ports
+    iifname {{ {ours} }} meta mark set {ACCEPTED:#x} jump to_bridges
     oifname {{ {ours} }} meta mark set {ACCEPTED:#x}
-    oifname {{ {far} }} {clamp}
-    iifname {{ {far} }} {clamp}
-    ip saddr @internal ct direction original ct original ip daddr != {wanted.range} goto refuse
-    ip saddr @internal ct state invalid,untracked ip daddr != {wanted.range} drop
+    tcp flags & syn == syn oifname {{ {far} }} {clamp}
+    tcp flags & syn == syn iifname {{ {far} }} {clamp}
+    ip saddr {net} ip saddr @internal jump from_internal
     {reset}
+    ip daddr {wanted.range} ip daddr != {net} jump to_cluster
+    ip daddr {wanted.range} oifname != {{ {ours} }} goto refuse
+    ct state new,invalid,untracked oifname {names.gateway} goto to_here
+  }}
+  chain established {{
+    ip daddr != {wanted.range} ct direction reply iifname {names.gateway} {accept}
+    ip daddr {net} ip saddr != {net} oifname {names.gateway} {accept}
+    ip daddr {net} ct original ip daddr {wanted.range} oifname {names.gateway} {accept}
+  }}
+  chain from_internal {{
+    ct direction original ct original ip daddr != {wanted.range} goto refuse
+    ct state invalid,untracked ip daddr != {wanted.range} drop
+  }}
+  chain to_cluster {{
     {await_flush}
     ip daddr @gone goto refuse
-    ip daddr @served drop
+    ip daddr {services} ip daddr @served drop
     ip daddr {services} goto refuse
-    ip daddr {wanted.range} oifname != {{ {ours} }} goto refuse
-    oifname {names.gateway} ct state new,invalid,untracked goto to_here
   }}
   chain from_host {{ type filter hook output priority filter - 5;
     meta mark {DOOMED:#x} ct mark set meta mark accept
     {reset}
-    {await_flush}
-    ip daddr @gone goto refuse
-    ip daddr @served drop
+    ip daddr {wanted.range} jump to_cluster
     ip daddr . meta l4proto . th dport @open_at_loopback drop
-    ip daddr {services} goto refuse
   }}
 """
 
 
-def _engine_bridges(all_interfaces: str, lan_bridges: Sequence[str]) -> str:
+def _engine_bridges(lan_bridges: Sequence[str]) -> str:
     """Return the chain that keeps tasks away from unpublished ports on the engine's bridges.
 
     The engine isolates its bridges only from each other, and the ACCEPTED mark bypasses its other
     rules. Replies and connections to published ports, which use DNAT, are not affected.
     """
-    lines = [f'oifname "{name}" accept' for name in lan_bridges]
+    lines = [f'oifname "{name}" return' for name in lan_bridges]
     lines += [f'oifname "{pattern}" drop' for pattern in ENGINE_BRIDGES]
     rules = "\n    ".join(lines)
     return f"""
-  chain to_bridges {{ type filter hook forward priority filter - 10;
-    iifname != {{ {all_interfaces} }} accept
-    ct state established,related accept
-    ct status & dnat == dnat accept
+  chain to_bridges {{
+    ct state established,related return
+    ct status & dnat == dnat return
     {rules}
   }}
 """
@@ -456,7 +499,7 @@ def _postrouting(wanted: NodeNetwork, names: Names, all_interfaces: str) -> str:
 
     Traffic from host processes appears to come from the gateway's address. Tasks keep their own
     addresses within the cluster and use the host's address externally. Each node on a host handles
-    only its own tasks.
+    only its own tasks. Outside clients of local tasks need no rule, and leave the chain first.
 
     A flow whose source address is shared (the gateway's or the host's) must not use a source port
     that belongs to someone else, or packets for the port's owner would count as replies and go to
@@ -475,6 +518,7 @@ def _postrouting(wanted: NodeNetwork, names: Names, all_interfaces: str) -> str:
     claimed = port_matches("claimed", "sport", wanted.port_ranges)
     return f"""
   chain postrouting {{ type nat hook postrouting priority srcnat - 5;
+    ip daddr {net} ip saddr != {tasks} ip saddr != 127.0.0.0/8 oifname {names.gateway} accept
     {IS_RELAYED} snat ip to {STAND_IN}
     oifname {names.inbound} ip saddr . ct mark @back goto as_gateway
     oifname {names.gateway} ip saddr . ip daddr @itself goto as_gateway
@@ -500,21 +544,20 @@ def _postrouting(wanted: NodeNetwork, names: Names, all_interfaces: str) -> str:
 """
 
 
-def _gateway_impostors(wanted: NodeNetwork) -> str:
+def _gateway_impostors() -> str:
     """Return the rules that prevent flows from using a reserved gateway port as their source port.
 
     The first chain runs after NAT, because the engine also masquerades its bridges to the gateway's
     address. It checks only a flow's first packet, so that reserving a port does not break a VXLAN
     flow that happens to use it. The second chain covers flows that are older than the reservation.
     """
-    gate = gateway(wanted.range, wanted.number)
     return f"""
-  chain from_gateway_port {{ type filter hook postrouting priority srcnat + 1;
-    udp sport {NAMES_PORT} ct status & snat == 0 accept
-    ip saddr {gate} ct status & confirmed == 0 meta l4proto . th sport @reserved drop
+  chain from_gateway_port {{
+    udp sport {NAMES_PORT} ct status & snat == 0 return
+    ct status & confirmed == 0 meta l4proto . th sport @reserved drop
   }}
-  chain to_gateway_port {{ type filter hook prerouting priority mangle;
-    ip daddr {gate} ct direction reply meta l4proto . th dport @reserved drop
+  chain to_gateway_port {{
+    ct direction reply meta l4proto . th dport @reserved drop
   }}
 """
 
@@ -533,28 +576,23 @@ def _port_impostors(wanted: NodeNetwork) -> str:
     from_claimed = port_matches("claimed", "sport", wanted.port_ranges)
     to_claimed = port_matches("claimed", "dport", wanted.port_ranges)
     sender = "ct original ip saddr"
-    translated = "meta l4proto { tcp, udp } ct status & snat == snat"
     return f"""
-  chain from_host_port {{ type filter hook postrouting priority srcnat + 1;
-    ct state new {translated} ip saddr != {wanted.range} jump check_source_port
-    {_each(f"meta nfproto ipv6 ct state new {translated}", from_claimed, "drop")}
+  chain from_host_port {{
+    ip saddr != {wanted.range} goto check_source_port
+    {_each("meta nfproto ipv6", from_claimed, "drop")}
   }}
   chain check_source_port {{
-    {_each(sender, owner_matches(wanted, "sport"), "accept")}
+    {_each(sender, owner_matches(wanted, "sport"), "return")}
     ct original ip saddr {net} th sport != {outbound} drop
     {_each(f"{sender} {net}", from_claimed, "drop")}
     {_each(f"{sender} != {wanted.range}", from_claimed, "drop")}
   }}
-  chain to_host_port {{ type filter hook prerouting priority mangle;
-    ct direction reply {translated} ip daddr != {wanted.range} jump check_receiver
-    {_each(f"meta nfproto ipv6 ct direction reply {translated}", to_claimed, "drop")}
-  }}
-  chain check_receiver {{
-    {_each("", to_claimed, "goto check_owner")}
-    accept
+  chain to_host_port {{
+    {_each(f"ip daddr != {wanted.range}", to_claimed, "goto check_owner")}
+    {_each("meta nfproto ipv6", to_claimed, "drop")}
   }}
   chain check_owner {{
-    {_each(sender, owner_matches(wanted, "dport"), "accept")}
+    {_each(sender, owner_matches(wanted, "dport"), "return")}
     ct original ip saddr {net} drop
     ct original ip saddr != {wanted.range} drop
   }}
