@@ -31,6 +31,9 @@ from cube.trust.stored_values import StoredValues
 DEBOUNCE_S = 0.05  # changes made within this interval are batched into one configuration update
 DAY_MS = 86_400_000
 POLL_INTERVAL_S = 1.0  # how often to check for a new proxy or a certificate to renew
+# Caddy's heap is so small that Go would collect it many times a second. Doing so half as often saves
+# a tenth of a request's CPU time, and takes 6 MiB more.
+PROXY_ENV = {"GOGC": "200"}
 
 _log = logging.getLogger(__name__)
 
@@ -182,7 +185,7 @@ class SiteLoop:
             return None
 
     def ready(self, launch: Launch) -> Launch:
-        """Return the launch spec, adding the proxy's directories and user for a proxy task.
+        """Return the launch spec, adding the directories, user and variables of a proxy task.
 
         May raise DriverFailed.
         """
@@ -198,7 +201,8 @@ class SiteLoop:
         except Unavailable as error:
             raise DriverFailed("no_directory", str(error), transient=True) from error
         user = launch.user or self._proxy.user
-        return msgspec.structs.replace(launch, own_mounts=mounts, user=user)
+        env = PROXY_ENV | launch.env
+        return msgspec.structs.replace(launch, own_mounts=mounts, user=user, env=env)
 
 
 def _is_trusted_task(state: ClusterState, task_id: TaskId) -> bool:

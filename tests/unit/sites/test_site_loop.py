@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 
+import msgspec
 import pytest
 
 from cube.model import commands as c
@@ -188,6 +189,17 @@ def test_only_proxy_tasks_mount_the_directory_with_the_current_site_config() -> 
     [mount] = world.loop.ready(launch(INGRESS_JOB, task.id)).own_mounts
     assert mount == MountSpec(MountType.BIND, "/run/cube", "/data/proxy/config", read_only=True)
     assert b"shop.org" in world.proxy.serving
+
+
+@pytest.mark.parametrize(("env", "percent"), [({}, "200"), ({"GOGC": "50"}, "50")])
+def test_proxy_collects_garbage_less_often_unless_its_job_says_otherwise(
+    env: dict[str, str], percent: str
+) -> None:
+    world = World()
+    world.cluster.submit(ingress_job("caddy:2"))
+    [task] = world.cluster.run(INGRESS_JOB, "proxy", "a")
+    wanted = msgspec.structs.replace(launch(INGRESS_JOB, task.id), env=env)
+    assert world.loop.ready(wanted).env == {"GOGC": percent}
 
 
 def test_proxy_job_submitted_by_a_non_operator_in_an_older_cluster_fails_to_start() -> None:
