@@ -23,7 +23,9 @@ from cube.sites.traffic_loop import POLL_INTERVAL_S
 # The rate depends on whether the client and the server share a core, so each is given its own.
 CLIENT_CPU = min(os.sched_getaffinity(0))
 SERVER_CPU = max(os.sched_getaffinity(0))
-WRK = f"taskset -c {CLIENT_CPU} wrk -t1 -c16"
+WRK = f"taskset -c {CLIENT_CPU} wrk -t1 -c16 -d1"
+# The machine's speed changes within a second, which is the shortest duration that wrk accepts.
+BRIEF_WRK = f"timeout --preserve-status --signal INT 0.28 {WRK}"
 
 
 def prepare(trial: Trial) -> None:
@@ -35,14 +37,14 @@ def prepare(trial: Trial) -> None:
 
 
 def control(trial: Trial) -> None:
-    script = f"nsenter -t {trial.system.find_pid('origin')} -n {WRK} -d1 http://127.0.0.1"
+    script = f"nsenter -t {trial.system.find_pid('origin')} -n {BRIEF_WRK} http://127.0.0.1"
     _sample(trial, CONTROL, partial(trial.lab.last.run, script))
 
 
 def published_port(trial: Trial, label: str = "published port", options: str = "") -> None:
     if isinstance(trial.system, Swarm):  # it cannot forward a port without IPVS
         return
-    script = f"{WRK} -d1 {options} http://{trial.lab.first.address}:{ORIGIN_PORT}"
+    script = f"{BRIEF_WRK} {options} http://{trial.lab.first.address}:{ORIGIN_PORT}"
     _sample(trial, _on_path(trial, label), partial(_run_outside, trial.lab, script))
 
 
@@ -53,7 +55,7 @@ def new_connections(trial: Trial) -> None:
 def site(trial: Trial) -> None:
     # The agent reads the access log with a delay. The warm-up gives it a steady amount of work
     # during the sample, and the pause keeps the rest out of the other system's sample.
-    load = partial(_run_outside, trial.lab, f"{WRK} -d1 https://{SITE}")
+    load = partial(_run_outside, trial.lab, f"{WRK} https://{SITE}")
     load()
     _sample(trial, _on_path(trial, "site with TLS"), load)
     if isinstance(trial.system, Cube):

@@ -210,7 +210,9 @@ class Row(NamedTuple):
 # Rows run in this order. `http` comes first, while no health checks are running.
 ROWS = {
     "http": Row(
-        [loads.control, loads.published_port, loads.new_connections, loads.site], 11, loads.prepare
+        3 * [loads.control, loads.published_port, loads.new_connections] + [loads.site],
+        14,
+        loads.prepare,
     ),
     "deploy": Row(
         [first_deploy, unchanged_deploy, one_line_change, remove_project], 3, lambda _: None
