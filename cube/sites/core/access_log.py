@@ -1,7 +1,7 @@
 """Configure the proxy's access log, and parse its lines.
 
 The proxy removes credentials before it writes a line. Any header or query parameter may be one, so
-it removes them all. The errors that it prints omit the whole request.
+it removes them all, also from the errors that it prints.
 """
 
 from __future__ import annotations
@@ -51,11 +51,9 @@ _ENCODER = {
         "user_id": _CUT,
     },
 }
-# Caddy encodes every request twice for the default log, even if it then prints nothing.
-_ERROR_ENCODER = {**_ENCODER, "fields": {"request": {"filter": "delete"}}}
 LOGGING: dict[str, object] = {
     "logs": {
-        "default": {"encoder": _ERROR_ENCODER, "exclude": [_ACCESS_LOGGER]},
+        "default": {"encoder": _ENCODER, "exclude": [_ACCESS_LOGGER]},
         "requests": {
             "encoder": _ENCODER,
             "include": [_ACCESS_LOGGER],

@@ -139,7 +139,8 @@ async def test_no_credential_reaches_the_disk_or_the_proxys_output(proxy: Proxy)
     logged = await proxy.logged("shop", len(targets) + 1)
     assert [one.path for one in logged] == [*targets.values(), "/a?"]
     assert [one.status for one in await proxy.logged("down", 1)] == [502]
-    assert b"connection refused" in proxy.caddy.output.read_bytes()
+    [error] = [line for line in proxy.caddy.output.read_text().splitlines() if "refused" in line]
+    assert '"uri":"/down?"' in error  # or nobody could tell which site has failed
     for file in filter(Path.is_file, [proxy.caddy.output, *proxy.data.rglob("*")]):
         assert SECRET.encode() not in file.read_bytes(), file
 
