@@ -14,6 +14,7 @@ import msgspec
 
 from cube.model.notifications import SendError, SendFailure, secret_name
 from cube.ports.notify import Message
+from cube.tls import client_context
 
 MODULE = "cube.notify.adapters.sending"
 TIMEOUT_S = 20.0  # includes the wait for a free slot; shorter than a client's timeout
@@ -46,7 +47,7 @@ class ProcessSender:
             return SendFailure(SendError.NO_SECRET)
         # In an agent, aiohttp's default context trusts nobody (see cube.cli.commands.agent).
         if self._tls is None:
-            self._tls = await asyncio.to_thread(ssl.create_default_context)
+            self._tls = await asyncio.to_thread(client_context, None)
         try:
             async with (
                 asyncio.timeout(self._timeout_s),

@@ -6,7 +6,7 @@ import json
 import re
 import time
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from typing import NamedTuple
 
@@ -202,7 +202,7 @@ def _prepare_idle(trial: Trial) -> None:
 class Row(NamedTuple):
     """Steps that the systems take in turn. `prepare` runs on both before either takes a step."""
 
-    steps: list[Callable[[Trial], None]]
+    steps: Sequence[Callable[[Trial], None]]
     rounds: int
     prepare: Callable[[Trial], None] = _prepare_fleet
 
