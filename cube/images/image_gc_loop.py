@@ -33,7 +33,7 @@ from cube.ports.images import ImageStore
 
 FILE = "images.json"
 # Image use that is briefer than this interval may go unnoticed. That is acceptable, because unused
-# images are kept for a day.
+# images are kept for a day, unless no task can ask for them again.
 POLL_INTERVAL_S = 60.0
 REMOVALS_PER_PASS_MAX = 20  # limits removals per pass, so the engine stays available for other work
 REFUSED_PAUSE_MS = 3_600_000  # delay before retrying an image that the engine declined to remove

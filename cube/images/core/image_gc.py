@@ -94,7 +94,7 @@ class ImageMemory:
     def assess(
         self, seen: Sequence[ImageSeen], wanted: Set[str], asked_at_ms: int, now_ms: int
     ) -> list[ImageVerdict]:
-        """Decide for each of the engine's images whether it can be removed.
+        """Decide for each of the engine's images, except build steps, whether it can be removed.
 
         Removable images come first, starting with the least recently used. `seen` is the image list
         that was requested at `asked_at_ms`. `wanted` has the canonical names and digests that this
@@ -105,8 +105,13 @@ class ImageMemory:
         for record in self.records:
             if record.id not in here and record.pulled_at_ms < asked_at_ms:
                 del self._records[record.id]
-        verdicts = [self._evaluate(one, wanted, now_ms) for one in seen]
+        verdicts = [
+            self._evaluate(one, wanted, now_ms) for one in seen if not self._is_build_step(one)
+        ]
         return sorted(verdicts, key=lambda one: (bool(one.keep), one.used_at_ms, one.id))
+
+    def _is_build_step(self, image: ImageSeen) -> bool:
+        return image.is_base and not image.names and image.id not in self._records
 
     def _evaluate(self, image: ImageSeen, wanted: Set[str], now_ms: int) -> ImageVerdict:
         record = self._records.get(image.id)
@@ -134,6 +139,8 @@ class ImageMemory:
         wanted: Set[str],
         now_ms: int,
     ) -> str:
+        if record is None and not (image.names or image.users):
+            return "left behind by a build or a manual pull; remove it with `docker image rm`"
         if record is None:
             return "not pulled by Cube on this node"
         if image.users:

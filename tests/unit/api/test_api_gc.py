@@ -124,9 +124,10 @@ async def test_node_gc_command_with_plan_flag_lists_the_items_to_remove_and_the_
             ["n1", "remove", "image", "r.test/app:1"],
             ["n1", "remove", "output", "gone-1"],
             ["n1", "keep", "image", "nginx:1"],
+            ["n1", "keep", "image", "c" * 12],
         ]
         assert "n2 is down; skipping it" in err
-        assert "30 GiB of 100 GiB free in /var/lib/docker; unused images are deleted" in err
+        assert "30 GiB of 100 GiB free in /var/lib/docker; builds that the cluster has" in err
         assert "when free space falls below 20 GiB" in err
         assert "output of 1 finished task is kept" in err
         assert "1 image and output of 1 old task would be removed. next: cube node gc n1" in err

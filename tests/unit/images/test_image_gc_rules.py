@@ -338,3 +338,12 @@ class Model(RuleBasedStateMachine):
 
 TestModel = Model.TestCase
 TestModel.settings = settings(max_examples=examples(60), stateful_step_count=40, deadline=None)
+
+
+def test_leftover_of_a_build_is_reported_without_its_steps() -> None:
+    seen = [
+        ImageSeen(id=id_, names=(), size_bytes=1, users=(), is_base=id_ == "step")
+        for id_ in ("step", "result")
+    ]
+    [verdict] = ImageMemory((), DAY_MS).assess(seen, NONE_WANTED, NOW_MS, NOW_MS)
+    assert verdict.id == "result" and "docker image rm" in verdict.keep

@@ -87,7 +87,7 @@ def _plan(
         ["remove", "output", item.task_id, "–", "–", "its task no longer exists"]
         for item in removable_outputs
     ]
-    node_rows += [_image_row(item) for item in plan.images if item.keep is not None and item.names]
+    node_rows += [_image_row(item) for item in plan.images if item.keep is not None]
     if settings.output == "wide":
         node_rows += [_output_row(item) for item in plan.outputs if item.keep is not None]
     rows += [[plan.node, *row] for row in node_rows]
@@ -120,7 +120,10 @@ def _disk(disk: GcDiskView) -> str:
     least = format_size(disk.wanted_free_bytes)
     if disk.free_bytes < disk.wanted_free_bytes:
         return f"{free}, less than {least}: unused images are being deleted automatically"
-    return f"{free}; unused images are deleted automatically when free space falls below {least}"
+    return (
+        f"{free}; builds that the cluster has dropped are deleted automatically, and other unused "
+        f"images when free space falls below {least}"
+    )
 
 
 def _image_row(image: GcImageView) -> list[str]:
