@@ -172,10 +172,8 @@ class ImageGc:
         images = await store.images()
         memory = self._memories[driver]
         repositories = self._state().repositories.values()
-        memory.stored_digests = {
-            image.digest for repository in repositories for image in repository.images
-        }
-        found = memory.assess(images, self.wanted(), asked_at_ms, self._clock.now_ms())
+        stored = {image.digest for repository in repositories for image in repository.images}
+        found = memory.assess(images, self.wanted(), stored, asked_at_ms, self._clock.now_ms())
         self._changed.set()
         return found
 

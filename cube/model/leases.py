@@ -111,7 +111,7 @@ def wait_ms(job: Job, task: Task) -> int | None:
 
 
 def projects_stopped_ms(state: ClusterState, node_id: NodeId) -> int | None:
-    """Return how long the node must be silent before a project lease has stopped a task.
+    """Return how long the node can be silent before an expired project lease stops a task.
 
     Return None if no live task on the node has a project lease.
     """

@@ -60,7 +60,7 @@ class ImageMemory:
     def __init__(self, records: Sequence[ImageRecord], unused_for_ms: int) -> None:
         self._records = {one.id: one for one in records[:RECORDS_MAX]}
         self.unused_for_ms = unused_for_ms
-        self.stored_digests: Set[str] = frozenset()  # of the images in the cluster's own store
+        self._obsolete_ids: set[str] = set()
 
     @property
     def records(self) -> tuple[ImageRecord, ...]:
@@ -73,6 +73,7 @@ class ImageMemory:
         An image that was already present but untracked remains untracked, unless it came from the
         cluster. It was then built on this host, and its tag protects it until the next build.
         """
+        self._obsolete_ids.discard(pulled.id)
         known = self._records.get(pulled.id)
         if known is not None:
             names = tuple(sorted({*known.names, pulled.name}))[:NAMES_MAX]
@@ -92,19 +93,30 @@ class ImageMemory:
             )
 
     def assess(
-        self, seen: Sequence[ImageSeen], wanted: Set[str], asked_at_ms: int, now_ms: int
+        self,
+        seen: Sequence[ImageSeen],
+        wanted: Set[str],
+        stored: Set[str],
+        asked_at_ms: int,
+        now_ms: int,
     ) -> list[ImageVerdict]:
         """Decide for each of the engine's images, except build steps, whether it can be removed.
 
         Removable images come first, starting with the least recently used. `seen` is the image list
         that was requested at `asked_at_ms`. `wanted` has the canonical names and digests that this
-        host's tasks refer to, including finished tasks in the history. Images that have disappeared
-        are no longer tracked, even if they come back.
+        host's tasks refer to, including finished tasks in the history. `stored` has the digests in
+        the cluster's own store. Images that have disappeared are no longer tracked, even if they
+        come back.
         """
         here = {one.id for one in seen}
         for record in self.records:
             if record.id not in here and record.pulled_at_ms < asked_at_ms:
                 del self._records[record.id]
+        self._obsolete_ids = {
+            record.id
+            for record in self.records
+            if record.is_from_cluster and stored.isdisjoint(map(digest_in, record.names))
+        }
         verdicts = [
             self._evaluate(one, wanted, now_ms) for one in seen if not self._is_build_step(one)
         ]
@@ -160,11 +172,8 @@ class ImageMemory:
         return now_ms - record.used_at_ms < self.unused_for_ms and not self.is_obsolete(record.id)
 
     def is_obsolete(self, image_id: str) -> bool:
-        """Return True if the image came from the cluster's store, which no longer has it."""
-        record = self._records.get(image_id)
-        if record is None or not record.is_from_cluster:
-            return False
-        return self.stored_digests.isdisjoint(map(digest_in, record.names))
+        """Return True if the last assessment found that the cluster had dropped the image."""
+        return image_id in self._obsolete_ids
 
     def may_remove(self, verdict: ImageVerdict, wanted: Set[str], now_ms: int) -> bool:
         """Check again, just before removal, that no new task has started to use the image."""

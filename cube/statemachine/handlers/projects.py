@@ -96,9 +96,9 @@ def note_verdict(draft: Draft, standby: Standby, stream: Stream) -> None:
 
 
 def is_spool(draft: Draft, emptied: VolumeData) -> bool:
-    """Return True if the emptied volume looks like a spool in an otherwise intact project.
+    """Return True if the emptied volume seems to be a queue directory in an intact project.
 
-    A spool is emptied routinely. Setting the standby's copy aside each time would leave the whole
+    A queue is emptied routinely. Setting the standby's copy aside each time would leave the whole
     project unprotected.
     """
     volume_set = set_or_alone(draft.base, emptied.node_id, emptied.name)

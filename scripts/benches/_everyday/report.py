@@ -13,7 +13,7 @@ Samples = Mapping[str, Sequence[float]]  # by label, in the order in which they 
 
 
 def ratios(label: str, *systems: Samples) -> list[float]:
-    """Divide each sample of the first system by the one that the second took next to it.
+    """Divide each sample of the first system by the corresponding sample of the second.
 
     The machine's speed drifts, so only neighbouring samples can be compared. Return no ratios
     unless there are two systems, or if the second has a sample of 0.

@@ -494,6 +494,8 @@ async def test_image_pulled_for_application_can_be_garbage_collected(
     digest = store.push("app", "1", "one")
     await rig.driver.prepare(app_launch(rig, "shop", f"{store.address}/app:1", image_digest=digest))
     [unused] = [
-        entry for entry in memory.assess(await rig.driver.images(), set(), 1, 1) if not entry.keep
+        entry
+        for entry in memory.assess(await rig.driver.images(), set(), set(), 1, 1)
+        if not entry.keep
     ]
     assert await rig.driver.remove_image(unused.id, unused.names)

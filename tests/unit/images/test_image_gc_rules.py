@@ -52,7 +52,7 @@ def evaluate(
     wanted: frozenset[str] = NONE_WANTED,
     now_ms: int = NOW_MS,
 ) -> list[ImageVerdict]:
-    return image_memory.assess(seen, wanted, now_ms, now_ms)
+    return image_memory.assess(seen, wanted, set(), now_ms, now_ms)
 
 
 @pytest.mark.parametrize(
@@ -152,7 +152,7 @@ def test_deleted_image_that_is_pulled_again_manually_is_not_removed() -> None:
 
 def test_image_gc_does_not_forget_an_image_pulled_while_images_are_being_listed() -> None:
     image_memory = memory(pulled(), at_ms=NOW_MS)
-    assert image_memory.assess([], NONE_WANTED, NOW_MS, NOW_MS + 5) == []
+    assert image_memory.assess([], NONE_WANTED, set(), NOW_MS, NOW_MS + 5) == []
     assert [record.id for record in image_memory.records] == ["i1"]
 
 
@@ -308,7 +308,7 @@ class Model(RuleBasedStateMachine):
         self.now_ms += 1
         for id_ in self._used():
             self.used_ms[id_] = self.now_ms
-        verdicts = self.memory.assess(seen, frozenset(self.wanted), self.now_ms, self.now_ms)
+        verdicts = self.memory.assess(seen, frozenset(self.wanted), set(), self.now_ms, self.now_ms)
         assert {one.id for one in verdicts} == set(self.names)
         order = [one.used_at_ms for one in verdicts if not one.keep]
         assert order == sorted(order)
@@ -345,5 +345,5 @@ def test_leftover_of_a_build_is_reported_without_its_steps() -> None:
         ImageSeen(id=id_, names=(), size_bytes=1, users=(), is_base=id_ == "step")
         for id_ in ("step", "result")
     ]
-    [verdict] = ImageMemory((), DAY_MS).assess(seen, NONE_WANTED, NOW_MS, NOW_MS)
+    [verdict] = ImageMemory((), DAY_MS).assess(seen, NONE_WANTED, set(), NOW_MS, NOW_MS)
     assert verdict.id == "result" and "docker image rm" in verdict.keep
