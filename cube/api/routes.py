@@ -336,6 +336,7 @@ _VOLUME_DATA = (
 _TRUST = (
     _route("GET", "/v1/apps", _VIEWER, _PAGE, apps.list_apps),
     _route("POST", "/v1/apps/{name}", _OPERATOR, _WRITE, apps.change_app, body=apps.AppBody),
+    _route("GET", "/v1/jobs/{job}/pipeline", _OPERATOR, _READ, apps.plan_pipeline, "previews"),
     _route("GET", "/v1/tokens", _OPERATOR, _PAGE, tokens.list_tokens),
     _route(
         "POST", "/v1/tokens", _OPERATOR, _WRITE, tokens.create_token, body=tokens.TokenBody,

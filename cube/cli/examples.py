@@ -287,6 +287,7 @@ EXAMPLES: dict[str, str] = {
     "notify test": "cube notify test phone",
     "notify rm": "cube notify rm phone",
     "app": "cube app grant shop site=shop.example.com",
+    "app pipeline": "cube app pipeline shop --previews example.com",
     "app ls": "cube app ls",
     "app grant": "cube app grant shop site=shop.example.com port=8080",
     "app revoke": "cube app revoke shop port=8080",

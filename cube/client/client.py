@@ -32,7 +32,7 @@ from cube.model.views.access import (
     TokenView,
 )
 from cube.model.views.answers import Page
-from cube.model.views.apps import AppView
+from cube.model.views.apps import AppView, PipelineView
 from cube.model.views.belongings import BelongingsView, JobPurged
 from cube.model.views.cluster import (
     CaView,
@@ -144,6 +144,9 @@ class Client(DnsClient, NotificationClient, VolumeClient):
     def change_app(self, app: str, action: str, names: tuple[str, ...]) -> AppView:
         body = {"action": action, "names": names}
         return self._write_json("POST", f"/v1/apps/{_quote_segment(app)}", AppView, body)
+
+    def plan_pipeline(self, job: str, previews: str) -> PipelineView:
+        return self._get(_job(job, "/pipeline"), PipelineView, {"previews": previews})
 
     def remove_token(self, id_: str) -> TokenRemoved:
         return self._write("DELETE", f"/v1/tokens/{_quote_segment(id_)}", TokenRemoved)

@@ -32,6 +32,7 @@ OLDEST_LEVEL = 5
 # The level that introduced each `Struct`, `Struct.field` or `Enumeration.MEMBER` after OLDEST_LEVEL.
 SINCE: dict[str, int] = {
     "Abandonment": 6,
+    "App.inherited": 6,
     "Checkout": 6,
     "ClosedPort": 6,
     "DataDirectory": 6,
@@ -114,6 +115,7 @@ CHECKOUT_LEVEL = SINCE["Checkout"]
 FREEZES_LEVEL = SINCE["Freezes"]
 EXTEND_LEVEL = 6  # from then on, a standby and its copy stay in use when their set grows
 LOCK_OUT_LEVEL = SINCE["LockOut"]
+PIPELINES_LEVEL = SINCE["App.inherited"]  # also that of the `previews` grant
 PROJECT_BACKUPS_LEVEL = SINCE["StartProjectOperation"]
 NAMES_LEVEL = 6  # from then on, an anonymous volume's name is claimed like any other
 
@@ -190,7 +192,7 @@ def usable(
     if isinstance(body, AUTOMATIC_COMMANDS):
         body = _without(body, above)
     wanted = max((above[name] for name in features_used(body, above)), default=0)
-    return _refusal(state, wanted) if wanted else body
+    return level_refusal(state, wanted) if wanted else body
 
 
 def _without(value: Any, above: Container[str]) -> Any:
@@ -209,7 +211,8 @@ def _without(value: Any, above: Container[str]) -> Any:
     return replace(value, **changed) if changed else value
 
 
-def _refusal(state: ClusterState, wanted: int) -> str:
+def level_refusal(state: ClusterState, wanted: int) -> str:
+    """Return why the cluster has not reached the feature level `wanted`."""
     older = sorted(node.name for node in state.nodes.values() if node.facts.level < wanted)
     if older:
         return (

@@ -48,8 +48,9 @@ def options_of_set(state: ClusterState, volume_set: VolumeSet) -> VolumeOptions:
     streamed = [options for options in every if options.is_postgres and standby_ms]
     automatic = streamed or automatic
     backed_up = [options for options in every if options.backup_ms] or every
+    is_disposable = all(_is_disposable(state, name) for name in volume_set.names)
     return VolumeOptions(
-        backup_ms=min(options.backup_ms for options in backed_up),
+        backup_ms=0 if is_disposable else min(options.backup_ms for options in backed_up),
         keep_daily=max(options.keep_daily for options in backed_up),
         keep_weekly=max(options.keep_weekly for options in backed_up),
         keep_monthly=max(options.keep_monthly for options in backed_up),
@@ -60,6 +61,11 @@ def options_of_set(state: ClusterState, volume_set: VolumeSet) -> VolumeOptions:
         failover_after_ms=max(options.failover_after_ms for options in automatic),
         is_postgres=bool(streamed),
     )
+
+
+def _is_disposable(state: ClusterState, volume: str) -> bool:
+    app = app_of(state.apps, NameKind.VOLUME.of(volume))
+    return bool(app) and state.apps[app].is_disposable(volume)
 
 
 def has_options(state: ClusterState, volume_set: VolumeSet) -> bool:

@@ -19,7 +19,7 @@ from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.findings import Finding
 from cube.model.notifications import ATTEMPTS_MAX, NotifyTarget, SendFailure
 from cube.model.security.apps import owners
-from cube.notify.core.damping import Damper
+from cube.notify.core.damping import Damper, without_previews
 from cube.notify.core.messages import compose
 from cube.notify.core.quorum import QuorumWatch, is_reporter, lost_quorum
 from cube.ports.clock import Clock
@@ -120,7 +120,7 @@ class NotifyLoop:
         if not has_readers or began_ms < self._search_due_ms:
             return
         now_ms = max(state.now_ms, self._clock.now_ms())
-        findings = self._find(state, now_ms)
+        findings = without_previews(self._find(state, now_ms), state.apps)
         apps = owners(state.apps)
         change = self._damper.step(known, findings, now_ms, began_ms, apps, state.level)
         took_ms = self._clock.monotonic_ms() - began_ms

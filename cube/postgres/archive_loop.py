@@ -32,7 +32,7 @@ from cube.postgres.core.archive import (
     next_piece,
 )
 from cube.postgres.workers import Workers, is_accepted
-from cube.volumes.core.moves import app_of_volume
+from cube.volumes.core.moves import backup_owner
 
 UPLOAD_S = 60.0
 STARTING_S = 5.0  # how often a server that does not answer yet is asked
@@ -135,7 +135,7 @@ class ArchiveLoop:
         return {
             data.name: (
                 (data.copy_id, data.lineage, settings.identity, archives_wal(state, found)),
-                (data.series, app_of_volume(state, data.name)),  # a new owner needs a base backup
+                (data.series, backup_owner(state, data.name)),  # a new owner needs a base backup
             )
             for data in state.storage.data.values()
             if data.lineage and data.node_id == self.node_id and settings.makes_backups

@@ -42,7 +42,7 @@ from cube.volumes.adapters.archives import unpack
 from cube.volumes.adapters.staging import EngineStaging
 from cube.volumes.adapters.tool_shell import output_of
 from cube.volumes.adapters.toolbox import VOLUMES, Tool, Toolbox, ToolMount
-from cube.volumes.core.moves import app_of_volume, copy_limit_s
+from cube.volumes.core.moves import app_of_volume, backup_owner, copy_limit_s
 from cube.volumes.core.tools import Purpose
 from cube.volumes.moves import check_space, pulling
 
@@ -270,4 +270,4 @@ class NodeDatabases:
         data = state.storage.data_of(self.node_id, name)
         chain = before.chain(data.lineage)
         base = archive.Base(chain, before.timeline, before.flushed, before.at_ms, after.at_ms)
-        return archive.owner_tag(name, data.series, app_of_volume(state, name)), base.tag
+        return archive.owner_tag(name, data.series, backup_owner(state, name)), base.tag

@@ -37,7 +37,7 @@ from cube.volumes import backup_runners
 from cube.volumes.adapters.restic import WORK_TIMEOUT_S, Restic
 from cube.volumes.adapters.tool_shell import open_shell, output_of
 from cube.volumes.adapters.toolbox import SCRATCH, VOLUMES, Tool, ToolMount
-from cube.volumes.core.moves import app_of_volume, copy_limit_s
+from cube.volumes.core.moves import backup_owner, copy_limit_s
 from cube.volumes.core.restic_listing import ListedSnapshot
 from cube.volumes.core.restic_output import BackupList
 from cube.volumes.core.tools import Purpose
@@ -309,7 +309,7 @@ async def list_backups(restic: Restic, names: str, id_: str) -> list[VolumeSnaps
 
 def _owner_tag(state: ClusterState, node_id: NodeId, name: str) -> str:
     series = state.storage.data_of(node_id, name).series
-    return archive.owner_tag(name, series, app_of_volume(state, name))
+    return archive.owner_tag(name, series, backup_owner(state, name))
 
 
 async def _read(restic: Restic, owner_tag: str) -> Archive:

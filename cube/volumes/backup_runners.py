@@ -21,7 +21,7 @@ from cube.model.volume_sets import VolumeSet, set_of, set_or_alone, tasks_of_set
 from cube.ports.volume_backups import BackupRepository, StagedCopy, Staging
 from cube.ports.volumes import OnProgress, VolumeDisk
 from cube.volumes.core.backup_schedule import series_of
-from cube.volumes.core.moves import app_of_volume
+from cube.volumes.core.moves import app_of_volume, backup_owner
 from cube.volumes.core.restic_output import (
     BATCH_TAG,
     app_tags,
@@ -128,7 +128,7 @@ async def _upload(
     on_progress: OnProgress,
 ) -> BackupRecord:
     tags = volume_tags(series_of(state, volume_set)) + size_tags(copy.sizes)
-    tags += app_tags({name: app_of_volume(state, name) for name in volume_set.named_volumes})
+    tags += app_tags({name: backup_owner(state, name) for name in volume_set.named_volumes})
     tags.append(retention_tag(retention_of(options_of_set(state, volume_set))))
     snapshot = await repository.back_up(copy.volumes, [*tags, *copy.tags], copy.at_ms, on_progress)
     return BackupRecord(

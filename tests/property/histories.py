@@ -244,7 +244,11 @@ def trust_bodies() -> st.SearchStrategy[c.Body]:
             ChangeApp,
             st.sampled_from(["shop", "bank", "cube"]),
             st.sampled_from(AppAction),
-            st.tuples(st.sampled_from(["job=web", "secret=s", "allow=process", "job=", "x"])),
+            st.tuples(
+                st.sampled_from(
+                    ["job=web", "secret=s", "allow=process", "previews=a-*.b", "job=", "x"]
+                )
+            ),
         ),
         st.builds(c.RemoveToken, ids),
         notify_bodies(),

@@ -164,6 +164,7 @@ POST /v1/volume-operations/{operation}/archive
 POST /v1/volume-operations/{operation}/cancel
 POST /v1/nodes/{node}/gc
 POST /v1/apps/{name}
+GET /v1/jobs/{job}/pipeline
 POST /v1/dns/take-over
 GET /v1/notifications
 POST /v1/notifications

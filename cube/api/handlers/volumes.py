@@ -23,6 +23,7 @@ from cube.api.render_volumes import (
     failover_view,
     last_backup_view,
 )
+from cube.api.security.app_scope import may_delete_volume
 from cube.api.security.audit import PASSED_ON
 from cube.model.cluster import ClusterState, Node
 from cube.model.data_names import data_label
@@ -243,19 +244,21 @@ async def remove_volume(call: Call) -> Reply[VolumeRemoved]:
     # and this node may be unable to catch up if its disk is full.
     if not call.request.get(PASSED_ON):
         await call.catch_up()
-    node = find_node(call.state, call.path("node"))
+    node = find_node(call.whole_state, call.path("node"))
     name = call.path("name")
     if not name or len(name) > NAME_CHARS_MAX or "/" in name:
         raise Problem("not_found", f"{shown(name)} is not a valid volume name")
     if call.request.get(PASSED_ON):
         return await _remove_copy(call, node, name)
-    engine_name = resolve_reference(call.state, node.id, name)
+    if call.identity.app and not may_delete_volume(call.whole_state, call.identity.app, name):
+        raise Problem("forbidden", "only an operator may delete a volume that is not a preview's")
+    engine_name = resolve_reference(call.whole_state, node.id, name)
     if engine_name is not None:
-        if reference_of(call.state, node.id, engine_name) == name != engine_name:
+        if reference_of(call.whole_state, node.id, engine_name) == name != engine_name:
             await _check_only_copy(call, node, name, engine_name)
         if (reply := await _remove_if_known(call, node, engine_name)) is not None:
             return reply
-    raise _no_volume(call.state, node, name)
+    raise _no_volume(call.whole_state, node, name)
 
 
 async def _check_only_copy(call: Call, node: Node, name: str, current: str) -> None:
@@ -263,9 +266,9 @@ async def _check_only_copy(call: Call, node: Node, name: str, current: str) -> N
 
     Once the current data is deleted, repeating the request would delete that volume too.
     """
-    if name.endswith(ORIGINAL_SUFFIX) or is_set_aside(call.state, node.id, name):
+    if name.endswith(ORIGINAL_SUFFIX) or is_set_aside(call.whole_state, node.id, name):
         return
-    if claims_of(call.state, node.id, current):
+    if claims_of(call.whole_state, node.id, current):
         return  # the removal is refused anyway, because the volume is claimed
     if forwarding.is_here(call, node):
         names = list(await call.api.cluster.local_tasks.volume_names())
@@ -287,7 +290,7 @@ async def _remove_if_known(call: Call, node: Node, name: str) -> Reply[VolumeRem
 
     If the volume is recorded in the cluster state but missing from Docker, it counts as removed.
     """
-    storage = call.state.storage
+    storage = call.whole_state.storage
     known = storage.copies()
     copy = next((one for one in known if (one.node_id, one.engine_name) == (node.id, name)), None)
     reply: Reply[VolumeRemoved] | None = None
@@ -308,21 +311,23 @@ async def _remove_if_known(call: Call, node: Node, name: str) -> Reply[VolumeRem
     elif copy is not None:
         command = RelocateVolume(copy.name, node.id)
     elif not storage.data_of(node.id, name).copy_id and any(
-        volume.node_id == node.id for volume in records_named(call.state, name)
+        volume.node_id == node.id for volume in records_named(call.whole_state, name)
     ):
         command = RelocateVolume(name, node.id)
     if command is not None and reply.status == HTTPStatus.OK:
         # If there is no leader, the record stays in the state, where it pins a future job with the
         # same name to this node. Repeating the removal drops the record.
         with contextlib.suppress(Unavailable, OutcomeUnknown):
-            await call.api.cluster.propose(command, actor=call.actor)
+            # Applications may not change these records, so the node does it for them.
+            actor = f"node:{call.api.cluster.node_id()}" if call.identity.app else call.actor
+            await call.api.cluster.propose(command, actor=actor)
     return reply
 
 
 async def _remove_copy(call: Call, node: Node, name: str) -> Reply[VolumeRemoved]:
     """Delete the Docker volume `name` on the node, unless a job or an operation claims it."""
-    if claims := claims_of(call.state, node.id, name):
-        name = reference_of(call.state, node.id, name)
+    if claims := claims_of(call.whole_state, node.id, name):
+        name = reference_of(call.whole_state, node.id, name)
         more = f" and {len(claims) - 1} more" if len(claims) > 1 else ""
         raise Problem(
             "refused",
@@ -347,7 +352,7 @@ async def _remove_here(call: Call, node: Node, name: str) -> Reply[VolumeRemoved
             hint="a task that was just removed may still use it; try again in a few seconds",
         ) from None
     if not is_gone:
-        raise _no_volume(call.state, node, name)
+        raise _no_volume(call.whole_state, node, name)
     return call.json(VolumeRemoved(node=node.name, name=name))
 
 

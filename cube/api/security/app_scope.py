@@ -29,10 +29,11 @@ V = TypeVar("V")
 Outer = TypeVar("Outer")
 
 # Operators' routes that a deployer may use within its application.
-_INTO_TASKS = (
+_FOR_DEPLOYERS = (
     "GET /v1/tasks/{task}/exec",
     "GET /v1/tasks/{task}/ports/{port}",
     "POST /v1/jobs/{job}/tasks",
+    "DELETE /v1/nodes/{node}/volumes/{name}",  # only those of previews
 )
 # All other routes are rejected. Other nodes do not filter forwarded reads. Therefore, add a route
 # here only if it looks up its objects in `Call.state` before forwarding the request or calling a
@@ -64,7 +65,7 @@ _OPEN_TO_APPS = """
     PATCH /v2/{name}/blobs/uploads/{upload}, PUT /v2/{name}/blobs/uploads/{upload},
     DELETE /v2/{name}/blobs/uploads/{upload}, GET /v1/tasks/{task}/ports/{port},
     POST /v1/volumes/{volume}/backup, GET /v1/volumes/{volume}/history,
-    GET /v1/volume-operations/{operation}, GET /v1/dns
+    GET /v1/volume-operations/{operation}, GET /v1/dns, DELETE /v1/nodes/{node}/volumes/{name}
 """
 APP_ROUTES = frozenset(route.strip() for route in _OPEN_TO_APPS.split(","))
 
@@ -74,7 +75,7 @@ def role_for_apps(method: str, path: str, role: Role) -> Role | None:
     route = f"{method} {path}"
     if route not in APP_ROUTES:
         return None
-    return Role.DEPLOYER if route in _INTO_TASKS else role
+    return Role.DEPLOYER if route in _FOR_DEPLOYERS else role
 
 
 def view_for(state: ClusterState, app: str) -> ClusterState:
@@ -89,11 +90,13 @@ def view_for(state: ClusterState, app: str) -> ClusterState:
     granted = {
         site_name(text).host for kind, text in map(split_name, usable) if kind is NameKind.SITE
     }
+    jobs = _where(state.jobs, lambda _, job: NameKind.JOB.of(job.name) in owned)
+    hosts = {site.host for job in jobs.values() for site in sites_of(job.spec)}
+    granted |= {host for host in hosts if record.may_use(NameKind.SITE.of(host))}
     # The state of a site's certificate depends on these secrets, which no job can use.
     for host in granted:
         supplied = users_secret(state, host)
         usable.add(NameKind.SECRET.of(supplied.name if supplied else CERT + host))
-    jobs = _where(state.jobs, lambda _, job: NameKind.JOB.of(job.name) in owned)
     tasks = immutables.Map(
         (id_, state.tasks[id_]) for job_id in jobs for id_ in state.ids_of_job(job_id)
     )
@@ -105,7 +108,6 @@ def view_for(state: ClusterState, app: str) -> ClusterState:
     keys = {
         data_key(one.node_id, one.name) for of_job in volumes.values() for one in of_job.values()
     }
-    hosts = {site.host for job in jobs.values() for site in sites_of(job.spec)}
     return ClusterState(
         cluster_id=state.cluster_id,
         cluster_name=state.cluster_name,
@@ -195,3 +197,9 @@ def shows_event(state: ClusterState, app: str, event: e.Event, index: int) -> bo
             return False
     record = state.apps.get(app, App())
     return name in record.owned and index >= record.since.get(name, 0)
+
+
+def may_delete_volume(state: ClusterState, app: str, reference: str) -> bool:
+    """Return True if the application's token may delete this volume, or set-aside copy of one."""
+    copies = [copy.name for copy in state.storage.set_aside if copy.reference == reference]
+    return all(map(state.apps.get(app, App()).is_disposable, copies or [reference]))

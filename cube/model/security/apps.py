@@ -27,6 +27,7 @@ APP_ALLOW_WORDS = ("bridge", "labels", "priority", "process", "realtime")
 _APP = re.compile(r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?")
 _PORT = re.compile(r"[1-9][0-9]{0,4}(-[1-9][0-9]{0,4})?(/udp)?")
 _SITE = re.compile(r"[^A-Z:/]+(/.*[^/])?")  # matches a site name in normalized form
+_PREVIEWS = re.compile(r"[a-z0-9][a-z0-9-]*-\*(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)+")
 
 
 class NameKind(enum.StrEnum):
@@ -42,6 +43,7 @@ class NameKind(enum.StrEnum):
     PORT = "port"
     REGISTRY = "registry"
     ALLOW = "allow"
+    PREVIEWS = "previews"
 
     def of(self, value: str) -> str:
         """Return the `KIND=VALUE` name for this kind and the given value."""
@@ -90,20 +92,50 @@ class App(msgspec.Struct, frozen=True):
     node may still have older data under such a name, and the cluster state has no record of that
     data. `since` holds the log index at which each name was claimed on first use, because earlier
     events with that name concern another owner's object.
+
+    `inherited` lists the owned volumes that were in use before they were assigned. Their backups
+    continue as those of a volume outside any application, so that the earlier ones stay restorable.
     """
 
     owned: tuple[str, ...] = ()
     granted: tuple[str, ...] = ()
     claimed: tuple[str, ...] = ()
     since: dict[str, int] = {}
+    inherited: tuple[str, ...] = ()
+
+    @property
+    def previews(self) -> list[str]:
+        """Return the patterns that the sites of previews must match, such as `pr-*.example.com`.
+
+        If there are any, the application's jobs are disposable: they get no scheduled backups and
+        cause no notifications, and its token may delete the volumes that it has created.
+        """
+        prefix = NameKind.PREVIEWS.of("")
+        return [name.removeprefix(prefix) for name in self.granted if name.startswith(prefix)]
+
+    def is_disposable(self, volume: str) -> bool:
+        """Return True if the volume was created for one of the application's previews."""
+        return bool(self.previews) and NameKind.VOLUME.of(volume) in self.claimed
 
     def may_use(self, name: str) -> bool:
         """Return True if the application's jobs may use the resource name.
 
         A grant for a host name also covers all paths on that host.
         """
-        host = name.partition("/")[0] if name.startswith(NameKind.SITE.of("")) else name
-        return name in self.owned or name in self.granted or host in self.granted
+        if name in self.owned or name in self.granted:
+            return True
+        kind, _, value = name.partition("=")
+        host = value.partition("/")[0]
+        return kind == NameKind.SITE and (
+            NameKind.SITE.of(host) in self.granted
+            or any(_matches(pattern, host) for pattern in self.previews)
+        )
+
+
+def _matches(pattern: str, host: str) -> bool:
+    prefix, _, domain = pattern.partition("*.")
+    label, _, parent = host.partition(".")
+    return label.startswith(prefix) and parent == domain
 
 
 def owner_of(apps: dict[str, App], name: str) -> str:
@@ -156,6 +188,8 @@ def name_error(name: str, action: AppAction) -> str:
         return "write port=8080 or port=8080/udp, with a number up to 65535"
     if kind == NameKind.SITE and not _SITE.fullmatch(value):
         return "write site=shop.example.com or site=example.com/shop, with the host in lower case"
+    if kind == NameKind.PREVIEWS and not _PREVIEWS.fullmatch(value):
+        return "write previews=shop-pr-*.example.com, in lower case"
     if kind == NameKind.JOB and value.startswith("cube-"):
         return "jobs named cube-… belong to the cluster"
     return ""

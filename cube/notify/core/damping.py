@@ -29,7 +29,7 @@ from cube.model.findings import (
 )
 from cube.model.levels import LEVEL, SINCE
 from cube.model.notifications import CHANGES_MAX, OPEN_MAX, Notice, Notifications
-from cube.model.security.apps import NameKind
+from cube.model.security.apps import App, NameKind
 
 # how long a problem must last before it is announced; codes that are missing are never announced
 DELAYS_MS = {
@@ -256,6 +256,14 @@ def _admitted(
             held[app] += 1
         chosen.add(problem)
     return [finding for finding in due if finding.problem in chosen]
+
+
+def without_previews(findings: Iterable[Finding], apps: dict[str, App]) -> list[Finding]:
+    """Leave out the problems of previews, because a broken pull request must wake nobody."""
+    previews = {
+        name: app for app, record in apps.items() if record.previews for name in record.owned
+    }
+    return [finding for finding in findings if not _app_of(finding, previews)]
 
 
 def _app_of(finding: Finding, owners: Mapping[str, str]) -> str | None:

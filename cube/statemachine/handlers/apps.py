@@ -13,7 +13,7 @@ values take effect without a command from the application, so their handlers cal
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 
 import msgspec
 
@@ -22,7 +22,7 @@ from cube.model.cluster import ClusterState
 from cube.model.deployment import DeploymentAction
 from cube.model.images.references import digest_in
 from cube.model.job import JobSpec
-from cube.model.levels import NAMES_LEVEL
+from cube.model.levels import NAMES_LEVEL, PIPELINES_LEVEL, level_refusal
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.security.app_names import image_aliases, names_in
 from cube.model.security.apps import (
@@ -224,8 +224,29 @@ def check_spec(draft: Draft, job: JobSpec, *, is_assigned: bool = False) -> Reje
     wanted = [name for name in names if not draft.apps[app].may_use(name)]
     free = free_names(draft.base, app, wanted, job.name)
     if missing := [name for name in wanted if name not in free]:
-        return _forbidden(not_granted(app, missing))
+        return _forbidden(_not_for_previews(draft.apps[app], missing) or not_granted(app, missing))
     return _own(draft, app, free, is_assigned=is_assigned)
+
+
+def _not_for_previews(app: App, names: list[str]) -> str:
+    """Return the error for a preview that uses production's names, or "" in any other case.
+
+    It suggests no grant, because that would open production to every pull request.
+    """
+    if not app.previews:
+        return ""
+    own_name = "begin its name with ${COMPOSE_PROJECT_NAME}"
+    remedies = {
+        NameKind.SITE: "set ingress from a variable, to a name that matches "
+        + listed(app.previews, NAMED_MAX),
+        NameKind.PORT: "use expose instead of ports",
+        NameKind.VOLUME: own_name,
+        NameKind.NETWORK: own_name,
+    }
+    for name in names:
+        if remedy := remedies.get(split_name(name)[0]):
+            return f"a preview may not use {name}; {remedy}"
+    return ""
 
 
 def _images_by_other_names(draft: Draft, app: App, job: JobSpec) -> list[str]:
@@ -297,16 +318,22 @@ def free_names(
     candidates = [name for name in names if _is_reserved_for(prefix, is_own, name)]
     if not candidates:
         return []
-    taken = {NameKind.IMAGE.of(name) for name in state.repositories}
-    taken.update(NameKind(item.kind.value).of(item.name) for item in state.stored.values())
+    taken = _names_in_use(state, ignored_jobs=own)
     for other, record in state.apps.items():
         taken.update(record.owned, record.granted if other != app else ())
+    return [name for name in candidates if name not in taken]
+
+
+def _names_in_use(state: ClusterState, ignored_jobs: Container[str]) -> set[str]:
+    """Return the names of stored objects, and those that any but the ignored jobs refer to."""
+    taken = {NameKind.IMAGE.of(name) for name in state.repositories}
+    taken.update(NameKind(item.kind.value).of(item.name) for item in state.stored.values())
     for item in state.jobs.values():
-        if NameKind.JOB.of(item.name) not in own:
+        if NameKind.JOB.of(item.name) not in ignored_jobs:
             taken.update(name for entry in item.versions for name in names_in(entry.spec))
     for volumes in state.volumes.values():
         for volume in volumes.values():
-            if NameKind.JOB.of(volume.job) not in own:
+            if NameKind.JOB.of(volume.job) not in ignored_jobs:
                 taken.update((NameKind.VOLUME.of(volume.name), NameKind.JOB.of(volume.job)))
     # An operator has imported or restored this data, and decides who gets it.
     waiting = [data.name for data in unassigned_copies(state)]
@@ -317,7 +344,7 @@ def free_names(
         if not records_named(state, name)
     )
     taken.update(map(NameKind.VOLUME.of, waiting))
-    return [name for name in candidates if name not in taken]
+    return taken
 
 
 def _is_reserved_for(app: str, is_own: dict[str, bool], name: str) -> bool:
@@ -361,8 +388,34 @@ def _own(draft: Draft, app: str, names: list[str], *, is_assigned: bool = False)
     claimed = {*record.claimed, *(() if is_assigned else volumes)}
     owned = {*record.owned, *names}
     since = record.since | ({} if is_assigned else dict.fromkeys(sorted(names), draft.index))
-    return _put(
-        draft, app, App(tuple(sorted(owned)), record.granted, tuple(sorted(claimed)), since)
+    record = msgspec.structs.replace(
+        record, owned=tuple(sorted(owned)), claimed=tuple(sorted(claimed)), since=since
+    )
+    return _put(draft, app, record)
+
+
+def release_purged_previews(draft: Draft, job: str) -> None:
+    """Release the names that earlier previews have left, if `job` is a preview too.
+
+    Every pull request claims new names, so the application would otherwise reach its limit.
+    """
+    app = owner_of(draft.apps, NameKind.JOB.of(job))
+    if not app or not draft.apps[app].previews:
+        return
+    record = draft.apps[app]
+    state = draft.base
+    used = {NameKind.JOB.of(job), *_names_in_use(state, ignored_jobs=())}
+    used.update(NameKind.VOLUME.of(copy.name) for copy in state.storage.set_aside)
+    _ = _put(draft, app, _released(record, record.since.keys() - used))
+
+
+def _released(record: App, names: Container[str]) -> App:
+    return App(
+        owned=tuple(name for name in record.owned if name not in names),
+        granted=record.granted,
+        claimed=tuple(name for name in record.claimed if name not in names),
+        since={name: index for name, index in record.since.items() if name not in names},
+        inherited=tuple(name for name in record.inherited if name not in names),
     )
 
 
@@ -402,6 +455,8 @@ def change(draft: Draft, body: ChangeApp) -> Outcome:
     for name in body.names:
         if error := name_error(name, body.action):
             return Rejected(RejectReason.INVALID, f"{name[:80]!r}: {error}")
+        if split_name(name)[0] is NameKind.PREVIEWS and draft.level < PIPELINES_LEVEL:
+            return Rejected(RejectReason.INVALID, level_refusal(draft.base, PIPELINES_LEVEL))
         owner = owner_of(draft.apps, name)
         if body.action is AppAction.ASSIGN and owner not in ("", body.app):
             return Rejected(
@@ -418,9 +473,11 @@ def change(draft: Draft, body: ChangeApp) -> Outcome:
             RejectReason.NOT_FOUND, f"{absent[0]} is not {relation} application {body.app}"
         )
     names = tuple(sorted(present | given if is_adding else present - given))
-    claimed = tuple(name for name in before.claimed if field != "owned" or name not in given)
-    since = {name: at for name, at in before.since.items() if field != "owned" or name not in given}
-    after = msgspec.structs.replace(before, claimed=claimed, since=since, **{field: names})
+    after = _released(before, given) if field == "owned" else before
+    after = msgspec.structs.replace(after, **{field: names})
+    if body.action is AppAction.ASSIGN and draft.level >= PIPELINES_LEVEL:
+        inherited = {*before.inherited, *_inherited(draft.base, given - present)}
+        after = msgspec.structs.replace(after, inherited=tuple(sorted(inherited)))
     if after == before:
         return Done(changed=False)
     rejection = _put(draft, body.app, after)
@@ -431,6 +488,16 @@ def change(draft: Draft, body: ChangeApp) -> Outcome:
                 rejection = check_spec(draft, job.spec, is_assigned=True)
     announce(draft, "app", body.app)
     return rejection or Done()
+
+
+def _inherited(state: ClusterState, assigned: set[str]) -> set[str]:
+    """Return the newly assigned volumes that have a backup, or are assigned with their job."""
+    names = {data.name for data in state.storage.data.values() if data.backup}
+    for volumes in state.volumes.values():
+        names.update(
+            volume.name for volume in volumes.values() if NameKind.JOB.of(volume.job) in assigned
+        )
+    return assigned.intersection(map(NameKind.VOLUME.of, names))
 
 
 def _forbidden(message: str) -> Rejected:

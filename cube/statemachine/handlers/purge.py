@@ -11,7 +11,7 @@ from cube.model.belongings import Kind, stored_belongings
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.storage.stored_values import StoredKind
 from cube.statemachine.draft import Draft
-from cube.statemachine.handlers import jobs, repositories, stored
+from cube.statemachine.handlers import apps, jobs, repositories, stored
 
 
 def purge(draft: Draft, body: c.PurgeJob) -> Outcome:
@@ -35,4 +35,5 @@ def purge(draft: Draft, body: c.PurgeJob) -> Outcome:
             outcomes.append(stored.remove(draft, c.RemoveStored(kind, item.name)))
     if images and (outcome := repositories.remove_unused(draft, images)).changed:
         outcomes.append(outcome)
+    apps.release_purged_previews(draft, body.job)
     return Done(changed=any(isinstance(outcome, Done) for outcome in outcomes))

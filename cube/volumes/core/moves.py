@@ -61,3 +61,9 @@ def stop_max_ms(state: ClusterState, request: StartVolumeOperation) -> int:
 def app_of_volume(state: ClusterState, name: str) -> str:
     """Return the application that owns the volume, for its Docker label, or "" if none does."""
     return owner_of(state.apps, NameKind.VOLUME.of(name))
+
+
+def backup_owner(state: ClusterState, name: str) -> str:
+    """Return the application that the volume's backups are tagged with; see App.inherited."""
+    app = app_of_volume(state, name)
+    return "" if app and NameKind.VOLUME.of(name) in state.apps[app].inherited else app

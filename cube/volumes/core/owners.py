@@ -15,7 +15,7 @@ from cube.model.storage.anonymous import ANONYMOUS_NAME
 from cube.model.storage.operations import COPY_SEPARATOR, FailureCode, VolumeFailure
 from cube.model.storage.volumes import Volume
 from cube.ports.volumes import VolumeSnapshot
-from cube.volumes.core.moves import app_of_volume
+from cube.volumes.core.moves import app_of_volume, backup_owner
 
 
 def access_failure(
@@ -79,5 +79,12 @@ def changed_owners(
     return [
         name
         for name in names
-        if name in snapshot.series and snapshot.apps.get(name, "") != app_of_volume(state, name)
+        if name in snapshot.series and snapshot.apps.get(name, "") != backup_owner(state, name)
     ]
+
+
+def is_backup_of_app(state: ClusterState, snapshot: VolumeSnapshot, name: str, app: str) -> bool:
+    """Return True if the backup holds the application's data under the volume name `name`."""
+    if tagged := snapshot.apps.get(name):
+        return tagged == app
+    return app_of_volume(state, name) == app and not backup_owner(state, name)

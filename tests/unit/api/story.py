@@ -147,6 +147,7 @@ STORY: list[Any] = [
     ("POST", "/v1/tasks/shop.web.0/restart"), ("DELETE", "/v1/tasks/shop.web.1"),
     ("POST", "/v1/jobs/shop/tasks", {"group": "web", "command": ["./manage.py", "migrate"]}),
     ("POST", "/v1/jobs/shop/stop"), ("POST", "/v1/jobs/shop/start"), ("GET", "/v1/jobs/shop/belongings"),
+    ("GET", "/v1/jobs/shop/pipeline?previews=example.com"),
     ("DELETE", "/v1/jobs/shop"), ("POST", "/v1/jobs/shop/purge", {"version": 0, "keys": ["secret=db"]}),
     ("DELETE", "/v1/secrets/db-user"), ("DELETE", "/v1/configs/motd"),
     ("POST", "/v1/jobs", BACKUP), ("POST", "/v1/jobs/backup/run"), ("GET", "/v1/jobs/backup/runs"),

@@ -92,7 +92,8 @@ DOES_NOT_ASK = {
     "its only purpose is to stop, move or signal tasks, and their job and volumes stay": """
         rebalance, stop, task restart, task signal, task stop, volume cancel, volume move""",
     "another command undoes it": """
-        app assign, app grant, app release, app revoke,
+        app assign, app grant, app pipeline,
+        app release, app revoke,
         cluster join-token rm, cluster settings, context use, deployment pause, deployment resume,
         node cordon, node label, node uncordon, node undrain, raft transfer, start""",
     "it removes only caches and keys that Cube replaces by itself": "cluster rotate-keys, node gc",

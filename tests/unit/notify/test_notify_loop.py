@@ -13,6 +13,7 @@ from cube.model.findings import Finding, JobFailed
 from cube.model.lifecycle import NodeStatus
 from cube.model.notifications import ATTEMPTS_MAX, NOTICES_MAX, SendError, SendFailure
 from cube.model.outcome import Done
+from cube.model.security.apps import AppAction, ChangeApp
 from cube.notify.notify_loop import NotifyLoop
 from cube.scheduler.why.explain import explain
 from cube.statemachine import snapshot
@@ -166,3 +167,14 @@ def test_state_keeps_a_bounded_number_of_notices_and_counts_the_lost_ones() -> N
         rig.world.do(c.RecordFindings((JobFailed(f"job{number}").record(),)))
     known = rig.world.state.notifications
     assert (len(known.notices), known.targets["ops"].dropped) == (NOTICES_MAX, 3)
+
+
+async def test_broken_preview_causes_no_message() -> None:
+    rig = Rig("ops")
+    rig.world.do(ChangeApp("pr", AppAction.GRANT, ("previews=pr-*.example.com", "allow=process")))
+    rig.world.do(ChangeApp("pr", AppAction.ASSIGN, ("job=pr-1",)))
+    for name in ("shop", "pr-1"):
+        rig.world.submit(job_spec(name, web={"resources": {"memory": "999GiB"}}))
+    rig.world.settle()
+    await rig.wait(1_000)
+    assert "shop" in str(rig.sender.sent) and "pr-1" not in str(rig.sender.sent)

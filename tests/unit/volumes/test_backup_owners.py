@@ -109,3 +109,15 @@ async def test_retention_expires_only_the_backups_of_the_present_owner(old: str,
         await back_up(world, THIRD, 2003),
     ]
     assert expired_backups(world.state, backups) == [SECOND]
+
+
+@pytest.mark.parametrize("is_state_older", [False, True])
+async def test_backups_stay_restorable_across_a_handover(is_state_older: bool) -> None:
+    before = cluster("")
+    after = cluster("")
+    after.do(ChangeApp("db", AppAction.GRANT, ("allow=process",)))
+    after.do(ChangeApp("db", AppAction.ASSIGN, ("job=db", "volume=data", "volume=wal")))
+    backup = await back_up(after if is_state_older else before, FIRST, 2001)
+    world = before if is_state_older else after
+    await run(world, "restore data --yes", backup)
+    assert [found.request.snapshot for found in world.state.storage.operations] == [FIRST]

@@ -14,6 +14,7 @@ from cube.api.bodies import read_json, within
 from cube.api.call import Call, Reply
 from cube.api.errors import Problem, invalid
 from cube.api.lookup import find_job, shown
+from cube.api.security.app_scope import may_delete_volume
 from cube.model import commands
 from cube.model.belongings import Belonging, Kept, Kind, belongings
 from cube.model.cluster import ClusterState
@@ -116,7 +117,11 @@ def _why_kept(call: Call, state: ClusterState, item: Belonging, node: str) -> st
         case Kept.UNMANAGED:
             return "Cube never deletes a host's directories or a file server's data"
         case None:
-            is_allowed = item.kind is not Kind.VOLUME or is_operator(state.trust, call.actor)
+            is_allowed = (
+                item.kind is not Kind.VOLUME
+                or is_operator(state.trust, call.actor)
+                or may_delete_volume(state, call.identity.app, item.name)
+            )
             return "" if is_allowed else "only an operator may delete volumes"
 
 

@@ -57,6 +57,7 @@ from cube.model.views.volumes import (
 from cube.model.volume_claims import node_name, records_named
 from cube.model.volume_options import archives_wal
 from cube.ports.volumes import CopyProgress
+from cube.volumes.core.owners import is_backup_of_app
 
 ID_CHARS = 10
 PROGRESS_TIMEOUT_S = 1.0  # after this time, an operation is shown without its progress
@@ -278,7 +279,7 @@ async def show_history(call: Call) -> Reply[VolumeHistory]:
     except VolumeFailed as error:
         failure = describe_failure(error.failure, OperationKind.RESTORE, name, node)
     if app := call.identity.app:  # the name may have had another owner
-        snapshots = [one for one in snapshots if one.apps.get(name) == app]
+        snapshots = [found for found in snapshots if is_backup_of_app(state, found, name, app)]
     # Other nodes may have a separate volume with the same name. Exclude their history.
     others = {record.node_id for record in records_named(state, name)} - {data.node_id}
     series = {state.storage.data_of(node_id, name).series for node_id in others}

@@ -37,6 +37,7 @@ from cube.model.volume_options import archives_wal
 from cube.model.volume_sets import VolumeSet, set_or_alone
 from cube.scheduler.move_targets import best_target, move_obstacles, needed_by
 from cube.statemachine.handlers.project_operations import refusal
+from cube.volumes.core.owners import is_backup_of_app
 from cube.volumes.core.restore_points import (
     Pick,
     Point,
@@ -63,7 +64,11 @@ async def _read_sources(call: Call, state: ClusterState, project: str) -> list[S
     names = {name for found in project_sets(state, project) for name in found.named_volumes}
     snapshots = await read_snapshots(call, ",".join(sorted(names)))
     if app := call.identity.app:  # the names may have had another owner
-        snapshots = [snapshot for snapshot in snapshots if app in snapshot.apps.values()]
+        snapshots = [
+            snapshot
+            for snapshot in snapshots
+            if any(is_backup_of_app(state, snapshot, name, app) for name in snapshot.series)
+        ]
     return list(sources_of(state, project, snapshots))
 
 

@@ -33,6 +33,7 @@ def test_every_viewer_and_deployer_route_explicitly_allows_or_denies_app_tokens(
     routes = {f"{r.method} {r.path}" for r in ROUTES if r.role in (Role.VIEWER, Role.DEPLOYER)}
     assert routes - APP_ROUTES == {one.strip() for one in CLOSED_TO_APPS.split(",")}
     assert APP_ROUTES - routes == {
+        "DELETE /v1/nodes/{node}/volumes/{name}",
         "GET /v1/tasks/{task}/exec",
         "GET /v1/tasks/{task}/ports/{port}",
         "POST /v1/jobs/{job}/tasks",

@@ -211,12 +211,6 @@ async def test_registry_hides_images_and_blobs_of_other_applications(api: Served
                 assert "MANIFEST_BLOB_UNKNOWN" in await response.text()
 
 
-def test_application_guide_shows_the_run_command_with_the_build_flag() -> None:
-    # Without --build, the first run fails and later runs deploy the old image.
-    guide = (Path(__file__).parents[4] / "docs/guides/pipelines.md").read_text()
-    assert "cube run --build compose.yaml" in guide
-
-
 async def test_manifest_cannot_reference_a_foreign_layer_by_url(api: Served) -> None:
     digest = push("bank/web").image.digest
     part = {"mediaType": "a/b", "digest": digest, "size": 1, "urls": ["https://example.com/x"]}

@@ -1,0 +1,158 @@
+"""Tests for handing a running job over to an application, and for the rules of previews."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncIterator
+
+import msgspec
+import pytest
+
+from cube.api.security.app_scope import may_delete_volume
+from cube.api.security.auth import Access
+from cube.model import commands as c
+from cube.model.handover import plan_handover
+from cube.model.job import MountSpec, MountType
+from cube.model.outcome import Rejected
+from cube.model.security.apps import App, AppAction, ChangeApp, name_error
+from cube.model.security.trust import TokenRole, secret_hash
+from cube.model.volume_options import options_of_set
+from cube.model.volume_sets import set_or_alone
+from tests.fakes.served import Served, served
+from tests.property.histories import TRUST
+from tests.support.builders import Machine, World
+from tests.unit.cli.cluster.test_cli_apps import as_operator
+from tests.unit.statemachine.test_apps import SHOP, config, push, submit
+
+GRANT = "previews=shop-pr-*.example.com"
+
+
+def volume(name: str, target: str = "/data") -> MountSpec:
+    return MountSpec(MountType.VOLUME, target, name)
+
+
+@pytest.mark.parametrize(
+    ("name", "is_allowed"),
+    [
+        ("site=shop-pr-12.example.com", True),
+        ("site=shop-pr-12-api.example.com/v1", True),
+        ("site=shop.example.com", False),
+        ("site=shop.example.com/shop-pr-1.example.com", False),
+        ("site=shop-prod.example.com", False),
+        ("site=*.example.com", False),
+        ("site=shop-pr-1.bank.example.com", False),
+        ("site=shop-pr-1.example.com.evil.org", False),
+        ("secret=shop-pr-1.example.com", False),
+    ],
+)
+def test_previews_grant_covers_only_matching_sites(name: str, is_allowed: bool) -> None:
+    assert App(granted=(GRANT,)).may_use(name) == is_allowed
+
+
+@pytest.mark.parametrize("value", ["*.example.com", "example.com", "a-*", "a-*.*.com", "a-*.b/c"])
+def test_previews_grant_needs_a_prefix_and_a_domain(value: str) -> None:
+    assert name_error(f"previews={value}", AppAction.GRANT)
+
+
+def test_previews_grant_is_refused_while_a_node_may_not_know_it() -> None:
+    machine = Machine()
+    machine.state = msgspec.structs.replace(machine.state, level=5)
+    assert isinstance(machine.do(ChangeApp("shop-pr", AppAction.GRANT, (GRANT,))), Rejected)
+
+
+@pytest.mark.parametrize(
+    ("is_preview", "is_assigned", "is_disposable"),
+    [(True, False, True), (True, True, False), (False, False, False)],
+)
+def test_only_a_volume_that_a_preview_created_is_disposable(
+    is_preview: bool, is_assigned: bool, is_disposable: bool
+) -> None:
+    world = World()
+    name = "shop-pr-1_db"
+    world.do(ChangeApp("shop-pr", AppAction.ASSIGN, ("job=shop-pr-1",)))
+    if is_preview:
+        world.do(ChangeApp("shop-pr", AppAction.GRANT, (GRANT,)))
+    if is_assigned:
+        world.do(ChangeApp("shop-pr", AppAction.ASSIGN, (f"volume={name}",)))
+    world.running(submit("shop-pr-1", mounts=(volume(name),)).spec, "n1")
+    state = world.state
+    options = options_of_set(state, set_or_alone(state, state.node_names["n1"], name))
+    assert (options.backup_ms == 0) == is_disposable
+    assert may_delete_volume(state, "shop-pr", name) == is_disposable
+
+
+def test_purged_previews_give_up_their_names_and_open_ones_keep_them() -> None:
+    machine = Machine()
+    machine.do(c.CreateToken("0000000a", secret_hash(b"s"), TokenRole.DEPLOYER, app="shop-pr"))
+    machine.do(ChangeApp("shop-pr", AppAction.GRANT, (GRANT,)))
+    machine.do(submit("shop-pr-open"), actor=SHOP)
+    for name in ("shop-pr-1", "shop-pr-2"):
+        machine.do(submit(name), actor=SHOP)
+        machine.do(c.PurgeJob(name, 1, ()), actor=SHOP)
+    owned = machine.state.apps["shop-pr"].owned
+    assert {name.partition("=")[2] for name in owned} == {"shop-pr-open", "shop-pr-2"}
+
+
+@pytest.fixture
+async def api() -> AsyncIterator[Served]:
+    async with served(access=Access(tokens=True)) as api:
+        api.world.do(TRUST)
+        for body in (push("shop-web"), push("base"), config("shop.conf"), config("common")):
+            api.world.do(body)
+        api.world.do(submit("bank", image="base:1", mounts=(volume("archive"),)))
+        yield api
+
+
+async def test_pipeline_owns_the_projects_names_and_only_uses_shared_ones(api: Served) -> None:
+    configs = (MountSpec(MountType.CONFIG, f"/{name}", name) for name in ("shop.conf", "common"))
+    mounts = (volume("shop_db"), volume("archive", "/archive"), *configs)
+    api.world.do(submit("shop", image="shop-web:1"))
+    api.world.do(submit("shop", image="base:1", mounts=mounts, networks=("shop", "metrics")))
+    for is_repeated in (False, True):
+        done = await as_operator(api, "app pipeline shop --previews example.com -o json")
+        assert done.code == 0, done.err
+        apps = api.world.state.apps
+        assert " ".join(apps["shop"].owned) == (
+            "config=shop.conf image=shop-web job=shop network=shop volume=shop_db"
+        )
+        assert " ".join(apps["shop"].granted) == (
+            "config=common image=base network=metrics volume=archive"
+        )
+        assert apps["shop-pr"] == App(granted=(GRANT,))
+        assert {"CUBE_TOKEN", "CUBE_PREVIEW_TOKEN"} < json.loads(done.out).keys()
+        assert ("cube token rm" in done.err) == is_repeated
+
+
+async def test_assigned_job_takes_its_image_along(api: Served) -> None:
+    api.world.do(submit("shop", image="shop-web:1"))
+    done = await as_operator(api, "app assign shop job=shop")
+    assert done.code == 0 and "image=shop-web" in done.err
+
+
+@pytest.mark.parametrize(
+    ("changes", "options", "code", "reason"),
+    [
+        ({"image": "private:1"}, "", 2, "registry=local"),
+        ({"mounts": (MountSpec(MountType.BIND, "/host", "/"),)}, "", 2, "allow=bind"),
+        ({"mounts": (volume("a"), volume("b", "/data/b"))}, "--yes", 5, "inside another"),
+        ({"mounts": (volume("a", "/var/run/db"),)}, "--yes", 5, "link to /run"),
+        ({}, "--previews https://example.com", 2, "must be a domain"),
+    ],
+)
+async def test_pipeline_changes_nothing_if_it_must_ask_or_refuse(
+    api: Served, changes: dict[str, object], options: str, code: int, reason: str
+) -> None:
+    api.world.do(submit("shop", **{"image": "shop-web:1", **changes}))
+    done = await as_operator(api, f"app pipeline shop {options}")
+    assert done.code == code and reason in done.err, done.err
+    assert not api.world.state.apps
+
+
+def test_second_handover_does_not_bring_back_a_revoked_grant() -> None:
+    world = World()
+    world.do(submit("shop", networks=("shop_back", "metrics")))
+    world.do(ChangeApp("shop", AppAction.GRANT, ("network=metrics",)))
+    world.do(ChangeApp("shop", AppAction.ASSIGN, ("job=shop",)))
+    world.do(ChangeApp("shop", AppAction.REVOKE, ("network=metrics",)))
+    [job] = world.state.jobs.values()
+    assert plan_handover(world.state, "shop", job) == ((), ())
