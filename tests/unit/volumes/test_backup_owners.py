@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock, MagicMock
 import pytest
 
 from cube.model import commands as c
+from cube.model.handover import plan_handover
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.storage.operations import OperationKind, StartVolumeOperation, VolumeSettings
 from cube.ports.volume_backups import StagedCopy, StoredBackup
@@ -115,8 +116,11 @@ async def test_retention_expires_only_the_backups_of_the_present_owner(old: str,
 async def test_backups_stay_restorable_across_a_handover(is_state_older: bool) -> None:
     before = cluster("")
     after = cluster("")
-    after.do(ChangeApp("db", AppAction.GRANT, ("allow=process",)))
-    after.do(ChangeApp("db", AppAction.ASSIGN, ("job=db", "volume=data", "volume=wal")))
+    [job] = after.state.jobs.values()
+    plan = plan_handover(after.state, "db", job)
+    after.do(ChangeApp("db", AppAction.GRANT, plan.grant))
+    after.do(ChangeApp("db", AppAction.ASSIGN, plan.assign))
+    assert "volume=data" in after.state.apps["db"].owned
     backup = await back_up(after if is_state_older else before, FIRST, 2001)
     world = before if is_state_older else after
     await run(world, "restore data --yes", backup)
