@@ -21,6 +21,10 @@ NOT_FOUND = 127
 
 NOT_A_DIRECTORY = 3  # exit code of a "look" action on a path that exists but is not a directory
 
+# A shell script that begins with this line is ended in a way that leaves no orphans. Its subshells
+# may briefly continue after one of their commands has been killed.
+INTERRUPTIBLE = "trap 'exit 1' USR1\n"
+
 
 class FileOrder(
     msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True

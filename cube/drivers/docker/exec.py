@@ -34,6 +34,7 @@ from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.job import Hook
 from cube.model.launch import ExecResult
+from cube.model.sessions import INTERRUPTIBLE
 
 log = logging.getLogger(__name__)
 
@@ -284,6 +285,11 @@ def kill_tree(pid: int) -> None:
     Each process is stopped before its children are listed, because children cannot be found once
     their parent is dead. This function blocks and may raise PermissionError.
     """
+    with contextlib.suppress(psutil.Error):
+        process = psutil.Process(pid)
+        if any(script.startswith(INTERRUPTIBLE) for script in process.cmdline()[2:3]):
+            _interrupt(process)
+            return
     if _kill_descendants(pid):
         with contextlib.suppress(psutil.Error):
             _let_shell_reap(psutil.Process(pid))
@@ -291,6 +297,25 @@ def kill_tree(pid: int) -> None:
         _kill_descendants(pid)
     with contextlib.suppress(ProcessLookupError):
         os.kill(pid, signal.SIGKILL)
+
+
+def _interrupt(shell: psutil.Process) -> None:
+    """End an INTERRUPTIBLE script from the leaves up, so that each parent reaps its own children.
+
+    A command that is stuck on a disk may outlast this call. The shell then exits after it.
+    """
+    shell.send_signal(signal.SIGUSR1)
+    deadline = time.monotonic() + KILL_S
+    with contextlib.suppress(psutil.NoSuchProcess):
+        while shell.status() != psutil.STATUS_ZOMBIE:
+            for process in (*shell.children(recursive=True)[:TREE_MAX], shell):
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    process.suspend()
+                    _wait_stopped(process)
+                    process.send_signal(signal.SIGCONT if process.children() else signal.SIGKILL)
+            if time.monotonic() > deadline:
+                return
+            time.sleep(STOP_POLL_S)
 
 
 def _kill_descendants(pid: int) -> bool:

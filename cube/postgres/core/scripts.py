@@ -5,6 +5,7 @@ They use only PostgreSQL's programs and those that both BusyBox and coreutils ha
 
 from __future__ import annotations
 
+from cube.model.sessions import INTERRUPTIBLE
 from cube.model.storage.streams import LAST_ERROR, LOG_PIPE, RUN_DIRECTORY
 from cube.postgres.core.commits import BULK_STALL_MS, PREFIX
 
@@ -75,10 +76,11 @@ where case when name = parts[level + 1] then false
         then exists (select pg_ls_dir(path) except select pg_ls_dir(parent))
     else name !~ '^(lost[+]found|[.]([a-z]+_history|lesshst|viminfo))$' end"""
 
-# In the database's container
+# In the database's container. The server is its first process, and would take a killed orphan for a
+# crashed backend, so every script must be INTERRUPTIBLE.
 
 # The image's entrypoint runs a temporary server without TCP, which must be left alone.
-_LOGIN = f"""
+_LOGIN = f"""{INTERRUPTIBLE}
 command -v psql >/dev/null || {{ echo 'the image has no psql' >&2; exit 1; }}
 [ -n "$PGDATA" ] || {{ echo 'the image does not set PGDATA' >&2; exit 1; }}
 {{ read -r _; read -r _; read -r _; read -r PGPORT; read -r PGHOST; read -r tcp; read -r _
@@ -111,8 +113,8 @@ $as_owner psql -Xqw -v ON_ERROR_STOP=1 -o /dev/null -d replication=true \\
     -c '\\! pg_basebackup -w -D - -F tar -X fetch -c fast --no-manifest -l {LABEL} || kill $PPID'
 """
 # Replace the setting $1 with the text $2, in a server that does not allow ALTER SYSTEM.
-CONFIGURE = f'{_REWRITE}rewrite "$PGDATA/postgresql.auto.conf" "$1 = *" "$2"'
-RELEASE = f"""{STOP_WAITING}
+CONFIGURE = f'{INTERRUPTIBLE}{_REWRITE}rewrite "$PGDATA/postgresql.auto.conf" "$1 = *" "$2"'
+RELEASE = f"""{INTERRUPTIBLE}{STOP_WAITING}
 file=$PGDATA/postgresql.auto.conf
 case $(cat "$file" 2>/dev/null) in *{PREFIX}*) ;; *) exit 0 ;; esac
 stop_waiting "$file" && kill -HUP "$(head -n 1 "$PGDATA/postmaster.pid")"
@@ -121,7 +123,7 @@ stop_waiting "$file" && kill -HUP "$(head -n 1 "$PGDATA/postmaster.pid")"
 _HAS_RULES = f'case $(cat "$hba") in *replication*{ROLE}*) ;; *) false ;; esac'
 # Print the owner of the data directory $1, whether the file $2 can admit a standby, and any link that
 # leads the server's own files out of that directory.
-LOOK = f"""
+LOOK = f"""{INTERRUPTIBLE}
 stat -L -c %u:%g "$1" || exit
 hba=$2
 if {_HAS_RULES} || (: >>"$hba") 2>/dev/null; then echo yes; else echo no; fi
@@ -129,7 +131,7 @@ for link in "$1/pg_wal" "$1"/pg_tblspc/*; do [ ! -L "$link" ] || {{ echo "$link"
 """
 # Make $2 the only rules of Cube's in the file $1, and print a word if that has changed it. A file
 # that cannot be replaced may have the user's own rules for the role.
-ADMIT = f"""{_REWRITE}
+ADMIT = f"""{INTERRUPTIBLE}{_REWRITE}
 hba=$(readlink -f "$1")
 [ -z "$2" ] || case $(cat "$hba" && echo .) in "$2"*) exit 0 ;; esac
 if ! rewrite "$hba" 'host * {ROLE} all scram-sha-256' "$2" 2>/dev/null; then
@@ -142,7 +144,7 @@ echo changed
 
 # For each line of the input, print "working", "unknown", or a ServerFault and a recovery's progress.
 # A flushed timestamp reaches the disk as a commit does, but needs no login, no WAL and no file.
-PROBE = f"""
+PROBE = f"""{INTERRUPTIBLE}
 export LC_ALL=C
 examine() {{
     command -v pg_isready >/dev/null && [ -n "$PGDATA" ] || {{ echo unknown; return; }}

@@ -6,6 +6,7 @@ import asyncio
 import os
 import secrets
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -19,7 +20,20 @@ from cube.drivers.docker import session as sessions
 from cube.drivers.docker.exec import Prepared, kill_exec, kill_tree
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
-from cube.model.sessions import ExecOrder
+from cube.model.sessions import INTERRUPTIBLE, ExecOrder
+from cube.postgres.core import scripts
+
+# Run a script as a container's first process would see it, and print how many orphans it leaves.
+SUBREAPER = """
+import contextlib, ctypes, os, subprocess, sys
+ctypes.CDLL(None).prctl(36, 1)  # PR_SET_CHILD_SUBREAPER
+subprocess.run(["sh", "-c", sys.argv[1], "sh"])
+orphans = []
+with contextlib.suppress(ChildProcessError):
+    while True:
+        orphans.append(os.wait())
+print(len(orphans))
+"""
 
 
 def live_pids(mark: str) -> list[int]:
@@ -247,3 +261,26 @@ async def test_command_whose_name_is_not_utf8_is_killed_from_inside() -> None:
         finally:
             kill_tree(process.pid)
     engine.call.assert_awaited_once()
+
+
+@pytest.mark.parametrize("shape", ["{}", "x=$({}; true)", "({}; sleep 600)", "{} | cat", "exec {}"])
+def test_interruptible_script_leaves_no_orphans(
+    shape: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(execs, "KILL_S", 60.0)  # enough for a busy machine
+    command = shape.format("sh -c 'echo >&3; exec sleep 600'")
+    script = f"{INTERRUPTIBLE}exec 3>&1; {command}; echo continued"
+    with subprocess.Popen(
+        [sys.executable, "-c", SUBREAPER, script], stdout=subprocess.PIPE
+    ) as first:
+        assert first.stdout is not None
+        first.stdout.readline()
+        [shell] = psutil.Process(first.pid).children()
+        shell.suspend()
+        kill_tree(shell.pid)
+        assert first.stdout.read() == b"0\n"
+
+
+def test_scripts_that_run_beside_a_database_are_interruptible() -> None:
+    for name in ("PSQL", "BASE_BACKUP", "CONFIGURE", "RELEASE", "LOOK", "ADMIT", "PROBE"):
+        assert getattr(scripts, name).startswith(INTERRUPTIBLE), name
