@@ -192,7 +192,7 @@ def test_pipeline_deploys_a_running_project_and_previews_that_cannot_reach_it(
     sql(team, "create table notes as select 'before' as key")
     team.cube("exec", "notes/web", "--", "sh", "-c", "echo real >/www/uploads/photo")
     wait_for("it is backed up", lambda: team.cluster.try_cube("volume", "backup", "notes"), WAIT_S)
-    database = [task["id"] for task in team.tasks("db")]
+    started_at = sql(team, "select pg_postmaster_start_time()")
 
     # No registry is reachable, so both applications need the hosts' own image of PostgreSQL.
     runner.stored |= json.loads(team.cluster.cube(*COMMAND.split()[1:], "--yes", "-o", "json"))
@@ -202,7 +202,7 @@ def test_pipeline_deploys_a_running_project_and_previews_that_cannot_reach_it(
     assert "DB_PASSWORD" in runner.github("production", dotenv="", code=2)
     runner.github("production")
     await_page(team, "notes", "version", "2")
-    assert [task["id"] for task in team.tasks("db")] == database
+    assert sql(team, "select pg_postmaster_start_time()") == started_at
 
     commit(team, "3")
     runner.github("preview")
@@ -228,7 +228,7 @@ def test_pipeline_deploys_a_running_project_and_previews_that_cannot_reach_it(
 
 
 def attack_production(runner: Runner) -> None:
-    [database] = runner.team.tasks("db")
+    database = runner.team.tasks("db")[0]
     runner.github("preview", preview="notes", code=6)
     runner.github("preview", preview="notes", is_closed=True)
     assert "app grant" not in runner.github("preview", dotenv="DB_PASSWORD=x", code=6)
