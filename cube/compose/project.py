@@ -561,18 +561,22 @@ def keep_volume_names(composed: Composed, existing: Container[str]) -> Composed:
     }
     if not old_names:
         return composed
+    return msgspec.structs.replace(composed, spec=rename_volumes(composed.spec, old_names))
+
+
+def rename_volumes(spec: JobSpec, names: dict[str, str]) -> JobSpec:
+    """Return the job with each volume in `names` renamed to the corresponding value."""
 
     def renamed(mount: MountSpec) -> MountSpec:
-        source = old_names.get(mount.source) if mount.type is MountType.VOLUME else None
+        source = names.get(mount.source) if mount.type is MountType.VOLUME else None
         return msgspec.structs.replace(mount, source=source or mount.source)
 
     groups = {
         name: msgspec.structs.replace(group, mounts=tuple(map(renamed, group.mounts)))
-        for name, group in composed.spec.groups.items()
+        for name, group in spec.groups.items()
     }
-    volumes = {old_names.get(name, name): item for name, item in composed.spec.volumes.items()}
-    spec = msgspec.structs.replace(composed.spec, groups=groups, volumes=volumes)
-    return msgspec.structs.replace(composed, spec=spec)
+    volumes = {names.get(name, name): item for name, item in spec.volumes.items()}
+    return msgspec.structs.replace(spec, groups=groups, volumes=volumes)
 
 
 def yield_taken_sites(composed: Composed, refusals: Sites) -> tuple[Composed, list[str]]:

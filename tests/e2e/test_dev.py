@@ -1,21 +1,26 @@
-"""Tests for the output and cleanup of `cube dev --run hello` (walkthrough 1)."""
+"""Tests for the output and cleanup of `cube dev --run`."""
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import shlex
 import signal
 import subprocess
 import sys
+import tempfile
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+import docker
 import pytest
 
 from cube.cli.commands import dev_leftovers
+from tests.contract.private_engine import private_engine
 from tests.e2e.harness import ROOT, wait_for
+from tests.support.ports import free_port
 
 CUBE = [sys.executable, "-m", "cube"]
 RESTART = r"^  \S*cube (agent .*)$"
@@ -24,20 +29,22 @@ RESTART = r"^  \S*cube (agent .*)$"
 class Dev:
     """A `cube dev` process that keeps its directories under `folder`."""
 
-    def __init__(self, folder: Path, number: int, **env: str) -> None:
+    def __init__(
+        self, folder: Path, number: int, job: str = "hello", prefix: Sequence[str] = (), **env: str
+    ) -> None:
         self._out = folder / f"dev{number}.out"
-        # Hide the Docker Engine on purpose. Docker support is tested elsewhere.
+        # Hide the Docker Engine unless the test provides one.
         self.env = {**os.environ, "TMPDIR": str(folder), "DOCKER_HOST": f"unix://{folder}/none"}
         self.env |= {"XDG_CONFIG_HOME": str(folder)} | env
         # The current directory may be an untrusted project, so no agent may import from it.
         project = folder / f"project{number}"
-        project.mkdir()
+        project.mkdir(exist_ok=True)
         for module in ("cube", "click"):
             (project / f"{module}.py").write_text("raise SystemExit('ran code of the project')")
         with self._out.open("wb") as out:
             self.process = subprocess.Popen(
                 # Like the `cube` script, -P keeps the current directory out of this process's path.
-                [sys.executable, "-P", "-m", "cube", "dev", "--run", "hello"],
+                [*prefix, sys.executable, "-P", "-m", "cube", "dev", "--run", job],
                 stdin=subprocess.DEVNULL,
                 stdout=out,
                 stderr=out,
@@ -183,3 +190,88 @@ def test_dev_command_removes_leftovers_of_previous_run_that_was_killed(folder: P
         for each in (first, second):
             if each is not None:
                 each.end()
+
+
+COMPOSE = """
+name: notes
+x-cube: {max_loss: 1m}
+services:
+  web:
+    build: .
+    restart: unless-stopped
+    environment: {GREETING: "${GREETING}"}
+    command: sh /start.sh
+    depends_on:
+      db: {condition: service_healthy}
+    volumes: [uploads:/uploads, ./start.sh:/start.sh:ro, ./pages:/pages]
+    expose: ["8000"]
+    healthcheck: {test: "wget -qO- 127.0.0.1:8000", interval: 1s}
+    deploy: {replicas: 2}
+    x-cube: {ingress: notes.example.com}
+  db:
+    image: busybox
+    command: sh -c 'echo row | tee /cache/row >>/data/index.html; exec httpd -f -h /data'
+    ports: ["${PORT}:80"]
+    volumes: [db:/data, /cache]
+    healthcheck: {test: "wget -qO- 127.0.0.1", interval: 1s}
+volumes: {db: {}, uploads: {}}
+"""
+PROJECT = {
+    "compose.yaml": COMPOSE,
+    "Dockerfile": "FROM busybox\nRUN echo built >/built",
+    "pages/page": "mounted",
+    "start.sh": "echo $GREETING $(cat /built /pages/page) $(wget -qO- db) >/tmp/index.html\n"
+    "exec httpd -f -p 8000 -h /tmp",
+}
+USER_ID = 61234
+
+
+def fetch(url: str) -> bytes:
+    with urllib.request.urlopen(url, timeout=10) as answer:
+        return bytes(answer.read())
+
+
+@pytest.mark.docker
+def test_user_without_root_runs_a_compose_project_and_keeps_their_own_data() -> None:
+    with (
+        private_engine("--net", "bridge") as engine,
+        contextlib.closing(docker.APIClient(base_url=engine.host)) as client,
+        tempfile.TemporaryDirectory() as home,  # other users cannot enter tmp_path
+    ):
+        folder = Path(home)
+        port = free_port()
+        for name, text in (PROJECT | {".env": f"GREETING=hello\nPORT={port}"}).items():
+            path = folder / "project1" / name
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_text(text)
+        for path in (folder, *folder.rglob("*")):
+            os.chown(path, USER_ID, USER_ID)
+        socket = Path(engine.host.removeprefix("unix://"))
+        socket.parent.chmod(0o711)
+        os.chown(socket, 0, USER_ID)
+        own = client.create_volume("notes_db", labels={"com.docker.compose.project": "notes"})
+        data = Path(own["Mountpoint"], "index.html")
+        data.write_text("precious")
+        networks = len(client.networks())
+
+        as_user = ("setpriv", f"--reuid={USER_ID}", f"--regid={USER_ID}", "--clear-groups")
+        dev = Dev(folder, 1, "compose.yaml", as_user, DOCKER_HOST=engine.host, HOME=home)
+        try:
+            dev.wait()
+            urls = re.findall(r"^  web +(http://\S+)", dev.output, re.M)
+            assert list(map(fetch, urls)) == [b"hello built mounted row\n"] * 2, dev.output
+            assert f"http://127.0.0.1:{port}/" in dev.output
+            assert fetch(f"http://127.0.0.1:{port}/") == b"row\n"
+            why = subprocess.check_output([*CUBE, *dev.survivor, "why"], env=dev.env, text=True)
+            assert "nothing needs attention" in why
+        finally:
+            dev.end()
+            print(dev.output)
+
+        assert dev.process.returncode == 0
+        assert data.read_text() == "precious"
+        assert [volume["Name"] for volume in client.volumes()["Volumes"]] == ["notes_db"]
+        assert client.containers(all=True) == []
+        assert len(client.networks()) == networks
+        assert list(folder.glob("cube-dev-*")) == []
+        assert leftover_processes(folder) == []

@@ -7,13 +7,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Callable, Iterable
+from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
 from cube.agent.drivers import TASKS_DIRECTORY, make_drivers
 from cube.config import Config
 from cube.drivers.docker.driver import DockerDriver
-from cube.drivers.docker.engine.engine import Engine
+from cube.drivers.docker.engine.engine import Client, Engine
 from cube.drivers.docker.engine.settings import DockerSettings
+from cube.drivers.docker.storage.volumes import created_by
 from cube.drivers.process.driver import ProcessDriver
 from cube.host.file_disk import FileDisk
 from cube.host.system_clock import SystemClock
@@ -27,6 +31,8 @@ from cube.network.adapters.linux.network import RECORD_FILE, LinuxNetwork
 from cube.ports.driver import Driver
 from cube.trust.joining.record import read_record
 from cube.volumes.adapters.toolbox import Toolbox
+
+T = TypeVar("T")
 
 
 async def end_tasks(config: Config, grace_ms: int = 0) -> int:
@@ -113,3 +119,36 @@ def remove_tasks(data_dir: Path) -> None:
 def end_tasks_now(config: Config, grace_ms: int = 0) -> int:
     """Run end_tasks() from a program that has no event loop."""
     return asyncio.run(end_tasks(config, grace_ms))
+
+
+def own_volumes(config: Config) -> set[str]:
+    """Return the Docker volumes that the node's cluster created. Call this before end_tasks()."""
+    with contextlib.closing(FileDisk(Path(config.node.data_dir))) as disk:
+        record = read_record(disk)
+    if record is not None and record.cluster_id is not None:
+        with contextlib.suppress(DriverFailed):  # there is no engine
+            return asyncio.run(_call(config, partial(created_by, cluster_id=record.cluster_id)))
+    return set()
+
+
+def delete_volumes(config: Config, names: Iterable[str]) -> list[str]:
+    """Delete Docker volumes, and return the names of those that could not be deleted."""
+
+    def delete(name: str, client: Client) -> None:
+        client.remove_volume(name, force=True)  # `force` only accepts that the volume is gone
+
+    left = []
+    for name in sorted(names):
+        try:
+            asyncio.run(_call(config, partial(delete, name)))
+        except DriverFailed:
+            left.append(name)
+    return left
+
+
+async def _call(config: Config, function: Callable[[Client], T]) -> T:
+    engine = Engine(DockerSettings(host=config.drivers.docker.host or None))
+    try:
+        return await engine.call(function)
+    finally:
+        await engine.close()

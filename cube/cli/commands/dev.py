@@ -17,6 +17,7 @@ from types import FrameType
 
 import click
 
+from cube.cli.app_addresses import print_answers
 from cube.cli.commands.dev_leftovers import (
     LOCK,
     PREFIX,
@@ -117,18 +118,21 @@ class DevCluster:
 @command("dev")
 @click.option("--nodes", type=Count(1, NODES_MAX), default=3, help="Number of agents (default: 3).")
 @click.option(
+    "-f",
     "--run",
-    "job",
+    "names",
+    multiple=True,
     metavar="NAME|FILE",
-    help="Run a compose file, a job file or the example job hello.",
+    help="Build and run compose files, a job file or hello.",
 )
 @click.option("--keep", is_flag=True, help="Keep the cluster's data on exit.")
 @allow_read_option
-def dev(settings: Settings, nodes: int, job: str | None, keep: bool) -> int:
+def dev(settings: Settings, nodes: int, names: tuple[str, ...], keep: bool) -> int:
     """Start a temporary cluster of real agents on this machine, for testing jobs and failures.
     Ctrl-C stops everything it started."""
     require_node_support("dev")
-    first = _first_job(job)
+    files = JobFiles(names)
+    first = _first_job(files) if names else None
     clean_up_abandoned_clusters()
     cluster = DevCluster(Path(tempfile.mkdtemp(prefix=PREFIX)))
     # Tasks need permission to traverse this directory in order to reach their working directories.
@@ -143,8 +147,8 @@ def dev(settings: Settings, nodes: int, job: str | None, keep: bool) -> int:
         _start(cluster, nodes)
         _print_drivers(cluster.client())
         if first is not None:
-            _run_job(settings, cluster.client(), first)
-        _print_cluster(settings, cluster)
+            _run_job(settings, cluster, files, first)
+        _print_cluster(settings, cluster, first.name if first else "")
         _wait_for_agents_to_exit(cluster)
         note("all agents have stopped")
         code = FAILED
@@ -155,6 +159,7 @@ def dev(settings: Settings, nodes: int, job: str | None, keep: bool) -> int:
         for number in STOP_SIGNALS:
             signal.signal(number, signal.SIG_IGN)
         _stop(cluster)
+        end_tasks(cluster.directory, keep_volumes=keep)
         if keep:
             (cluster.directory / LOCK).unlink(missing_ok=True)
             note(f"The data is kept in {cluster.directory}")
@@ -163,25 +168,25 @@ def dev(settings: Settings, nodes: int, job: str | None, keep: bool) -> int:
     return code
 
 
-def _first_job(job: str | None) -> ReadJob | None:
-    """Load the packaged example named `job`, or treat `job` as a path if no example matches.
+def _first_job(files: JobFiles) -> ReadJob:
+    """Load the packaged example with the given name, or read the files if there is none.
 
-    Raise CommandError if the file cannot be read.
+    Raise CommandError if the job cannot be read, or cannot run on this machine.
     """
-    if job is None:
-        return None
-    from importlib.resources import files
+    from importlib import resources
 
-    packaged = files("cube") / "examples" / f"{job}.toml"
-    if packaged.is_file():
+    from cube.cli.commands.dev_project import adapt_project
+
+    packaged = resources.files("cube") / "examples" / f"{files.names[0]}.toml"
+    if len(files.names) == 1 and packaged.is_file():
         text = packaged.read_text()
         # The Python interpreter bundled with Cube may be the only one on the host.
         if shutil.which("python3") is None:
             text = text.replace('"python3"', f'"{sys.executable}"')
         return ReadJob(text.encode(), FORMATS["toml"])
-    read = read_job(JobFiles((job,)))
+    read = read_job(files)
     check_local_processes(read)
-    return read
+    return adapt_project(read)
 
 
 # Starting the cluster
@@ -336,12 +341,20 @@ def _print_drivers(client: Client) -> None:
 # Running the first job and suggesting commands
 
 
-def _run_job(settings: Settings, client: Client, first: ReadJob) -> None:
+def _run_job(settings: Settings, cluster: DevCluster, files: JobFiles, first: ReadJob) -> None:
+    from cube.cli.images.build import ensure_images
     from cube.cli.images.bundles import send_bundles
 
+    client = cluster.client()
+    if first.builds:
+        local = Settings()  # `settings` may select one of the user's real clusters
+        local.take(addr=cluster.agents[0].url)
+        ensure_images(local, files, first.builds, first.spec, is_built=True)
     send_bundles(client, first.to_send)
     store(client, first.name, first.to_store)
-    changed = client.submit(first.data, first.content_type, format_=first.format_, origin=FILES)
+    changed = client.submit(
+        first.data, first.content_type, format_=first.format_, origin=FILES, project=first.project
+    )
     for warning in changed.warnings:
         note(f"warning: {warning}")
     note(f"Running {changed.name} …")
@@ -359,7 +372,8 @@ def _run_job(settings: Settings, client: Client, first: ReadJob) -> None:
         print_error(error.what, error.why, error.hint)
 
 
-def _print_cluster(settings: Settings, cluster: DevCluster) -> None:
+def _print_cluster(settings: Settings, cluster: DevCluster, project: str) -> None:
+    """Print the addresses and some commands. `project` names the compose job, if there is one."""
     style = Style(settings)
     client = cluster.client()
     leader = client.status().leader
@@ -369,7 +383,10 @@ def _print_cluster(settings: Settings, cluster: DevCluster) -> None:
         role = style.paint("  leader", "cyan") if leader and leader.name == agent.name else ""
         out(f"  {agent.name}  pid {agent.process.pid}  {agent.url}/ui/{role}")
     tasks = [task for task in client.tasks() if serves(task)]
-    for task in tasks:
+    if project:
+        out()
+        print_answers(client.services(project))
+    for task in () if project else tasks:
         for port in task.ports.values():
             address = join_address(port.address or task.address or "?", port.host)
             out(f"  {task.name} on {task.node_name}  http://{address}/")
@@ -384,7 +401,10 @@ def _print_cluster(settings: Settings, cluster: DevCluster) -> None:
     here = "" if cluster.is_default_target else f"--addr {cluster.agents[0].url} "
     out("\nTry these in another terminal:")
     out(f"  {_program_name()} {here}ps")
-    out(f"  {_program_name()} {here}" + _suggested_command(tasks))
+    out(
+        f"  {_program_name()} {here}"
+        + (f"logs {project}" if project else _suggested_command(tasks))
+    )
     if victim is not None and survivor is not None and victim.process is not None:
         out(f"  kill -9 {victim.process.pid}   # the leader; then:")
         out(f"  {_program_name()} {here and f'--addr {survivor.url} '}node ls")
@@ -454,7 +474,6 @@ def _stop(cluster: DevCluster) -> None:
     if cluster.is_default_target:
         Contexts(os.environ).forget_local()
     stop_agents(cluster.directory)  # stop any agents that the user restarted manually
-    end_tasks(cluster.directory)
 
 
 def _stop_jobs(cluster: DevCluster) -> None:

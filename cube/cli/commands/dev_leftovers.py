@@ -106,17 +106,22 @@ def _agent_pids(directory: Path) -> list[int]:
     return pids
 
 
-def end_tasks(directory: Path) -> None:
-    """Stop the tasks of killed agents, since tasks outlive their agent by design."""
-    from cube.agent.offline.cleanup import end_tasks_now
+def end_tasks(directory: Path, *, keep_volumes: bool = False) -> None:
+    """Stop the tasks of killed agents, since tasks outlive their agent, and delete their volumes."""
+    from cube.agent.offline.cleanup import delete_volumes, end_tasks_now, own_volumes
     from cube.config import load
 
+    volumes: set[str] = set()
+    config = None
     for data_dir in sorted(path for path in directory.glob("n*") if path.is_dir()):
         try:
             config = load(None, os.environ, {"insecure": True, "data_dir": str(data_dir)})
+            volumes |= set() if keep_volumes else own_volumes(config)
             ended = end_tasks_now(config)
         except CubeError as error:
             note(f"{data_dir.name}: some tasks may still be running: {error}")
             continue
         if ended:
             note(f"{data_dir.name}: stopped {plural(ended, 'task')} that its agent left running")
+    if config is not None and (left := delete_volumes(config, volumes)):
+        note(f"some volumes remain; to delete them: docker volume rm {' '.join(left)}")

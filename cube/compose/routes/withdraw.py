@@ -93,7 +93,7 @@ def withdraw(spec: JobSpec, refused: Sites) -> tuple[JobSpec, list[str]]:
         for site in group.ingress
         if site in reasons
     ]
-    groups = {name: _without(group, reasons) for name, group in spec.groups.items()}
+    groups = {name: without_group_sites(group, reasons) for name, group in spec.groups.items()}
     return replace(spec, groups=groups), warnings
 
 
@@ -107,7 +107,7 @@ def _contains(outer: SiteName, inner: SiteName) -> bool:
     return overlaps and outer.host == wildcard_of(inner.host)
 
 
-def _without(group: GroupSpec, removed: Sites) -> GroupSpec:
+def without_group_sites(group: GroupSpec, removed: Container[str]) -> GroupSpec:
     kept = tuple(site for site in group.ingress if site not in removed)
     if kept == group.ingress:
         return group

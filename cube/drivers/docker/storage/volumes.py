@@ -10,6 +10,7 @@ from cube.drivers.docker.engine.engine import Client
 from cube.drivers.docker.labels import (
     KEPT_PREFIX,
     LABEL_APP,
+    LABEL_CLUSTER,
     LABEL_TASK,
     IsAdopted,
     NodeLabels,
@@ -22,7 +23,7 @@ from cube.model.errors import DriverFailed
 from cube.model.job import MountType
 from cube.model.launch import Launch
 from cube.model.security import privileges as allowed
-from cube.model.storage.anonymous import clean_path
+from cube.model.storage.anonymous import ANONYMOUS_NAME, clean_path
 from cube.model.storage.operations import Contents
 
 VOLUMES_MAX = 10_000  # maximum number of volumes reported per engine
@@ -32,6 +33,21 @@ def volume_names(client: Client, node_labels: NodeLabels) -> list[str]:
     found = client.volumes().get("Volumes") or []
     own = (one for one in found if node_labels.owns_volume(one["Name"], one.get("Labels") or {}))
     return sorted(str(volume["Name"]) for volume in own)[:VOLUMES_MAX]
+
+
+def created_by(client: Client, cluster_id: str) -> set[str]:
+    """Return the volumes that a cluster created, but none that it took over.
+
+    Anonymous volumes have no label, and are found only while their first container exists.
+    """
+    filters = {"label": f"{LABEL_CLUSTER}={cluster_id}"}
+    names = {volume["Name"] for volume in client.volumes(filters).get("Volumes") or ()}
+    for listed in client.containers(all=True, filters=filters):
+        requested = client.inspect_container(listed["Id"])["HostConfig"].get("Mounts") or ()
+        mounted = {mount.get("Name", "") for mount in listed["Mounts"]}
+        mounted -= {mount.get("Source") for mount in requested}
+        names.update(filter(ANONYMOUS_NAME.fullmatch, mounted))
+    return names
 
 
 def engine_names(launch: Launch) -> list[str]:
