@@ -14,6 +14,7 @@ import termios
 from collections.abc import Callable, Iterator
 from fcntl import ioctl
 from pathlib import Path
+from tty import LFLAG
 
 import msgspec
 import pytest
@@ -215,7 +216,11 @@ async def test_ctrl_c_restores_terminal_and_erases_progress_bars() -> None:
         api.world.running(job_spec("shop", web={"count": 2}))
         master, slave = pty.openpty()
         ioctl(master, termios.TIOCSWINSZ, struct.pack("HHHH", 24, 100, 0, 0))
+        # On Ctrl-C, the kernel would discard the unread part of a frame, and its echo of "^C" would
+        # race with the program's last output.
         original_attrs = termios.tcgetattr(slave)
+        original_attrs[LFLAG] = original_attrs[LFLAG] & ~termios.ECHO | termios.NOFLSH
+        termios.tcsetattr(slave, termios.TCSANOW, original_attrs)
         terminal = Terminal(100)
         command = [sys.executable, "-m", "cube", "--addr", api.address, "restart", "shop"]
         restart = subprocess.Popen(
@@ -239,7 +244,7 @@ async def test_ctrl_c_restores_terminal_and_erases_progress_bars() -> None:
         assert await asyncio.to_thread(restart.wait, WAIT_S) == 130
         assert termios.tcgetattr(slave) == original_attrs
         # Read before closing the terminal, because closing may discard pending output.
-        await asyncio.to_thread(read_until, "stopped watching")
+        await asyncio.to_thread(read_until, "next: cube status shop")
         os.close(slave)
         os.close(master)
     assert terminal.text == [
