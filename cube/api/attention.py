@@ -64,6 +64,7 @@ from cube.model.findings import (
     RunStuck,
     SiteOnOneNode,
     StandbyBehind,
+    TokenExpiring,
     TooFewAddressHolders,
     VolumeFinding,
 )
@@ -98,6 +99,9 @@ ANNOUNCE_FAILOVER_MS = 900_000  # how long an acknowledged failover may wait for
 STUCK_FACTOR = 2
 STUCK_MS_MIN = 120_000
 REPLACED_RUNS_MIN = 3  # runs in a row that were replaced before they finished
+# A token is reported this long before and after it expires, but for at most a quarter of its
+# lifetime beforehand. A token with a shorter lifetime is meant to expire, and gets only a note.
+TOKEN_NOTICE_MS = 7 * 86_400_000
 # These warnings describe planned work, a choice or the cluster's size, so they are only notes.
 EXPECTED_TOPICS = frozenset(
     {Topic.VOTERS, Topic.RESTARTS, Topic.CA_ROTATION, Topic.RELEASES, Topic.JOIN_TOKENS}
@@ -109,7 +113,7 @@ Warnings = Mapping[Topic, Sequence[WarningText]]
 
 _URGENCY = {code: rank for rank, code in enumerate(FindingCode)}
 # These are shown even if they are expected.
-_NOTES = (ClusterWarning, DnsForeign, StandbyBehind, FailedOver)
+_NOTES = (ClusterWarning, DnsForeign, StandbyBehind, FailedOver, TokenExpiring)
 
 
 def findings(
@@ -131,6 +135,7 @@ def findings(
         *_of_standbys(state, now_ms),
         *_of_failovers(state, now_ms),
         *_of_abandoned_files(state),
+        *_of_tokens(state, now_ms),
     ]
     if state.settings.volumes.repository and Topic.VOLUME_BACKUPS in warnings:
         # Each volume gets a finding of its own instead of a warning.
@@ -476,3 +481,25 @@ def _of_certificates(state: ClusterState, now_ms: int) -> Iterator[Finding]:
                 view = site_view(state, name, now_ms)
                 if view.state != "own":
                     yield CertificateFailed(name, job_name, detail=view.certificate)
+
+
+def _of_tokens(state: ClusterState, now_ms: int) -> Iterator[Finding]:
+    for token in state.trust.tokens.values():
+        if token.expires_at_ms is None:
+            continue
+        lifetime_ms = token.expires_at_ms - token.created_at_ms
+        is_brief = lifetime_ms < TOKEN_NOTICE_MS
+        from_ms = token.expires_at_ms - min(TOKEN_NOTICE_MS, lifetime_ms // 4)
+        # The finding outlasts the token, or its expiry would be announced as "resolved".
+        until_ms = token.expires_at_ms + (0 if is_brief else TOKEN_NOTICE_MS)
+        if from_ms <= now_ms < until_ms:
+            app = f" --app {token.app}" if token.app else ""
+            detail = (
+                f"valid until {format_time(token.expires_at_ms)}; if it is still needed, first "
+                f"replace it with cube token create --role {token.role}{app} "
+                f"--lifetime {format_duration(lifetime_ms)}"
+            )
+            has_expired = token.is_expired(now_ms)
+            yield TokenExpiring(
+                token.id, token.description, has_expired, detail=detail, is_expected=is_brief
+            )

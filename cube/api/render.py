@@ -200,6 +200,7 @@ def explanation_view(explanation: Explanation) -> ExplanationView:
         ),
         suggestions=explanation.suggestions,
         since=rfc3339(explanation.since_ms),
+        cause=explanation.cause,
     )
 
 

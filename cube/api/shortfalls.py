@@ -76,6 +76,7 @@ class Gap(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     name: str
+    group: str
     kind: type[Shortfall]
     detail: str
     count: int
@@ -128,6 +129,7 @@ def shortfall(job: Job, status: JobStatus, gaps: Sequence[Gap]) -> Finding | Non
         job.name,
         task=gaps[0].name if count == 1 else "",
         count=count,
+        groups=tuple(sorted({gap.group for gap in gaps})),
         detail="; ".join(details[:CAUSES_MAX]),
         is_implied=gaps[0].cause_on is not None,
         is_expected=not unexpected,
@@ -181,6 +183,7 @@ class JobGaps:
                 last = tasks[-1:] or (former if slot is not None else [])
                 gap = Gap(
                     name="" if slot is None else task_name(job.name, name, slot),
+                    group=name,
                     kind=cause[0],
                     detail=cause[1],
                     count=1 + omitted.get((job.id, name, slot or 0), 0),

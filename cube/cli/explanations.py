@@ -12,25 +12,59 @@ from cube.model.views.why import ExplanationView, ReasonView
 NODES_SHOWN = 20
 _SLOTS_SHOWN = 5
 _SHORTAGES = (Obstacle.CPU, Obstacle.MEMORY, Obstacle.DISK, Obstacle.PORT_RANGE)
+_NODE_LOSSES = ("node_down", "node_left")  # the node has a problem of its own in the report
+_VERBS: dict[str, str] = {
+    ExplanationKind.UNPLACED: "cannot be placed: ",
+    ExplanationKind.FAILING: "failing: ",
+}
 
 
 def print_explanations(
     explanations: Sequence[ExplanationView], line: Callable[[str], None]
 ) -> None:
-    """Print each explanation with its per-node reasons, followed by suggested fixes."""
+    """Print each cause once, with its tasks, the obstacles on each node and suggested fixes."""
+    by_cause: dict[object, list[ExplanationView]] = {}
     for item in explanations:
-        line(f"{_names(item)}: {clean(item.summary)}")
-        for reason in item.reasons:
-            if reason.message not in item.summary:
-                line(f"  {clean(reason.message)}")
-        width = max((len(node.node) for node in item.nodes), default=0)
-        for node in item.nodes[:NODES_SHOWN]:
-            details = "; ".join(_format_reason(reason) for reason in node.reasons) or "fits"
-            line(f"  {node.node:<{width}}  {details}")
-        if len(item.nodes) > NODES_SHOWN:
-            line(f"  … and {plural(len(item.nodes) - NODES_SHOWN, 'more node')}")
-        for number, suggestion in enumerate(item.suggestions):
-            line(f"  {'try:' if number == 0 else '    '} {clean(suggestion)}")
+        key = (item.kind, item.cause, *_node_lines(item)) if item.cause else item
+        by_cause.setdefault(key, []).append(item)
+    suggested: set[str] = set()
+    for items in by_cause.values():
+        first = items[0]
+        summary = first.summary if len(items) == 1 else _VERBS.get(first.kind, "") + first.cause
+        line(f"{_names(items)}: {clean(summary)}")
+        reasons = (
+            reason.message
+            for item in items
+            for reason in item.reasons
+            if reason.message not in item.summary and reason.code not in _NODE_LOSSES
+        )
+        for text in (*dict.fromkeys(reasons), *_node_lines(first)):
+            line(f"  {clean(text)}")
+        hints = [hint for item in items for hint in item.suggestions if hint not in suggested]
+        suggested.update(hints)
+        for number, hint in enumerate(dict.fromkeys(hints)):
+            line(f"  {'try:' if number == 0 else '    '} {clean(hint)}")
+
+
+def _is_stranded(item: ExplanationView) -> bool:
+    """Return True if the summary says that the tasks' volumes are on a node that is not ready."""
+    return any(reason.code == "volume" for reason in item.reasons) and all(
+        any(reason.code == Obstacle.NOT_READY for reason in node.reasons) for node in item.nodes
+    )
+
+
+def _node_lines(item: ExplanationView) -> list[str]:
+    """List each node's obstacles, unless they add nothing or the tasks are about to be placed."""
+    if _is_stranded(item) or not all(node.reasons for node in item.nodes):
+        return []
+    width = max((len(node.node) for node in item.nodes), default=0)
+    lines = [
+        f"{node.node:<{width}}  {'; '.join(map(_format_reason, node.reasons))}"
+        for node in item.nodes[:NODES_SHOWN]
+    ]
+    if len(item.nodes) > NODES_SHOWN:
+        lines.append(f"… and {plural(len(item.nodes) - NODES_SHOWN, 'more node')}")
+    return lines
 
 
 def _format_reason(reason: ReasonView) -> str:
@@ -47,11 +81,15 @@ def _format_reason(reason: ReasonView) -> str:
     return clean(reason.message)
 
 
-def _names(item: ExplanationView) -> str:
-    if item.kind == ExplanationKind.ROLLED_BACK:  # a rollback applies to the whole job
-        return item.job
-    names = [f"{item.job}.{item.group}.{slot}" for slot in item.slots[:_SLOTS_SHOWN]]
-    if not names:
-        return f"{item.job}.{item.group}"
-    more = len(item.slots) - len(names)
+def _names(items: Sequence[ExplanationView]) -> str:
+    """List the tasks, with at most _SLOTS_SHOWN of each group."""
+    if items[0].kind == ExplanationKind.ROLLED_BACK:  # a rollback applies to the whole job
+        return items[0].job
+    by_group: dict[str, list[int]] = {}
+    for item in items:
+        by_group.setdefault(f"{item.job}.{item.group}", []).extend(item.slots)
+    names: list[str] = []
+    for group, slots in by_group.items():
+        names += [f"{group}.{slot}" for slot in slots[:_SLOTS_SHOWN]] or [group]
+    more = sum(len(slots[_SLOTS_SHOWN:]) for slots in by_group.values())
     return ", ".join(names) + (f" and {more} more" if more else "")

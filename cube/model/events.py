@@ -1,6 +1,7 @@
 """Events that describe the changes made by applying a log entry.
 
 Events are only hints. A consumer that misses an event must read the cluster state instead.
+cube.model.diagnostics.event_text lists the kinds of each topic, with their sentences.
 """
 
 from __future__ import annotations
@@ -19,15 +20,6 @@ class ClusterEvent(msgspec.Struct, frozen=True, tag="cluster", tag_field="topic"
     leader.
     """
 
-    # created | leader | level | settings | rebalance | trust_created | join_token_created |
-    # join_token_rotated | join_token_used | join_token_removed | token_created | token_key_kept |
-    # token_removed | gossip_key_installed | gossip_key_used | gossip_key_removed | ca_rotation_begun |
-    # ca_rotation_reseal | ca_rotation_certify | ca_rotation_due | ca_rotated | image_pushed |
-    # image_removed | time_corrected | repository_check_done | repository_check_failed |
-    # notify_added | notify_removed |
-    # dns_changed | dns_taken_over |
-    # address_taken | address_released |
-    # volume_KIND_STEP, such as volume_move_done (see model.storage.operations)
     kind: str
     name: str = ""
     message: str = ""
@@ -42,7 +34,6 @@ class NodeEvent(msgspec.Struct, frozen=True, tag="node", tag_field="topic"):
 
     node_id: NodeId
     node: str
-    # registered | facts | state_copy | status | eligibility | drain | dns | labels | removed
     kind: str
     status: NodeStatus
     reason: str = ""
@@ -54,12 +45,6 @@ class NodeEvent(msgspec.Struct, frozen=True, tag="node", tag_field="topic"):
 class JobEvent(msgspec.Struct, frozen=True, tag="job", tag_field="topic"):
     job_id: JobId
     job: str
-    # submitted | scaled | restarted | rolled_back | secret_changed | config_changed | stopped |
-    # started | deleted | removed | volume_recovered | volume_emptied | volume_kept |
-    # platforms_found.
-    # For cron jobs: run_skipped.
-    # For their runs: run_started | run_stopping | run_stopped | run_completed | run_failed |
-    # run_removed. For autoscaled groups: autoscaled | scale_limited.
     kind: str
     version: int
     run: int = 0  # cron run number, or 0 if the event is not about a run

@@ -40,6 +40,7 @@ class FindingCode(enum.StrEnum):
     DNS_FAILED = "dns_failed"
     DNS_FOREIGN = "dns_foreign"
     CERTIFICATE = "certificate"
+    TOKEN_EXPIRING = "token_expiring"
     WARNING = "warning"
     AWAITS_PROMOTION = "awaits_promotion"
     SITE_ON_ONE_NODE = "site_on_one_node"

@@ -132,6 +132,23 @@ class ClusterWarning(Finding, frozen=True):
         return self.headline
 
 
+class TokenExpiring(Finding, frozen=True):
+    """An API token is about to expire, or has expired recently."""
+
+    code = FindingCode.TOKEN_EXPIRING
+    stored = {"name": "description", "number": "has_expired"}
+    token_id: str
+    description: str
+    has_expired: bool
+
+    def summary(self) -> str:
+        name = f"{self.token_id} ({self.description})" if self.description else self.token_id
+        return f"token {name} {'has expired' if self.has_expired else 'is about to expire'}"
+
+    def command(self) -> str:
+        return f"cube token rm {self.token_id}"
+
+
 # Nodes
 
 
@@ -218,6 +235,7 @@ class Shortfall(JobFinding, frozen=True):
     stored = {"name": "task", "number": "count"}
     task: str  # empty unless exactly one task is affected
     count: int
+    groups: tuple[str, ...] = ()
 
     def summary(self) -> str:
         if self.count != 1:

@@ -52,6 +52,7 @@ SINCE: dict[str, int] = {
     "FindingCode.MAX_LOSS_UNMET": 6,
     "FindingCode.ROLLOUT_PAUSED": 6,
     "FindingCode.SITE_FAILING": 6,
+    "FindingCode.TOKEN_EXPIRING": 6,
     "Freezes": 6,
     "GroupSpec.shares_volumes": 6,
     "HistoryEntry.cause": 6,

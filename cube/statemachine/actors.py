@@ -6,6 +6,7 @@ import msgspec
 
 from cube.model.events import ClusterEvent
 from cube.model.ids import NodeId
+from cube.model.storage.operations import VolumeFailure
 from cube.statemachine.draft import Draft
 
 
@@ -20,6 +21,11 @@ def announce(draft: Draft, kind: str, name: str = "", what: str = "") -> None:
     by = f"by {_describe_actor(draft)}" if draft.actor else ""
     message = ", ".join(part for part in (what, by) if part)
     draft.events.append(ClusterEvent(kind, name, message))
+
+
+def failure_detail(failure: VolumeFailure | None) -> str:
+    """Name a failure in an event. Its own detail is left out, because it may quote a task."""
+    return "" if failure is None else f"cause: {failure.code.replace('_', ' ')}"
 
 
 def change_trust(

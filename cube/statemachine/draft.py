@@ -127,7 +127,7 @@ class Draft:
         elif kind == "drain":
             message = "moving its tasks to other nodes" if is_draining else "ended"
         elif kind == "dns":
-            message = "being removed from DNS" if node.dns_until_ms else "added back to DNS"
+            message = "being removed from DNS" if node.dns_until_ms else "back in DNS"
         elif kind == "eligibility":
             message = (
                 "is accepting new tasks again" if node.eligible else "is not accepting new tasks"

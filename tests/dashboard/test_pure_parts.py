@@ -5,38 +5,16 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 from playwright.async_api import Page
 
-from cube.model import commands as c
-from cube.model.cluster import ClusterState
-from cube.model.encoding import codec
-from cube.statemachine.apply import apply
+from cube.model.diagnostics.event_text import describe_event
 from tests.dashboard.browser import launch_browser
 from tests.fakes.served import served
-from tests.releases import recording
-from tests.releases.supported import RELEASES
 from tests.support.builders import World
+from tests.unit.model.test_event_text import recorded_events
 
 pytestmark = [pytest.mark.root]
-LOG = RELEASES[-1].log
-
-
-def _events() -> list[dict[str, Any]]:
-    """Return one event of each kind, obtained by replaying a release's recorded logs."""
-    found: dict[tuple[str, ...], dict[str, Any]] = {}
-    for history in recording.read(LOG):
-        state = ClusterState()
-        for index, term, at_ms, data in history.entries:
-            command = codec.decode_command(bytes.fromhex(data))
-            step = apply(state, c.Entry(index, term, at_ms, command))
-            state = step.state
-            for event in step.events:
-                fields = msgspec.to_builtins(event)
-                kind = [str(fields.get(key, "")) for key in ("topic", "kind", "state", "status")]
-                found.setdefault(tuple(kind), fields | {"actor": "token:3fa9 (operator, for CI)"})
-    return list(found.values())
 
 
 async def _call(page: Page, module: str, function: str, *arguments: object) -> Any:
@@ -72,7 +50,7 @@ LEADERLESS = {"items": [{"code": "no_quorum", "detail": "not responding: n2, n3"
 async def test_dashboard_formats_events_and_diffs_and_ansi_text_and_warnings(
     tmp_path: Path,
 ) -> None:
-    events = _events()
+    events = [event | {"text": describe_event(event)[0]} for event in recorded_events()]
     assert len(events) > 40
     async with launch_browser(tmp_path) as browser, served(World()) as api:
         assert api.server.port is not None

@@ -20,6 +20,7 @@ from cube.api.render import name_of, rfc3339
 from cube.api.security.app_scope import shows_event
 from cube.api.streams import ClientGone, client_is_gone, is_still_authorised, write
 from cube.model.cluster import ClusterState
+from cube.model.diagnostics.event_text import describe_event
 from cube.model.events import Event
 from cube.model.ids import NodeId
 from cube.model.units import parse_duration_ms
@@ -170,6 +171,7 @@ def _pieces(
             node = state.nodes.get(NodeId(str(data.get("node_id"))))
             if node is not None:
                 data.setdefault("node", node.name)
+            data["text"], data["detail"] = describe_event(data)
             id_ = f"{published.index}.{number}"
             piece += _event(id_, _topic(event), msgspec.json.encode(data))
             if len(piece) >= _WRITE_BYTES:

@@ -18,7 +18,7 @@ from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.diagnostics.explain import Explanation
 from cube.model.errors import Unavailable
-from cube.model.findings import Finding, describe
+from cube.model.findings import Finding, Shortfall, describe
 from cube.model.notifications import (
     TARGET_NAME,
     TARGET_NAME_ACCEPTED,
@@ -97,6 +97,7 @@ def finding_view(finding: Finding) -> FindingView:
         code=finding.code.value,
         subject=finding.subject,
         expected=finding.is_expected,
+        groups=finding.groups if isinstance(finding, Shortfall) else (),
         **msgspec.structs.asdict(describe(finding)),
     )
 

@@ -11,15 +11,13 @@ from cube.cli.context import Count, Settings, command
 from cube.cli.exits import clean
 from cube.cli.output import Style, actor_name, note, out, out_with_comment
 from cube.client.clustertime import now
+from cube.model.diagnostics.event_text import describe_event
 
 TAIL = 100  # same default as `cube logs`
 TOPIC_CHARS = len("deployment")
-# wide enough for most task names; a longer name pushes the rest of its line to the right
-NAME_CHARS = 20
 # The default topics. `audit` is omitted because each audit event either duplicates another event or
 # records a rejected request.
 DEFAULT_TOPICS = ("cluster", "node", "job", "deployment", "task", "exec", "secret", "config")
-KIND_CHARS = 10  # wide enough for the words `registered` and `preparing`
 
 
 @command("events")
@@ -55,30 +53,15 @@ def events(
             note("some events are missing" + ("; continuing with new events" if follow else ""))
             continue
         data = event.data
-        subject = str(
-            data.get("task") or data.get("job") or data.get("node") or data.get("name") or ""
-        )
-        state = str(data.get("state") or data.get("status") or "")
-        reason = str(data.get("message") or str(data.get("reason") or "").replace("_", " "))
+        text, detail = describe_event(data)
         actor = str(data.get("actor") or "")
         # Show the actor if it is a user or a user's program rather than Cube itself.
-        if actor.startswith("token:") and actor not in reason:
+        if actor.startswith("token:") and actor not in text + detail:
             actor = actor_name(str(data.get("by") or ""), actor)
-            reason = f"{reason}, by {actor}" if reason else f"by {actor}"
-        kind = str(data.get("kind") or "")
-        if kind == "released":
-            reason = ""  # the reason was already printed when the task ended
-        if kind == "placed" and data.get("node"):
-            reason = f"on {data['node']}"
-        if kind in ("health", "desired"):
-            state = str(data.get(kind) or state)
-        # For these kinds of event, show the new state instead of the event kind.
-        if kind in ("", "state", "status", "health", "desired"):
-            kind = state or kind
-            state = ""
-        happened = f"{clean(kind):<{KIND_CHARS}}"
-        head = f"{_clock_time(data.get('at'))}  {event.name:<{TOPIC_CHARS}}  {clean(subject):<{NAME_CHARS}}"
-        out_with_comment(f"{head}  {happened.replace(kind, style.state(kind), 1)}", clean(reason))
+            detail = f"{detail}, by {actor}" if detail else f"by {actor}"
+        words = " ".join(map(style.state, clean(text).split()))
+        line = f"{_clock_time(data.get('at'))}  {event.name:<{TOPIC_CHARS}}  {words}"
+        out_with_comment(line, clean(detail))
     if is_silent:
         note("no matching events; use -f to wait for new ones")
 

@@ -95,7 +95,7 @@ class Explanation(msgspec.Struct, frozen=True):
     nodes: tuple[NodeExplanation, ...] = ()
     suggestions: tuple[str, ...] = ()
     since_ms: int = 0
-    cause: str = ""  # for tasks that cannot be placed, the part of `summary` that says why
+    cause: str = ""  # says why without naming the tasks, so that several groups can share it
     is_permanent: bool = False  # nothing that a leader could do would help
 
     @property

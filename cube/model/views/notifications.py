@@ -19,6 +19,7 @@ class FindingView(msgspec.Struct, frozen=True, kw_only=True):
     command: str
     page: str
     expected: bool = False
+    groups: tuple[str, ...] = ()  # the groups that lack tasks
 
 
 class AttentionView(msgspec.Struct, frozen=True):

@@ -28,6 +28,7 @@ class ExplanationView(msgspec.Struct, frozen=True, kw_only=True):
     nodes: tuple[NodeReasons, ...]
     suggestions: tuple[str, ...]
     since: str | None
+    cause: str = ""  # the same for all explanations that share a cause
 
 
 class ScaleDecisionView(msgspec.Struct, frozen=True, kw_only=True):

@@ -65,6 +65,7 @@ DELAYS_MS = {
     FindingCode.CERTIFICATE: 600_000,  # DNS records for a new site take a while
     FindingCode.SITE_AT_RISK: 60_000,
     FindingCode.SITE_ON_ONE_NODE: 600_000,
+    FindingCode.TOKEN_EXPIRING: 60_000,
     FindingCode.WARNING: 60_000,
 }
 # An outage must be announced within a minute. Health checks and the probes of the network have

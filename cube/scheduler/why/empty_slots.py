@@ -20,6 +20,7 @@ from cube.model.ids import NodeId
 from cube.model.lifecycle import TaskState
 from cube.model.reasons import StopReason, TaskReason
 from cube.model.resources import Resources
+from cube.model.storage.volumes import Volume
 from cube.model.units import format_duration
 from cube.scheduler import filters
 from cube.scheduler.advice import platform_advice, start_failure_advice
@@ -63,15 +64,23 @@ def unplaced(view: GroupView, request: PlacementRequest) -> Explanation:
         where = f"{available[0]} is" if len(available) == 1 else f"{len(available)} nodes are"
         kind = ExplanationKind.WAITING if failure is None else ExplanationKind.FAILING
         summary = f"placing {count}: {where} available{after}"
-        return view.make(slots, kind, summary, reasons=reasons, nodes=explained, hints=hints)
+        cause = f"about to be placed{after}"
+        return view.make(
+            slots, kind, summary, reasons=reasons, nodes=explained, hints=hints, cause=cause
+        )
     ends = [entry.reasons[0].message for entry in explained if _is_in_use(entry)]
     if ends:
         are = "is" if len(slots) == 1 else "are"
         summary = f"{count} {are} waiting: {ends[0]}{after}"
-        return view.make(slots, ExplanationKind.WAITING, summary, reasons=reasons, nodes=explained)
+        kind = ExplanationKind.WAITING
+        return view.make(
+            slots, kind, summary, reasons=reasons, nodes=explained, cause=ends[0] + after
+        )
     is_said = homes and all(unavailable_reason(view.state.nodes[one.node_id]) for one in explained)
     cause = "; ".join(homes if is_said else [*homes, tally(explained)]) + after
     summary = f"{count} cannot be placed: {cause}"
+    if is_said and (stranded := _volumes_on(view, request.only_on)):
+        cause = stranded + after
     # cube.manager.suggestions finds further remedies by simulating changes.
     if failure is not None:
         hints = start_failure_advice(failure.code, view.name, view.job.spelling) or ()
@@ -166,6 +175,16 @@ def _volume_locations(view: GroupView, request: PlacementRequest) -> list[str]:
     return list(dict.fromkeys(describe_location(view.state, homes) for homes in found if homes))
 
 
+def _volumes_on(view: GroupView, node_ids: Sequence[NodeId]) -> str:
+    """Describe all of the job's volumes on these nodes, in the same words for each of its groups."""
+    by_node: dict[NodeId, dict[str, Volume]] = {}
+    records = view.state.volumes.get(view.job.id, {}).values()
+    for volume in sorted(records, key=lambda volume: volume.name):
+        if volume.node_id in node_ids and not volume.is_retired:
+            by_node.setdefault(volume.node_id, {})[volume.name] = volume
+    return "; ".join(describe_location(view.state, [*named.values()]) for named in by_node.values())
+
+
 def on_each_node(view: GroupView) -> list[NodeExplanation]:
     """Return, for each node, the obstacles to placing one more task of the group."""
     platforms = view.state.platforms_of(view.job, view.group)
@@ -226,16 +245,20 @@ def waiting(view: GroupView, wait: Waiting) -> Iterator[Explanation]:
     left = format_duration(max(0, wait.until_ms - view.now_ms))
     kind = ExplanationKind.WAITING
     have = ""
+    why = detail
     hints: tuple[str, ...] = ()
     match cause:
         case WaitCause.DEPENDS_ON:
-            summary = f"{count} {are} waiting for {detail}"
+            why = f"waiting for {detail}"
+            summary = f"{count} {are} {why}"
         case WaitCause.RUN | WaitCause.SCHEDULE | WaitCause.PARTNER | WaitCause.TURN:
             summary = f"{count} {are} waiting: {detail}"
         case WaitCause.SHARED:
-            summary = f"{count} {are} waiting: the first task that mounts {detail} has no node yet"
+            why = f"the first task that mounts {detail} has no node yet"
+            summary = f"{count} {are} waiting: {why}"
         case WaitCause.IMPORT:
-            summary = f"{count} {are} waiting: volume {detail} is being imported"
+            why = f"volume {detail} is being imported"
+            summary = f"{count} {are} waiting: {why}"
         case WaitCause.VOLUME:
             kind = ExplanationKind.UNPLACED
             hints = ("mount only volumes that are on the same node",)
@@ -253,11 +276,11 @@ def waiting(view: GroupView, wait: Waiting) -> Iterator[Explanation]:
                 if not is_new:  # with hints, the slots then go on to wait for their volumes
                     ending = "the lease expires" if hints else "replacements start"
                     prefix = f"{count} lost; {ending} within {left}"
+                    why = f"lost, but may still be running until the lease expires, within {left}"
                 summary = f"{prefix}: {detail}"
         case WaitCause.RETURNING:
-            summary = (
-                f"{count} lost; their node is back and has {left} to confirm they are still running"
-            )
+            why = f"lost; their node is back and has {left} to confirm they are still running"
+            summary = f"{count} {why}"
             have = left
         case WaitCause.ROLLOUT:
             yield _in_rollout(view, slots)
@@ -272,7 +295,6 @@ def waiting(view: GroupView, wait: Waiting) -> Iterator[Explanation]:
             assert_never(cause)
     code = "volume" if cause in (WaitCause.SHARED, WaitCause.IMPORT) else cause.value
     reasons = [Reason(code, summary if have else detail, have=have)]
-    why = detail if cause is WaitCause.VOLUME else ""
     yield view.make(slots, kind, summary, reasons=reasons, hints=hints, cause=why)
 
 
@@ -293,7 +315,7 @@ def _lost_volumes(view: GroupView, slots: Sequence[int]) -> Explanation:
     summary = f"{task_count(slots)} cannot start: {detail}"
     reasons = [Reason(WaitCause.VOLUME_LOST, detail)]
     unplaced = view.make(slots, ExplanationKind.UNPLACED, summary, reasons=reasons, hints=hints)
-    return msgspec.structs.replace(unplaced, is_permanent=True)
+    return msgspec.structs.replace(unplaced, cause=detail, is_permanent=True)
 
 
 def _in_rollout(view: GroupView, slots: Sequence[int]) -> Explanation:
@@ -328,6 +350,7 @@ def _backing_off(view: GroupView, slots: Sequence[int], left: str) -> Iterator[E
             f"{task_count(failed)} failing, next attempt in {left}: {failure_text(failure)}",
             reasons=[*view.failures(failed, LAST), backoff],
             hints=view.advice(failure, view.task_name(failed)),
+            cause=failure_text(failure),
         )
     if others:
         summary = f"{task_count(others)} completed; starting again in {left}"
@@ -365,6 +388,7 @@ def _given_up(view: GroupView, slots: Sequence[int]) -> Iterator[Explanation]:
         summary,
         reasons=[*view.failures(failed, LAST), limit],
         hints=hints,
+        cause=failure_text(failure),
     )
 
 
@@ -377,10 +401,12 @@ def on_braked_nodes(view: GroupView) -> Iterator[Explanation]:
     tasks = [task for task in view.live() if task.node_id in held]
     if tasks:
         names = ", ".join(sorted({held[task.node_id].name for task in tasks}))
+        cause = f"on nodes that are not responding ({names}), not replaced yet"
         yield view.make(
             [task.slot for task in tasks],
             ExplanationKind.WAITING,
-            f"{task_count(tasks)} on nodes that are not responding ({names}), not replaced yet",
+            f"{task_count(tasks)} {cause}",
+            cause=cause,
             reasons=[Reason("brake", str(brake))],
             since_ms=min(held[task.node_id].status_at_ms for task in tasks),
         )

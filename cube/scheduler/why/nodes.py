@@ -40,10 +40,12 @@ def on_restarting_nodes(view: GroupView) -> Iterator[Explanation]:
         tasks = [task for task in view.live() if task.node_id == node.id]
         if tasks:
             description = restarting(node.restarting_until_ms, view.now_ms)
+            cause = f"on {node.name}, whose agent is {description}"
             yield view.make(
                 [task.slot for task in tasks],
                 ExplanationKind.WAITING,
-                f"{task_count(tasks)} on {node.name}, whose agent is {description}",
+                f"{task_count(tasks)} {cause}",
+                cause=cause,
                 since_ms=node.status_at_ms,
             )
 
@@ -97,7 +99,13 @@ def explain_silent(state: ClusterState, job: Job) -> list[Explanation]:
             reason = Reason("driver", info.reason)
             explanations.append(
                 Explanation(
-                    job.name, group, tuple(slots), ExplanationKind.WAITING, summary, (reason,)
+                    job.name,
+                    group,
+                    tuple(slots),
+                    ExplanationKind.WAITING,
+                    summary,
+                    (reason,),
+                    cause=f"may not be running on {node.name}: {info.reason}",
                 )
             )
     return explanations

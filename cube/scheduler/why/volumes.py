@@ -68,6 +68,7 @@ def missing(view: GroupView) -> Iterator[Explanation]:
                     VOLUME_MISSING, f"the Docker volume {data.engine_name} was deleted or emptied"
                 )
             ],
+            cause=describe_missing(state, data),
             hints=remedies(state, data),
             since_ms=data.missing_since_ms,
         )
@@ -171,6 +172,7 @@ def held(view: GroupView) -> Iterator[Explanation]:
             sorted(slots),
             ExplanationKind.WAITING,
             f"{task_count(slots)} stopped for {purpose}: {detail}",
+            cause=detail,
             reasons=[Reason("volume_move", detail)],
             hints=[f"cube volume history {name}"],
             since_ms=operation.step_at_ms,

@@ -114,6 +114,7 @@ def explain_sites(state: ClusterState, job_name: str) -> list[Explanation]:
             slots=(),
             kind=ExplanationKind.WAITING,
             summary=f"{', '.join(specs[group].ingress)}: {summary}",
+            cause=summary,
             reasons=reasons,
             nodes=(),
             suggestions=hints,

@@ -20,7 +20,7 @@ from cube.model.storage.operations import (
 )
 from cube.model.storage.repository import PASSWORD_SECRET
 from cube.model.storage.stored_values import StoredKind, StoredRef
-from cube.statemachine.actors import announce
+from cube.statemachine.actors import announce, failure_detail
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import volume_operations
 from cube.statemachine.handlers.volume_copies import drop_backups
@@ -76,7 +76,7 @@ def _record(draft: Draft, body: RecordRepositoryCheck) -> Outcome:
     )
     draft.storage = msgspec.structs.replace(draft.storage, check=check)
     kind = "repository_check_done" if failure is None else "repository_check_failed"
-    announce(draft, kind, body.volume, "" if failure is None else failure.code.value)
+    announce(draft, kind, body.volume, failure_detail(failure))
     return Done()
 
 

@@ -30,7 +30,7 @@ def raise_level(draft: Draft, body: c.RaiseLevel) -> Outcome:
         )
     draft.level = body.level
     limit_permanent_token(draft)
-    announce(draft, "level", what=f"{body.level}")
+    announce(draft, "level", what=f"feature level {body.level}")
     return Done()
 
 

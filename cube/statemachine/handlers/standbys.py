@@ -44,7 +44,7 @@ from cube.model.storage.streams import Stream
 from cube.model.volume_contents import after_emptying, may_be_emptying
 from cube.model.volume_options import options_of_set
 from cube.model.volume_sets import set_of, set_or_alone, standby_limit
-from cube.statemachine.actors import announce
+from cube.statemachine.actors import announce, failure_detail
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import removals
 from cube.statemachine.handlers.failover_records import follow_series
@@ -302,7 +302,7 @@ def _record(draft: Draft, standby: Standby, body: RecordStandbyRound) -> Outcome
         if body.deleted and standby.has_own_copy:
             after = _without_copies(after, body.deleted)
         if standby.failure is None:
-            _announce(draft, standby, "failed", failure.code.value)
+            _announce(draft, standby, "failed", failure_detail(failure))
     elif body.copy is not None:
         at_ms = _good_until_ms(standby, body.copy.at_ms, draft.now_ms - body.age_ms)
         copy = msgspec.structs.replace(body.copy, at_ms=at_ms, names=standby.names)

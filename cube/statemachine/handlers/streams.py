@@ -28,7 +28,7 @@ from cube.model.storage.streams import (
     StreamStep,
 )
 from cube.model.volume_sets import set_of
-from cube.statemachine.actors import announce
+from cube.statemachine.actors import announce, failure_detail
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import one_offs, projects, removals
 from cube.statemachine.handlers.standbys import out_of_sync, replace_standby, take_old_copy
@@ -204,9 +204,11 @@ def _put(draft: Draft, before: Standby, after: Standby) -> None:
     node = draft.base.name_of_node(after.target)
     was_failing, failure = _problem(before), _problem(after)
     if after.in_sync != before.in_sync:
-        announce(draft, f"volume_standby_{'synced' if after.in_sync else 'unsynced'}", name, node)
+        announce(
+            draft, f"volume_standby_{'synced' if after.in_sync else 'unsynced'}", name, f"on {node}"
+        )
     if failure is not None and was_failing is None:
-        announce(draft, "volume_standby_failed", name, failure.code.value)
+        announce(draft, "volume_standby_failed", name, failure_detail(failure))
 
 
 def _problem(standby: Standby) -> VolumeFailure | None:

@@ -57,7 +57,7 @@ from cube.model.volume_sets import (
     set_or_alone,
     tasks_of_set,
 )
-from cube.statemachine.actors import announce
+from cube.statemachine.actors import announce, failure_detail
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers.failover_records import abandonment, add_failover
 from cube.statemachine.handlers.removals import forget_run
@@ -747,8 +747,7 @@ def _put(draft: Draft, operation: VolumeOperation) -> None:
     kept = tuple(other for other in operations if other.id not in dropped)
     draft.storage = msgspec.structs.replace(draft.storage, operations=kept)
     request = operation.request
-    failure = operation.failure
-    detail = "" if failure is None else failure.code.value
+    detail = failure_detail(operation.failure)
     if (request.kind, operation.step) == (OperationKind.FAILOVER, OperationStep.DONE):
         detail = describe_loss(draft.storage.failovers[-1])
     kind = f"volume_{request.kind.value}_{operation.step.value}"

@@ -241,7 +241,7 @@ def test_join_token_enforces_its_use_limit_and_lifetime(secure: TestCluster) -> 
     assert wait_for_exit(late) == 1
     assert "invalid or has expired" in late.log.read_text()
     events = secure.cube("events", "--topic", "cluster").stdout
-    assert f"{created['id']} join_token_removed" in " ".join(events.split())
+    assert f"join token {created['id']} was removed" in events
     assert "(operator, first operator)" in events
 
 

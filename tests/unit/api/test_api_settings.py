@@ -176,7 +176,7 @@ async def test_cli_reads_the_ca_certificate_of_a_private_acme_server_from_a_file
     file.write_text(CA)
     async with served() as api:
         code, out, _ = await cube(api, "cluster", "settings", f"ingress_acme_ca={file}")
-        assert code == 0 and ["ingress_acme_ca", "set"] in map(str.split, out.splitlines())
+        assert (code, out) == (0, "ingress_acme_ca: - → set\n")
         assert api.world.state.settings.certificates.acme_ca == CA
         missing = await cube(api, "cluster", "settings", "ingress_acme_ca=/no/such.pem")
         assert (missing[0], "No such file" in missing[2]) == (2, True)
@@ -186,7 +186,8 @@ async def test_cluster_settings_command_can_show_change_and_validate_settings() 
     async with served() as api:
         code, out, _ = await cube(api, "cluster", "settings", "preemption=on", "policy=spread")
         assert (code, api.world.state.settings.preemption) == (0, True)
-        assert out.split() == [
+        assert out == "policy: epvm → spread\npreemption: off → on\n"
+        assert (await cube(api, "cluster settings")).out.split() == [
             "SETTING", "VALUE", "policy", "spread", "preemption", "on", "rebalance", "off",
             "finished_per_slot", "5", "finished_for", "0s", "finished_beyond", "10m",
             "network", "off", "network_range", "-", "network_transport", "wireguard", "ingress_email", "-",
@@ -197,7 +198,6 @@ async def test_cluster_settings_command_can_show_change_and_validate_settings() 
             "volume_password_saved", "-", "volume_backups", "on", "volume_standby", "off",
             "level", "auto", f"({LEVEL})",
         ]  # fmt: skip
-        assert (await cube(api, "cluster", "settings"))[1] == out
         code, out, _ = await cube(
             api,
             "cluster",
@@ -206,9 +206,11 @@ async def test_cluster_settings_command_can_show_change_and_validate_settings() 
             "finished_for=0",
             "finished_beyond=1m",
         )
-        assert (code, out.split()[8:14]) == (
-            0, ["finished_per_slot", "2", "finished_for", "0s", "finished_beyond", "1m"]
-        )  # fmt: skip
+        assert out.splitlines() == [
+            "finished_per_slot: 5 → 2",
+            "finished_for: 0s (unchanged)",
+            "finished_beyond: 10m → 1m",
+        ]
         invalid_arguments = (
             "preemption",
             "preemption=maybe",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable
 from typing import Any
 
@@ -36,6 +37,7 @@ from cube.model.network.ingress import IngressSettings
 from cube.model.network.lookups import Destination, Lookup
 from cube.model.network.site_reports import SiteReport
 from cube.model.resources import Resources
+from cube.model.security.trust import TokenRole
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
     FailureCode,
@@ -198,6 +200,14 @@ def without_backup(failure: VolumeFailure | None = None) -> Machine:
     return world
 
 
+def with_token(lifetime_hours: int = 90 * 24, age_hours: int = 84 * 24) -> Machine:
+    world = Cluster("n1")
+    lifetime_ms = lifetime_hours * HOUR_MS
+    world.do(c.CreateToken("0000abcd", b"a" * 32, TokenRole.DEPLOYER, lifetime_ms, "CI"))
+    world.now_ms += age_hours * HOUR_MS
+    return world
+
+
 CODE = FindingCode
 # a state with the problem, the job that it concerns, and the start of its line
 CASES: dict[FindingCode, tuple[Callable[[], Machine], str, str]] = {
@@ -262,6 +272,7 @@ CASES: dict[FindingCode, tuple[Callable[[], Machine], str, str]] = {
         "a.org has DNS records that Cube does not manage",
     ),
     CODE.CERTIFICATE: (failed_certificate, "web", "cannot get a new certificate for a.org"),
+    CODE.TOKEN_EXPIRING: (with_token, "", "token 0000abcd (CI) is about to expire"),
     CODE.WARNING: (healthy, "", "it broke; mend it"),
     CODE.AWAITS_PROMOTION: (
         lambda: updated(2, command=("new",), update=UpdatePolicy(min_healthy_ms=0, canaries=1)),
@@ -287,7 +298,9 @@ async def test_every_kind_of_problem_is_in_every_report(code: FindingCode) -> No
         if code is CODE.WARNING:
             api.cluster.warning_messages = (WarningText("it broke", "mend it"),)
         for words in {"status", f"status {job_name}", "why", f"why {job_name}"}:
-            assert any(line.startswith(text) for line in await lines(api, words, mark)), words
+            # `cube why JOB` may give the cause further down, with the tasks.
+            start = text.partition(": ")[0] if words == f"why {job_name}" else text
+            assert any(line.startswith(start) for line in await lines(api, words, mark)), words
         listed: Any = await api.get("/v1/attention")
         assert len(await lines(api, "status", mark)) == len(listed["items"])
         [item] = [item for item in listed["items"] if item["code"] == code]
@@ -348,3 +361,31 @@ async def test_node_without_a_quorum_corrects_what_it_knows(node: str) -> None:
         assert world.state is before
         api.cluster.leader = "n1"
         assert "1/1" in (await cube(api, "status")).out
+
+
+@pytest.mark.parametrize(
+    ("lifetime_hours", "age_hours", "start"),
+    [
+        (90 * 24, 82 * 24, "nothing needs attention"),
+        (90 * 24, 91 * 24, "! token 0000abcd (CI) has expired"),
+        (90 * 24, 98 * 24, "nothing needs attention"),
+        (7 * 24, 1, "nothing needs attention"),
+        (12, 11, "note: token 0000abcd (CI) is about to expire"),
+        (12, 13, "nothing needs attention"),
+    ],
+)
+async def test_only_long_lived_token_near_its_expiry_is_a_problem(
+    lifetime_hours: int, age_hours: int, start: str
+) -> None:
+    async with served(with_token(lifetime_hours, age_hours)) as api:
+        assert (await cube(api, "why")).out.startswith(start)
+
+
+@pytest.mark.parametrize("age_days", [84, 91])
+async def test_suggested_commands_replace_an_expiring_token(age_days: int) -> None:
+    async with served(with_token(age_hours=age_days * 24)) as api:
+        create, remove = re.findall("cube (token .*)", (await cube(api, "why")).out)
+        assert create == "token create --role deployer --lifetime 90d"
+        assert (await cube(api, create)).code == 0
+        assert (await cube(api, f"{remove} --yes")).code == 0
+        assert (await cube(api, "why")).out == "nothing needs attention\n"

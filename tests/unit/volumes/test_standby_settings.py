@@ -194,5 +194,5 @@ async def test_volume_standby_is_shown_and_can_be_turned_off() -> None:
     async with served() as api:
         for value, shown, standby_ms in (("60", "1m", 60_000), ("off", "off", 0)):
             out = (await cube(api, f"cluster settings volume_standby={value}")).out
-            assert f"volume_standby {shown}" in " ".join(out.split())
+            assert out.startswith("volume_standby: ") and out.endswith(f" → {shown}\n")
             assert api.world.state.settings.volumes.standby_ms == standby_ms

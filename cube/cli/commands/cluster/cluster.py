@@ -18,7 +18,7 @@ from cube.cli.commands.cluster.recover import recover
 from cube.cli.commands.cluster.rotate_ca import rotate_ca
 from cube.cli.context import Settings, command, group
 from cube.cli.exits import CONFLICT, FAILED, USAGE, CommandError
-from cube.cli.output import note, print_json_result, raw, table
+from cube.cli.output import note, out, print_json_result, raw, table
 from cube.model.network.certificates import OFF
 from cube.model.units import whole_number
 from cube.model.views.cluster import SettingsView
@@ -88,15 +88,20 @@ def cluster_settings(settings: Settings, changes: tuple[str, ...]) -> None:
     if not given and settings.output == "json":
         raw(settings.client.read_raw("/v1/cluster/settings"))
         return
-    if given:
-        changed = change_settings(settings, given)
-        print_json_result(settings, changed)
-        if settings.output == "json":
-            return
-        shown = changed.settings
-    else:
-        shown = settings.client.settings()
-    table(["SETTING", "VALUE"], _rows(shown))
+    before = settings.client.settings()
+    if not given:
+        table(["SETTING", "VALUE"], _rows(before))
+        return
+    changed = change_settings(settings, given)
+    print_json_result(settings, changed)
+    if settings.output == "json":
+        return
+    shown = changed.settings
+    for (key, old), (_, new) in zip(_rows(before), _rows(shown), strict=True):
+        if getattr(before, key) != getattr(shown, key):
+            out(f"{key}: {old} → {new}" if old != new else f"{key}: changed")
+        elif key in given:
+            out(f"{key}: {new} (unchanged)")
     if shown.dns_provider != OFF and given.keys() & {"dns_provider", "dns_zone"}:
         for one in settings.client.dns_names():
             if one.status is DnsStatus.OUTSIDE:
