@@ -31,6 +31,7 @@ EXAMPLES: dict[str, str] = {
     "agent uninstall": """
         cube agent uninstall  # tasks keep running
         cube agent uninstall --stop-tasks
+        cube agent uninstall --purge  # also deletes the volumes and Cube
         """,
     "host": """
         cube host add root@203.0.113.1 root@203.0.113.2 ubuntu@203.0.113.3

@@ -42,6 +42,21 @@ RETRY_LATER_CODES = ("image_in_use", "image_renamed")
 _log = logging.getLogger(__name__)
 
 
+def read_records(disk: Disk) -> dict[str, list[ImageRecord]]:
+    """Load the saved image records.
+
+    If the file is unreadable, the images recorded in it become untracked and are never removed.
+    """
+    try:
+        data = disk.read(FILE)
+        if data is None:
+            return {}
+        return msgspec.json.decode(data, type=dict[str, list[ImageRecord]])
+    except (Unavailable, msgspec.MsgspecError, UnicodeDecodeError) as error:
+        _log.warning("images_forgotten file=%s cause=%s", FILE, error)
+        return {}
+
+
 class ImageGc:
     """The image garbage collector.
 
@@ -84,7 +99,7 @@ class ImageGc:
         # maps each driver name to the error code from the last collection pass
         self._failures: dict[str, str] = {}
         self._removing = asyncio.Lock()
-        known = self._read()
+        known = read_records(disk)
         for name in sorted(drivers):
             driver = drivers[name]
             if isinstance(driver, ImageStore):
@@ -97,20 +112,6 @@ class ImageGc:
         self._settings = settings
         for memory in self._memories.values():
             memory.unused_for_ms = settings.unused_for_ms
-
-    def _read(self) -> dict[str, list[ImageRecord]]:
-        """Load the saved image records.
-
-        If the file is unreadable, the images recorded in it become untracked and are never removed.
-        """
-        try:
-            data = self._disk.read(FILE)
-            if data is None:
-                return {}
-            return msgspec.json.decode(data, type=dict[str, list[ImageRecord]])
-        except (Unavailable, msgspec.MsgspecError, UnicodeDecodeError) as error:
-            _log.warning("images_forgotten file=%s cause=%s", FILE, error)
-            return {}
 
     def _on_pulled(self, memory: ImageMemory, pulled: ImagePulled) -> None:
         memory.pulled(pulled, self._clock.now_ms())

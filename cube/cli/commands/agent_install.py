@@ -5,6 +5,7 @@ They are implemented in cube.cli.install, a package that is not imported when th
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from typing import Any, TypeVar
 
@@ -80,17 +81,27 @@ def install(join_token: str | None, token_file: str | None, user: str | None, **
 
 @click.command("uninstall", cls=WithExamples)
 @click.option("--stop-tasks", is_flag=True, help="Also stop the tasks on this host.")
+@click.option(
+    "--purge",
+    is_flag=True,
+    help="Also delete its tasks, volumes, images and keys, and Cube itself.",
+)
 @yes_option
-def uninstall(stop_tasks: bool, yes: bool) -> int:
+def uninstall(stop_tasks: bool, purge: bool, yes: bool) -> int:
     """Remove the agent's service from this host.
 
-    Tasks keep running unless --stop-tasks is given. The configuration and the data directory are
-    kept.
+    By default, tasks keep running, and the configuration and all data are kept.
     """
     require_node_support("agent uninstall")
     from cube.cli.install import service
 
-    if stop_tasks:
+    if purge:
+        consequences = (
+            "the cluster's volumes on this host will be deleted, even if there is no other copy",
+            "so will its tasks, images, keys and configuration, and the cube program",
+        )
+        confirm(f"delete Cube and its data from {os.uname().nodename}", consequences, yes=yes)
+    elif stop_tasks:
         confirm("remove the agent's service and stop all tasks on this host", yes=yes)
-    service.uninstall(stop_tasks=stop_tasks)
+    service.uninstall(stop_tasks=stop_tasks, purge=purge)
     return OK

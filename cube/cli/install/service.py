@@ -220,8 +220,9 @@ def _print_summary(config: Config, ready: str, *, has_changed: bool) -> None:
         )
 
 
-def uninstall(*, stop_tasks: bool) -> None:
+def uninstall(*, stop_tasks: bool, purge: bool) -> None:
     """Stop and remove the agent's service. Raise CommandError on failure."""
+    stop_tasks = stop_tasks or purge
     check_host("uninstall")
     is_installed = Path(UNIT).exists()
     if not is_installed and not stop_tasks:
@@ -254,9 +255,15 @@ def uninstall(*, stop_tasks: bool) -> None:
             "this host's tasks keep running; the cluster's other nodes will replace them within seconds"
         )
         note(f"to stop them: {sudo_prefix()}cube agent uninstall --stop-tasks")
+    if purge:
+        from cube.cli.install.purge import purge_host  # loads the Docker SDK
+
+        purge_host(config)
+        return
     note(f"not removed: {data_dir} (this node's state), volumes, {CONFIG}")
     for leftover in _leftovers():
         note(f"  and {leftover}")
+    note(f"to delete them: {sudo_prefix()}cube agent uninstall --purge")
     note("this node is still in the cluster; remove it with cube node rm NAME on another node")
 
 

@@ -23,6 +23,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.docker, pytest.mark.needs("curl", "rs
 TESTED_ELSEWHERE = {
     "docs/reference/api.md",  # needs tokens; see tests/e2e/test_api_document.py
     "docs/guides/everyday-tasks.md",  # needs a real application; see tests/application/test_production.py
+    "docs/guides/leave.md",  # needs hosts; see tests/application/test_leaving.py
     "docs/guides/notifications.md",  # needs a receiver; see tests/application/test_production.py
 }
 PAGES = {

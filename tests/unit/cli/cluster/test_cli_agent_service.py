@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from cube.cli.exits import CommandError
-from cube.cli.install import host, join_token, service
+from cube.cli.install import host, join_token, purge, service
 from cube.cli.install.host_config import changed, template, values_of
 from cube.cli.install.ownership import check_data_directory
 from cube.cli.install.unit_file import UnitSettings, unit
@@ -241,3 +241,14 @@ def test_install_names_the_package_that_volumes_need(
     )
     service._warn_of_missing_tools(build({}, {}, {}))
     assert capsys.readouterr().err.endswith("apt-get install rsync\n")
+
+
+@pytest.mark.parametrize("name", ["shared", "default"])
+def test_purge_keeps_a_data_directory_that_may_have_other_files(
+    name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "shared/photos").mkdir(parents=True)
+    (tmp_path / "default").symlink_to("shared")
+    purge.remove_data_dir(tmp_path / name, tmp_path / "default")
+    assert (tmp_path / "shared/photos").exists()
+    assert "shared still holds the cluster's keys" in capsys.readouterr().err
