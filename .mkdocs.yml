@@ -27,6 +27,7 @@ nav:
           - guides/move-from-compose.md
           - guides/updates.md
           - guides/everyday-tasks.md
+          - guides/secrets.md
           - guides/images.md
           - guides/pipelines.md
       - Sites:
@@ -46,6 +47,7 @@ nav:
           - guides/monitoring.md
           - guides/recover-cluster.md
       - guides/troubleshooting.md
+      - guides/leave.md
   - Reference:
       - reference/commands.md
       - reference/compose.md

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import tomllib
 from typing import Any
 
@@ -89,7 +90,9 @@ def _completed(group: Any) -> Any:
 def _compose(block: Block) -> str:
     """Return the errors in a compose file, assuming that the files it references exist."""
     file = ComposeFile(block.text.encode(), "compose.yaml", "compose.yaml")
-    surroundings = ProjectInputs(directory="/x", home="/x", project="x", variables={})
+    # A secret may come from a variable.
+    variables = dict.fromkeys(re.findall(r"\{environment: (\w+)\}", block.text), "x")
+    surroundings = ProjectInputs(directory="/x", home="/x", project="x", variables=variables)
     try:
         while not isinstance(found := parse_project((file,), surroundings), Composed):
             surroundings = msgspec.structs.replace(

@@ -62,20 +62,19 @@ def configuration(cluster: TestCluster, directory: Path) -> Path:
 
     The scrape interval is shortened to one second.
     """
-    page = (ROOT / "docs/guides/monitoring.md").read_text()
-    found = re.search(r"```yaml\n(rule_files:.*?)```", page, re.S)
-    assert found is not None
-    text = found[1].replace("/etc/prometheus/alerts.yml", str(MONITORING / "alerts.yml"))
+    text = (MONITORING / "prometheus.yml").read_text().replace("interval: 15s", "interval: 1s")
+    text = text.replace("/etc/prometheus/alerts.yml", str(MONITORING / "alerts.yml"))
+    text = text.replace("/run/secrets", str(directory))
     text = text.replace("/etc/prometheus", str(directory))
     for number, node in enumerate(cluster.nodes[:2], 1):
         text = text.replace(f"10.0.0.{number}:7700", node.address)
     token = cluster.cube(
         "token", "create", "--role", "metrics", "--description", "prometheus"
     ).stdout
-    (directory / "cube-token").write_text(token)
+    (directory / "metrics-token").write_text(token)
     shutil.copy(cluster.nodes[0].directory / "ca.crt", directory)
     path = directory / "prometheus.yml"
-    path.write_text(f"global: {{scrape_interval: 1s, evaluation_interval: 1s}}\n{text}")
+    path.write_text(text)
     return path
 
 
@@ -109,7 +108,7 @@ def check(what: str, *path: str, text: str = "") -> None:
 
 def metrics_of(node: Node, directory: Path) -> str:
     """Fetch the node's metrics with the same credentials that Prometheus uses."""
-    token = (directory / "cube-token").read_text().strip()
+    token = (directory / "metrics-token").read_text().strip()
     request = urllib.request.Request(
         f"https://{node.address}/metrics", headers={"Authorization": f"Bearer {token}"}
     )
