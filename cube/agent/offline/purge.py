@@ -6,8 +6,6 @@ import contextlib
 from functools import partial
 from pathlib import Path
 
-import docker.errors
-
 from cube.agent.offline.recovery import replayed
 from cube.config import Config
 from cube.drivers.docker import image_store
@@ -15,11 +13,11 @@ from cube.drivers.docker.engine.engine import Client, Engine
 from cube.drivers.docker.engine.settings import DockerSettings
 from cube.drivers.docker.images import PROOFS
 from cube.drivers.docker.labels import IsAdopted, NodeLabels
-from cube.drivers.docker.storage.volumes import volume_names
+from cube.drivers.docker.storage.volumes import remove_all
 from cube.host.file_disk import FileDisk
 from cube.images.core.image_gc import ImageMemory
 from cube.images.image_gc_loop import read_records
-from cube.model.errors import CubeError
+from cube.model.errors import CubeError, DriverFailed
 from cube.model.ids import ClusterId, NodeId
 from cube.raft.offline import read_contents
 from cube.trust.joining.record import read_record
@@ -46,7 +44,7 @@ async def purge_engine(config: Config) -> list[str]:
     engine = Engine(DockerSettings(host=host, call_timeout_ms=TIMEOUT_MS))
     try:
         await engine.call(partial(_remove_images, pulled=pulled))
-        return await engine.call(partial(_remove_volumes, labels=labels))
+        return await engine.call(partial(remove_all, node_labels=labels))
     finally:
         await engine.close()
 
@@ -60,20 +58,13 @@ def _adoptions(data_dir: Path, node_id: NodeId) -> IsAdopted:
     return partial(storage.is_adopted, node_id=node_id)
 
 
-def _remove_volumes(client: Client, labels: NodeLabels) -> list[str]:
-    for name in volume_names(client, labels):
-        with contextlib.suppress(docker.errors.APIError):  # it is reported as remaining
-            client.remove_volume(name)
-    return sorted(volume["Name"] for volume in client.volumes().get("Volumes") or ())
-
-
 def _remove_images(client: Client, pulled: ImageMemory) -> None:
     names = (name for image in image_store.images(client) for name in image.names)
     marks = [name for name in names if name.startswith(f"{PROOFS}/")]
     tools = [image["Id"] for image in client.images(filters={"label": LABEL_TOOLS_IMAGE})]
     for reference in (*marks, *tools):
-        with contextlib.suppress(docker.errors.APIError):  # a container uses it
-            client.remove_image(reference)
+        with contextlib.suppress(DriverFailed):  # a container uses it
+            image_store.remove_reference(client, reference)
     for verdict in pulled.assess(image_store.images(client), set(), set(), 0, 0):
         if not verdict.keep:
             image_store.remove_image(client, verdict.id, verdict.names)

@@ -93,10 +93,10 @@ def remove_image(client: Client, image_id: str, names: Collection[str]) -> bool:
         current = inspect(client, name)
         # removing the last tag also removes the digests
         if current is not None and current["Id"] == image_id:
-            _remove(client, name)
+            remove_reference(client, name)
     remaining = inspect(client, image_id)
     if remaining is not None and not names_of(remaining):
-        _remove(client, image_id)
+        remove_reference(client, image_id)
         remaining = inspect(client, image_id)
     if remaining is not None:
         raise DriverFailed("image_in_use", "another image needs it", transient=True)
@@ -118,7 +118,7 @@ def with_image_labels_cleared(client: Client, config: Raw) -> Raw:
     return {**config, "Labels": {**dict.fromkeys(inherited, ""), **config["Labels"]}}
 
 
-def _remove(client: Client, reference: str) -> None:
+def remove_reference(client: Client, reference: str) -> None:
     """Remove an image reference, and the unnamed build steps that only this image needs.
 
     The SDK's method is not used because it applies the general call timeout.

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+
 import docker.errors
 import msgspec
 
@@ -32,6 +34,14 @@ def volume_names(client: Client, node_labels: NodeLabels) -> list[str]:
     found = client.volumes().get("Volumes") or []
     own = (one for one in found if node_labels.owns_volume(one["Name"], one.get("Labels") or {}))
     return sorted(str(volume["Name"]) for volume in own)[:VOLUMES_MAX]
+
+
+def remove_all(client: Client, node_labels: NodeLabels) -> list[str]:
+    """Remove the cluster's unused volumes, and return the names of all volumes that remain."""
+    for name in volume_names(client, node_labels):
+        with contextlib.suppress(docker.errors.APIError):  # a container uses it
+            client.remove_volume(name)
+    return sorted(volume["Name"] for volume in client.volumes().get("Volumes") or ())
 
 
 def engine_names(launch: Launch) -> list[str]:
