@@ -10,7 +10,7 @@ services:
     configs:
       - {source: prometheus, target: /etc/prometheus/prometheus.yml}
       - {source: alerts, target: /etc/prometheus/alerts.yml}
-      - {source: ca, target: /etc/prometheus/ca.crt}
+      - {source: ca, target: /etc/prometheus/ca.crt, mode: 0444}
     volumes: [prometheus:/prometheus]
 
   grafana:

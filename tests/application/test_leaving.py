@@ -35,9 +35,9 @@ services:
     image: {CADDY}
     init: true
     command: sh -c 'touch /data/file && exec sleep infinity'
-    volumes: [/data]
+    volumes: [/data, /empty]
 """
-# Each command prints nothing on a clean host.
+# Each command prints nothing on a clean host. The table `inet cube` belongs to the test network.
 LEFTOVERS = f"""
 docker ps --all --format '{{{{.Names}}}}' | grep -vx own
 docker volume ls --quiet | grep -vxe own -e reused
@@ -47,7 +47,7 @@ systemctl list-units --all --no-legend 'cube*.service'
 ps -eo args | grep -e '[c]ube' -e '[w]ireguard'
 findmnt --list --output TARGET | grep -e cube -e /docker/volumes
 ls /sys/class/net | grep -vxe lo -e eth0 -e docker0
-{{ nft list ruleset; iptables-save; ip6tables-save; }} 2>/dev/null | grep -i cube
+{{ nft list ruleset; iptables-save; ip6tables-save; }} 2>/dev/null | grep -i cube | grep -v 'inet cube '
 ip rule | grep -v 'from all lookup \\(local\\|main\\|default\\)'
 ip route show table all | grep -ve 'dev lo' -e 'dev eth0' -e 'dev docker0'
 find /etc /opt /root /home /tmp /usr/local /var/lib /run /dev/shm -path /var/lib/docker -prune \\
@@ -76,7 +76,7 @@ def test_protected_project_runs_under_compose_again_and_the_hosts_are_clean(tmp_
         psql = "docker compose exec -T db psql -U notes -Atc"
         assert reader.run(f"{psql} 'table pg_replication_slots'") == ""
         assert reader.run(f"{psql} 'show archive_mode'") == "off\n"
-        for host in reader.bed.hosts:
+        for host in reader.bed.hosts[:3]:
             found = host.run("sh", text=LEFTOVERS, code=None)
             assert found.stdout + found.stderr == "", host.name
         assert first.run("docker", "volume", "ls", "--quiet").stdout.split() == ["own", "reused"]
@@ -87,11 +87,9 @@ def test_protected_project_runs_under_compose_again_and_the_hosts_are_clean(tmp_
 def run_on_cube(reader: Reader) -> None:
     """Deploy the tutorial's project, wait until it is protected, and write a note with a file."""
     reader.run("cube host add root@10.99.0.1 root@10.99.0.2 ubuntu@10.99.0.3")
-    for host in reader.bed.hosts:
+    for host in reader.bed.hosts[:3]:
         for image in (POSTGRES, CADDY):
             import_image(f"unix://{host.path('/run/docker.sock')}", image)
-    (reader.project / "other.yaml").write_text(OTHER_PROJECT)
-    reader.run("cube run --detach other.yaml")
     wanted = (
         "cube secret set dns",
         "cube cluster settings dns",
@@ -102,6 +100,8 @@ def run_on_cube(reader: Reader) -> None:
     for line, step in STEPS.items():
         if line.startswith(wanted):
             reader.follow(step)
+    (reader.project / "other.yaml").write_text(OTHER_PROJECT)
+    reader.run("cube run --detach other.yaml")
     reader.run("cube exec notes/db -- psql -U notes -c 'create table notes (key text)' </dev/null")
     write = "curl -fsS -X POST localhost:8000/old && chown -R 33 /uploads"
     reader.run(f"cube exec notes/web -- sh -c '{write}' </dev/null")

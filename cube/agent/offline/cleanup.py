@@ -29,11 +29,11 @@ from cube.trust.joining.record import read_record
 from cube.volumes.adapters.toolbox import Toolbox
 
 
-async def end_tasks(config: Config, grace_ms: int = 0) -> int:
+async def end_tasks(config: Config, grace_ms: int = 0, *, purge: bool = False) -> int:
     """Stop and remove the node's tasks and network, and return how many tasks were running.
 
-    Tasks get `grace_ms` to exit after the stop signal; 0 kills them immediately. Raise
-    Unavailable if the agent is still running.
+    Tasks get `grace_ms` to exit after the stop signal; 0 kills them immediately. With `purge`,
+    their anonymous volumes are deleted too. Raise Unavailable if the agent is still running.
     """
     disk = FileDisk(Path(config.node.data_dir))
     try:
@@ -45,6 +45,7 @@ async def end_tasks(config: Config, grace_ms: int = 0) -> int:
             cluster_id=ClusterId(record.cluster_id),
             node_id=record.node_id,
             clock=SystemClock(),
+            is_adopted=lambda _: not purge,
         )
         counts = [await _stop_all(driver, grace_ms) for driver in drivers.values()]
         if "docker" in drivers:

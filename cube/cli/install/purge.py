@@ -17,6 +17,7 @@ from cube.cli.install.unit_file import CONFIG
 from cube.cli.output import note
 from cube.config import Config, Switch
 from cube.drivers.process.accounts import CLAIMS
+from cube.drivers.task_files import ROOTS
 from cube.host.trees import remove_tree
 from cube.model.errors import DriverFailed
 from cube.model.paths import default_data_dir
@@ -40,6 +41,10 @@ def purge_host(config: Config) -> None:
         remove_data_dir(data_dir, Path(default_data_dir({}, is_root=True)))
         for directory in (Path(CLAIMS), Path(f"{UNIT}.d"), Path(CONFIG).parent):
             remove_tree(directory)
+        for root in ROOTS:
+            for directory in Path(root).glob("cube-[0-9]*"):
+                with contextlib.suppress(OSError):  # another agent has files there
+                    directory.rmdir()
         _remove_program()
     except DriverFailed as error:
         hint = f"{sudo_prefix()}systemctl start docker && {again}"

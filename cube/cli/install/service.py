@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import re
@@ -249,7 +250,8 @@ def uninstall(*, stop_tasks: bool, purge: bool) -> None:
             _remove_join_token()
         note("removed the service; the agent has stopped")
     if stop_tasks:
-        note(f"stopped {plural(_stop_tasks(config) if data_dir.exists() else 0, 'task')}")
+        count = _stop_tasks(config, purge=purge) if data_dir.exists() else 0
+        note(f"stopped {plural(count, 'task')}")
     else:
         note(
             "this host's tasks keep running; the cluster's other nodes will replace them within seconds"
@@ -285,11 +287,11 @@ def _leftovers() -> list[str]:
     return leftovers + [f"{path} (until the next boot)" for path in sorted(paths)]
 
 
-def _stop_tasks(config: Config) -> int:
+def _stop_tasks(config: Config, *, purge: bool) -> int:
     """Stop this host's tasks and return how many were running."""
-    from cube.agent.offline.cleanup import end_tasks_now
+    from cube.agent.offline.cleanup import end_tasks
 
     try:
-        return end_tasks_now(config, STOP_TIMEOUT_MS)
+        return asyncio.run(end_tasks(config, STOP_TIMEOUT_MS, purge=purge))
     except Unavailable as error:
         raise CommandError(FAILED, "cannot stop the tasks", str(error)) from None
