@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+
 import docker.errors
 import msgspec
 
@@ -48,6 +50,14 @@ def created_by(client: Client, cluster_id: str) -> set[str]:
         mounted -= {mount.get("Source") for mount in requested}
         names.update(filter(ANONYMOUS_NAME.fullmatch, mounted))
     return names
+
+
+def remove_all(client: Client, node_labels: NodeLabels) -> list[str]:
+    """Remove the cluster's unused volumes, and return the names of all volumes that remain."""
+    for name in volume_names(client, node_labels):
+        with contextlib.suppress(docker.errors.APIError):  # a container uses it
+            client.remove_volume(name)
+    return sorted(volume["Name"] for volume in client.volumes().get("Volumes") or ())
 
 
 def engine_names(launch: Launch) -> list[str]:
