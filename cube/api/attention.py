@@ -31,6 +31,7 @@ from cube.model.diagnostics.volume_standbys import (
     describe_exposure,
     describe_long_freezes,
     describe_loss,
+    describe_return,
     freeze_hint,
     present_home,
     remaining_names,
@@ -228,7 +229,8 @@ def _of_nodes(
         is_absent = node.status is not NodeStatus.READY
         jobs = bereft.get(node.id, set())
         if node.status in (NodeStatus.DOWN, NodeStatus.LEFT):
-            yield NodeDown(node.name, listed(sorted(jobs), NAMED_JOBS_MAX))
+            why = describe_return(state, node.id, node.name) if node.is_left_behind else ""
+            yield NodeDown(node.name, listed(sorted(jobs), NAMED_JOBS_MAX), detail=why)
         elif node.status is NodeStatus.SUSPECT:
             why = node.display_reason if node.is_braked else ""
             is_new = not node.is_braked and now_ms - node.status_at_ms < PROBING_MS

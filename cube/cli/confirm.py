@@ -36,7 +36,8 @@ def can_ask() -> bool:
         return False
 
 
-def _agrees(question: str, consequences: Sequence[str]) -> bool:
+def agrees(question: str, consequences: Sequence[str]) -> bool:
+    """Show the consequences, ask the question, and return True if the answer is yes."""
     if not sys.stdin.isatty():
         # Wait for the data, because its source may be asking for a password, as sudo and ssh do.
         select.select([sys.stdin], [], [])
@@ -66,7 +67,7 @@ def confirm(action: str, consequences: Sequence[str] = (), *, yes: bool, hint: s
             "\n".join(consequences),
             hint or "the same command with --yes",
         )
-    if not _agrees(f"{action[0].upper()}{action[1:]}?", consequences):
+    if not agrees(f"{action[0].upper()}{action[1:]}?", consequences):
         raise CommandError(FAILED, "nothing was changed")
 
 

@@ -42,6 +42,10 @@ EXAMPLES: dict[str, str] = {
         cube host add --context lab root@lab1 root@lab2  # another cluster
         cube host add --network 10.0.0.0/24 root@203.0.113.1 root@203.0.113.2
         """,
+    "host rebuild": """
+        cube host rebuild --repository b2:backups root@new1 root@new2 root@new3
+        cube host rebuild --repository b2:backups --drill root@spare
+        """,
     "host upgrade": """
         cube host upgrade  # all nodes, to this release
         cube host upgrade n1 --program dist/cube

@@ -39,7 +39,7 @@ def save_context(
     `token_id` identifies a token that was created for this login, and is removed if the login fails.
     May raise CommandError or ClientError.
     """
-    with _writing(contexts), tempfile.NamedTemporaryFile("w", suffix=".crt") as ca:
+    with writing(contexts), tempfile.NamedTemporaryFile("w", suffix=".crt") as ca:
         ca.write(ca_pem)
         ca.flush()
         credentials = Credentials(token=token or None, ca_file=ca.name if ca_pem else None)
@@ -58,13 +58,14 @@ def save_context(
 
 def store(contexts: Contexts, context: Context) -> None:
     """Save an existing context's new addresses, and make it current."""
-    with _writing(contexts):
+    with writing(contexts):
         contexts.learn(context)
         contexts.use(context.name)
 
 
 @contextlib.contextmanager
-def _writing(contexts: Contexts) -> Iterator[None]:
+def writing(contexts: Contexts) -> Iterator[None]:
+    """Convert a failure to write the contexts to a CommandError."""
     try:
         yield
     except OSError as error:

@@ -87,7 +87,9 @@ SECTIONS: dict[str, dict[str, Entry]] = {
         "cp": Entry("tasks.cp", "Copy files to or from a task."),
     },
     "Cluster": {
-        "host": Entry("hosts.host", "Set up and maintain hosts over SSH", "add, upgrade, reboot"),
+        "host": Entry(
+            "hosts.host", "Set up and maintain hosts over SSH", "add, upgrade, reboot, rebuild"
+        ),
         "node": Entry(
             "nodes.node",
             "Manage the cluster's nodes",

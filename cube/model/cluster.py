@@ -240,6 +240,11 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
         return self.status_reason == NodeReason.BRAKED
 
     @property
+    def is_left_behind(self) -> bool:
+        """Return True if the cluster was recovered without this node, which can never return."""
+        return self.status_reason == NodeReason.LEFT_BEHIND
+
+    @property
     def accepts_tasks(self) -> bool:
         """Return True if the node is ready, eligible and not draining, regardless of free capacity."""
         return self.status is NodeStatus.READY and self.eligible and self.drain_deadline_ms is None

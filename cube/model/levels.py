@@ -108,9 +108,11 @@ SINCE: dict[str, int] = {
     "VolumeData.identity": 6,
     "VolumeData.is_suspicious": 6,
     "VolumeOperation.backup": 6,
+    "VolumeSettings.is_copy": 6,
 }
 BESIDE_LEVEL = SINCE["Database.beside"]
 CHECKOUT_LEVEL = SINCE["Checkout"]
+COPY_LEVEL = SINCE["VolumeSettings.is_copy"]
 FREEZES_LEVEL = SINCE["Freezes"]
 EXTEND_LEVEL = 6  # from then on, a standby and its copy stay in use when their set grows
 LOCK_OUT_LEVEL = SINCE["LockOut"]

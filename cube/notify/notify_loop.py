@@ -86,6 +86,8 @@ class NotifyLoop:
 
     async def tick(self, group: asyncio.TaskGroup) -> None:
         """Look for problems, and start the deliveries that are due as tasks in `group`."""
+        if self._cluster.state().settings.volumes.is_copy:
+            return  # a drill must not raise alarms, or hide the original's death with heartbeats
         status = self._cluster.log_status()
         is_leader = status.leads and status.quorum
         self._watch_quorum(status)

@@ -1,7 +1,8 @@
 """The reader of docs/getting-started/three-hosts.md, with an application, hosts and a domain.
 
 Only addresses and outside services differ from the page: BIND is the DNS provider, Pebble is Let's
-Encrypt, a webhook is the phone, and the public images are built from Debian's packages.
+Encrypt, a webhook is the phone, rclone serves the bucket, and the public images are built from
+Debian's packages.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from tests.support.programs import find_program
 from tests.support.servers.bind import Bind
 from tests.support.servers.pebble import Pebble
 from tests.support.servers.receivers import Inbox, webhook
+from tests.support.servers.s3 import CREDENTIALS, S3Server, s3_server
 
 PAGE = read_page(ROOT / "docs/getting-started/three-hosts.md")
 # test_examples_run.py cannot run these, so the page marks them as not run.
@@ -68,6 +70,7 @@ class Reader:
     phone: Inbox
     browser_tls: ssl.SSLContext
     own_values: dict[str, str]
+    bucket: S3Server
 
     def run(self, line: str) -> str:
         """Run a line in the project's directory, check that it succeeds, and return its output."""
@@ -77,7 +80,7 @@ class Reader:
 
     def follow(self, step: Step) -> str:
         """Run one of the page's commands until it prints what the page shows, and return that."""
-        [line] = step.typed
+        line = "\n".join(step.typed)
         for example, value in self.own_values.items():
             line = line.replace(example, value)
         if not (shown := step.shown):
@@ -97,9 +100,9 @@ class Reader:
 
 @contextlib.contextmanager
 def new_reader(directory: Path) -> Iterator[Reader]:
-    """Yield a reader with three empty hosts, whose site's name leads to the old machine."""
+    """Yield a reader with seven empty hosts, whose site's name leads to the old machine."""
     with contextlib.ExitStack() as stack:
-        bed = stack.enter_context(rented_hosts(3))
+        bed = stack.enter_context(rented_hosts(7))
         for number, host in enumerate(bed.hosts, 1):
             bed.network.forward(number, OPEN_PORTS)
             host.path("/etc/resolv.conf").write_text(f"nameserver {CLIENTS}\n")
@@ -108,6 +111,7 @@ def new_reader(directory: Path) -> Iterator[Reader]:
         stack.callback(bind.close)
         with outside():
             phone = stack.enter_context(webhook(CLIENTS))
+            bucket = stack.enter_context(s3_server(directory, CLIENTS))
             authority = Pebble(directory, CLIENTS, 80, CLIENTS, resolver=f"{CLIENTS}:53")
             stack.callback(authority.close)
             tls = ssl.create_default_context(cadata=authority.root())
@@ -126,12 +130,14 @@ def new_reader(directory: Path) -> Iterator[Reader]:
             "notes/Dockerfile": DOCKERFILE,
             "notes/app.py": APPLICATION,
             "dns.txt": bind.credentials,
+            "credentials.env": CREDENTIALS,
             "acme.pem": authority.ca_pem,
         }
         write_files(bed.laptop.home, files)
         own_values = {
             "203.0.113.": "10.99.0.",
             "digitalocean": f"rfc2136 ingress_acme={authority.url} ingress_acme_ca=../acme.pem",
+            "s3:https://s3.example.com/bucket": bucket.address(),
             "ntfys://ntfy.sh": f"json://{CLIENTS}:{phone.port}",
         }
-        yield Reader(bed, bed.laptop.home / "notes", bind, phone, tls, own_values)
+        yield Reader(bed, bed.laptop.home / "notes", bind, phone, tls, own_values, bucket)

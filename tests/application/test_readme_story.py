@@ -1,4 +1,4 @@
-"""Tests that an application moves from Docker Compose to three hosts, and survives the loss of each.
+"""Tests that an application moves from Docker Compose to three hosts, and survives their loss.
 
 The compose file and the commands come from docs/getting-started/three-hosts.md. Add `-n0 -s` to see
 the timeline of each power cut. To record the README's picture of a failover, run:
@@ -12,13 +12,15 @@ writes that have not reached the disk.
 from __future__ import annotations
 
 import contextlib
+import datetime
 import itertools
+import json
 import os
 import re
 import threading
 import time
 import uuid
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -30,13 +32,15 @@ from tests.application.story import COMPOSE, SITE, STEPS, WAIT_S, Reader, new_re
 from tests.e2e.harness import wait_for
 from tests.faults.traffic.visitor import Visitor
 from tests.support.hosts.rented_hosts import PROGRAMS
+from tests.support.hosts.systemd_host import SystemdHost
+from tests.support.servers.s3 import SECRET_KEY
 
 pytestmark = [
     pytest.mark.e2e,
     pytest.mark.root,
     pytest.mark.docker,
-    pytest.mark.needs(*PROGRAMS, "named", "pebble"),
-    pytest.mark.timeout(1800),
+    pytest.mark.needs(*PROGRAMS, "named", "pebble", "restic"),
+    pytest.mark.timeout(2700),
     pytest.mark.skipif(not COMPOSE, reason="needs scripts/tools/conda-programs"),
 ]
 
@@ -45,6 +49,9 @@ PAUSE_S = 0.2  # between a visitor's writes
 STEADY_WRITES = 10  # this many in a row show that the site is back
 PLAN, TASKS = "cube plan lose", "cube ps notes"
 SALVAGE = "cube volume salvage notes"
+LINES = list(STEPS)
+MOVE = LINES[: LINES.index(SALVAGE)]
+*BACK_UP, REBUILD = LINES[LINES.index(SALVAGE) + 1 :]
 RECORDING = os.environ.get("CUBE_TEST_RECORDING")
 
 
@@ -91,21 +98,14 @@ class Writer:
             running.result()
 
 
-def test_application_moves_to_three_hosts_and_loses_no_write_when_each_loses_power(
+def test_application_moves_to_three_hosts_and_survives_the_loss_of_each_and_then_of_all(
     tmp_path: Path,
 ) -> None:
     with new_reader(tmp_path) as reader:
         ledger = fill_under_compose(reader)
-        for line, step in STEPS.items():
-            if line != SALVAGE:
-                reader.follow(step)
-            if line.startswith("cube host add"):
-                load_public_images(reader)
-        wait_for("the site has a trusted certificate", lambda: reader.visitor().try_get(), WAIT_S)
-        assert stored_notes(reader) == stored_files(reader) == ledger
-
+        move_to_cluster(reader, ledger)
         failovers = []
-        for number, host in enumerate(reader.bed.hosts, 1):
+        for number, host in enumerate(reader.bed.hosts[:3], 1):
             timeline = Timeline()
             timeline.add_command(TASKS, tasks := reader.follow(STEPS[TASKS]))
             cut_power(reader, number, ledger, timeline)
@@ -117,6 +117,11 @@ def test_application_moves_to_three_hosts_and_loses_no_write_when_each_loses_pow
                 reader.follow(STEPS[SALVAGE])
             assert ledger <= stored_files(reader)
         assert ledger <= stored_notes(reader)
+
+        turn_on_backups(reader)
+        rehearse(reader, ledger)
+        rows = ledger | lose_all_hosts(reader)
+        rebuild(reader, rows, files=ledger)
     assert failovers
     if RECORDING:
         failovers[0].save_svg(Path(RECORDING))
@@ -132,9 +137,27 @@ def fill_under_compose(reader: Reader) -> set[str]:
     return keys
 
 
-def load_public_images(reader: Reader) -> None:
+def move_to_cluster(reader: Reader, ledger: set[str]) -> None:
+    for line in MOVE:
+        reader.follow(STEPS[line])
+        if line.startswith("cube host add"):
+            load_public_images(reader.bed.hosts[:3])
+    wait_for("the site has a trusted certificate", lambda: reader.visitor().try_get(), WAIT_S)
+    assert stored_notes(reader) == stored_files(reader) == ledger
+
+
+def install_docker(hosts: Sequence[SystemdHost]) -> None:
+    """Install Docker before a rebuild, which needs public images that no host can pull here."""
+    for host in hosts:
+        host.run("apt-get", "update")
+        host.run("apt-get", "install", "-y", "--no-install-recommends", "docker.io")
+        host.run("systemctl", "start", "docker")
+    load_public_images(hosts)
+
+
+def load_public_images(hosts: Sequence[SystemdHost]) -> None:
     """Give each host the images that it would pull from Docker Hub."""
-    engines = [f"unix://{host.path('/run/docker.sock')}" for host in reader.bed.hosts]
+    engines = [f"unix://{host.path('/run/docker.sock')}" for host in hosts]
     with ThreadPoolExecutor() as pool:
         for image in (POSTGRES, CADDY):
             list(pool.map(import_image, engines, itertools.repeat(image)))
@@ -216,3 +239,90 @@ def last_visitor_sent_to(reader: Reader, address: str) -> Visitor:
 
     wait_for(f"the name no longer leads to {address}", is_removed, BACK_WITHIN_S)
     return misled[-1]
+
+
+def password_of(reader: Reader) -> str:
+    return (reader.bed.laptop.home / "password.txt").read_text()
+
+
+def last_upload(reader: Reader, tag_prefix: str) -> float:
+    """Return the time of the newest snapshot with such a tag, according to restic, or 0."""
+    with reader.bed.network.outside():
+        listed = reader.bucket.restic(
+            "snapshots", "--json", "--no-lock", password=password_of(reader)
+        )
+    times = (
+        # The tag of a piece of WAL ends with the time up to which it has all commits.
+        int(tag.rpartition(":")[2]) / 1000
+        if tag_prefix == "wal-piece:"
+        else datetime.datetime.fromisoformat(snapshot["time"]).timestamp()
+        for snapshot in json.loads(listed)
+        for tag in snapshot["tags"]
+        if tag.startswith(tag_prefix)
+    )
+    return max(times, default=0)
+
+
+def turn_on_backups(reader: Reader) -> None:
+    printed = "".join(reader.follow(STEPS[line]) for line in BACK_UP)
+    [password] = re.findall(r"(?m)^ +([0-9a-f]{40})$", printed)
+    (reader.bed.laptop.home / "password.txt").write_text(password)
+    wait_for("the state is saved", lambda: last_upload(reader, "cluster-state:"), WAIT_S)
+    wait_for("the images are saved", lambda: last_upload(reader, "cluster-images:"), WAIT_S)
+
+
+def rehearse(reader: Reader, ledger: set[str]) -> None:
+    """Rebuild the running cluster on one spare host, and check that the original is unaffected."""
+    laptop = reader.bed.laptop
+    spare = reader.bed.hosts[6]
+    address = reader.bed.network.address(7)
+    command = ["host", "rebuild", "--repository", reader.bucket.address()]
+    command += ["--credentials-file", "credentials.env", f"ubuntu@{address}"]
+    assert "password is wrong" in laptop.cube(*command, "--drill", code=1, RESTIC_PASSWORD="guess")
+    command += ["--password-file", "password.txt"]
+    in_use = f"root@{reader.bed.network.address(1)}"
+    assert "already a node" in laptop.cube(*command, in_use, "--drill", code=5)
+    assert not any(spare.path(path).exists() for path in ("/usr/local/bin/cube", "/usr/bin/docker"))
+
+    install_docker([spare])
+    [copy] = re.findall(r"--context (\S+)", laptop.cube(*command, "--drill"))
+    query = ("exec", "notes/db", "--", "psql", "-U", "notes", "-Atc", "select key from notes")
+    assert ledger <= set(laptop.cube("--context", copy, *query).split())
+    assert "original cluster still responds" in laptop.cube(*command, "--yes", code=5)
+    assert sorted(reader.run("cube node ls -o name").split()) == ["h1", "h2", "h3"]
+    assert address not in reader.name_server.lookup(SITE)
+    logged = laptop.ssh_log.read_text() + spare.run("journalctl").stdout
+    assert password_of(reader) not in logged
+    assert SECRET_KEY not in logged
+    spare.power_off()
+
+
+def lose_all_hosts(reader: Reader) -> set[str]:
+    """Write notes that only the archived WAL holds, cut all power, and return those notes."""
+    notes: set[str] = set()
+    with Writer(reader.visitor(), notes).writing() as writer:
+        wait_for("the visitor writes", writer.is_steady)
+    written_at = time.time()
+    install_docker(reader.bed.hosts[3:6])
+    with Writer(reader.visitor(), set()).writing():
+        wait_for(
+            "the WAL is archived", lambda: last_upload(reader, "wal-piece:") > written_at, WAIT_S
+        )
+    for number, host in enumerate(reader.bed.hosts[:3], 1):
+        reader.bed.network.set_plugged(number, False)
+        host.power_off()
+    return notes
+
+
+def rebuild(reader: Reader, rows: set[str], files: set[str]) -> None:
+    """Run the page's one command, and check that the new cluster has replaced the old one."""
+    began_at = time.time()
+    assert reader.follow(STEPS[REBUILD]).count("[y/N]") == 1
+    print(f"the rebuild took {time.time() - began_at:.0f} s")
+    new_addresses = set(map(reader.bed.network.address, (4, 5, 6)))
+    assert set(reader.name_server.lookup(SITE)) <= new_addresses
+    assert rows <= stored_notes(reader)
+    assert files <= stored_files(reader)
+    assert sorted(reader.run("cube node ls -o name").split()) == ["h4", "h5", "h6"]
+    reader.follow(STEPS[PLAN])
+    wait_for("WAL is archived again", lambda: last_upload(reader, "wal-piece:") > began_at, WAIT_S)

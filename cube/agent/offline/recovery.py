@@ -23,13 +23,15 @@ from cube.model.commands import (
     Command,
     RemoveNode,
     RemoveStored,
+    ReportTasks,
     SetNodeStatus,
     StoreVersion,
     SubmitJob,
+    TaskReport,
 )
 from cube.model.encoding.codec import decode_command, encode_command
 from cube.model.ids import CommandId, NodeId
-from cube.model.lifecycle import NodeStatus
+from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.parsing.addresses import join_address, split_address
 from cube.model.reasons import NodeReason
 from cube.raft.offline import (
@@ -171,13 +173,17 @@ def make_order(
     """Build the recovery commands for `term`, which remove every node except `keep`.
 
     Tasks on the removed nodes are rescheduled, and those nodes' certificates are rejected. The
-    commands in `more` are appended.
+    commands in `more` are appended. If a node is kept, those with leased tasks remain as down.
     """
     lineage = entropy.short_id()
     bodies: list[Body] = []
     for node in sorted(state.nodes.values(), key=lambda node: node.id):
         if node.id != keep:
-            bodies += _removal_commands(node, term)
+            # a node must be marked as down before it can be removed
+            bodies.append(SetNodeStatus(term, node.id, NodeStatus.DOWN, NodeReason.LEFT_BEHIND))
+            if keep is None:
+                bodies.append(_release_tasks(state, node))
+            bodies.append(RemoveNode(node.id))
     bodies += more
     return Order(
         term=term,
@@ -190,12 +196,18 @@ def make_order(
     )
 
 
-def _removal_commands(node: Node, term: int) -> Sequence[Body]:
-    return (
-        # a node must be marked as down before it can be removed
-        SetNodeStatus(term, node.id, NodeStatus.DOWN, NodeReason.LEFT_BEHIND),
-        RemoveNode(node.id),
+def _release_tasks(state: ClusterState, node: Node) -> ReportTasks:
+    """Report the node's tasks as gone, so that their leases do not prevent its removal.
+
+    A restored cluster gains nothing by waiting: the original is either gone, or renews them.
+    """
+    reports = (
+        TaskReport(
+            task.id, task.attempt, task.state if task.ended else TaskState.LOST, released=True
+        )
+        for task in state.tasks_of_node(node.id)
     )
+    return ReportTasks(node.id, tuple(reports))
 
 
 def replayed(contents: Contents) -> ClusterState:

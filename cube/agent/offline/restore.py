@@ -24,10 +24,11 @@ from cube.host.file_disk import FileDisk, sync_path, write_atomically
 from cube.host.system_clock import SystemClock
 from cube.model.cluster import ClusterState
 from cube.model.commands import Body, CreateToken
-from cube.model.commands.cluster import ChangeSettings
+from cube.model.commands.cluster import ChangeSettings, RaiseLevel
 from cube.model.encoding.saved_state import SavedHeader, check_signature
 from cube.model.errors import BadPacket, TooOld
 from cube.model.ids import ClusterId, NodeId
+from cube.model.levels import COPY_LEVEL
 from cube.model.paths import OPERATOR_TOKEN_FILE
 from cube.model.security.rotation import RotationPhase
 from cube.model.security.trust import (
@@ -280,11 +281,14 @@ def _create_operator_token(disk: FileDisk, state: ClusterState) -> tuple[Body, .
 
 
 def _stop_backups(state: ClusterState) -> tuple[Body, ...]:
-    """Keep the restored cluster from writing to the repository, since this may be only a drill."""
+    """Pause the backups and the notifications, since this may be only a drill."""
     if not state.settings.volumes.repository:
         return ()
     volumes = msgspec.structs.replace(state.settings.volumes, is_read_only=True)
-    return (ChangeSettings(volumes=volumes),)
+    if state.level < COPY_LEVEL and state.settings.hold_level:
+        return (ChangeSettings(volumes=volumes),)
+    volumes = msgspec.structs.replace(volumes, is_copy=True)
+    return (RaiseLevel(COPY_LEVEL), ChangeSettings(volumes=volumes))
 
 
 def _stop_attracting_visitors(state: ClusterState) -> tuple[Body, ...]:

@@ -192,6 +192,9 @@ def _failure(volume: WatchedVolume, now_ms: int) -> WarningText:
 def repository_warnings(state: ClusterState) -> list[WarningText]:
     """Return the warnings that concern the backup repository as a whole."""
     warnings = [READ_ONLY] if state.settings.volumes.is_read_only else []
+    if state.settings.volumes.is_copy:
+        summary = "this is a restored copy, so its backups and notifications are paused"
+        warnings = [WarningText(summary, READ_ONLY.detail)]
     if is_repository_exposed(state):
         warnings.append(
             WarningText(

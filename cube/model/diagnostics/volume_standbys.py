@@ -19,7 +19,6 @@ from cube.model.freeze_budget import BUDGET_PERCENT, FROZEN_PERCENT_MAX, forced_
 from cube.model.ids import NodeId
 from cube.model.job import VolumeOptions
 from cube.model.lifecycle import NodeStatus
-from cube.model.reasons import NodeReason
 from cube.model.standby_tasks import database_task
 from cube.model.storage.copies import main_volume
 from cube.model.storage.operations import FailureCode, SetAsideCopy, VolumeFailure, engine_name
@@ -282,11 +281,11 @@ def absent_part(state: ClusterState, node_id: NodeId, name: str) -> str:
 
 
 def describe_return(state: ClusterState, node_id: NodeId, name: str) -> str:
-    """Say how the data on an absent home can still be used."""
+    """Say whether an absent home is worth waiting for."""
     node = state.nodes.get(node_id)
     if node is None:
-        return f"if {name}'s host rejoins, run cube volume recover and no data will be lost"
-    if node.status_reason == NodeReason.LEFT_BEHIND:
+        return f"{name} was removed from the cluster, so do not wait for it"
+    if node.is_left_behind:
         return f"{name} belongs to the old cluster, so remove it with cube node rm {name}"
     return f"if {absent_part(state, node_id, name) or name} comes back first, nothing is lost"
 

@@ -165,6 +165,8 @@ class VolumeSettings(msgspec.Struct, frozen=True, kw_only=True):
     standby_ms: int = 0  # the default of VolumeOptions.standby_ms; 0 means no standby
     # True in a restored cluster, whose original may still be running, until it is told to take over
     is_read_only: bool = False
+    # Like is_read_only, but only a restore sets it. A copy sends no notifications or heartbeats.
+    is_copy: bool = False
 
     @property
     def makes_backups(self) -> bool:

@@ -68,12 +68,14 @@ def check_health(
             if node.status != "left":
                 faults += _of_node(node, node.drivers)
         for job in jobs:
-            faults += _of_job(job)
+            faults += shortfalls_of(job)
         faults += _of_findings(findings, request.baseline)
     unexpected = [finding for finding in findings if not finding.expected]
     reported = {finding.subject for finding in unexpected}
     problems = [finding.summary for finding in unexpected]
-    problems += (gap.summary for job in jobs if job.name not in reported for gap in _of_job(job))
+    problems += (
+        gap.summary for job in jobs if job.name not in reported for gap in shortfalls_of(job)
+    )
     return HealthView(
         waiting_for=tuple(
             fault.summary
@@ -106,7 +108,7 @@ def _of_node(node: NodeView, drivers: Collection[str]) -> Iterator[_Fault]:
         yield _Fault(summary, f"mesh/{node.id}")
 
 
-def _of_job(job: JobView) -> Iterator[_Fault]:
+def shortfalls_of(job: JobView) -> Iterator[_Fault]:
     if job.type not in ("service", "system") or job.status in ("stopping", "stopped"):
         return
     for name, group in job.groups.items():

@@ -496,7 +496,8 @@ class _Search:
         amounts = " and ".join(filter(None, (", ".join(parts[:-1]), *parts[-1:])))
         free = f" with {amounts} free" if parts else ""
         flags = "".join(f" --label {key}={value}" for key, value in sorted(labels.items()))
-        description = f"add {kind} node{free}: cube agent --join HOST:PORT{flags}"
+        command = f"cube agent --join HOST:PORT{flags}" if flags else "cube host add USER@HOST"
+        description = f"add {kind} node{free}: {command}"
         yield Remedy(c.RegisterNode(facts), description, (ADD, 0))
 
     # Capacity calculations

@@ -20,7 +20,7 @@ from cube.model.storage.volumes import volumes_of
 from cube.model.units import exact_duration
 from cube.statemachine.draft import Draft
 
-_ONE_HOST = "needs a second host that runs Docker; add one with `cube cluster join-token`"
+_ONE_HOST = "needs a second host that runs Docker; add one with `cube host add`"
 
 
 def job_refusal(

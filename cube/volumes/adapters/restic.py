@@ -24,6 +24,7 @@ from cube.volumes.adapters.toolbox import (
 )
 from cube.volumes.core import restic_output as output
 from cube.volumes.core.restic_listing import ListedSnapshot, Listing
+from cube.volumes.core.restic_login import READ_VARIABLES, SET_UP_SSH
 from cube.volumes.core.tools import Purpose
 
 OPEN_TIMEOUT_S = 25.0  # restic itself retries an unreachable repository for up to 15 minutes
@@ -47,16 +48,6 @@ FORGET_BATCH_MAX = 1_000  # maximum number of snapshot ids on one command line
 SNAPSHOT_ID_CHARS = 64
 RESTORE_ROOT = "/tmp"
 
-# Read the secret variables from standard input, up to an empty line. restic gets the rest.
-_READ_VARIABLES = 'while IFS= read -r line && [ -n "$line" ]; do export "$line"; done\n'
-# ssh finds its files in /tmp, which is in memory. It accepts only the given host key.
-_SET_UP_SSH = """umask 077; mkdir /tmp/.ssh
-{ echo "$SSH_PRIVATE_KEY" | base64 -d; echo; } >/tmp/.ssh/key
-echo "repository $SSH_HOST_KEY" >/tmp/.ssh/known_hosts
-printf '%s\\n' 'IdentityFile /tmp/.ssh/key' 'HostKeyAlias repository' 'StrictHostKeyChecking yes' \\
-    'BatchMode yes' 'ServerAliveInterval 60' 'LogLevel ERROR' >/tmp/.ssh/config
-umask 022
-"""
 _HELPERS = {"sftp": ("ssh", "base64"), "rclone": ("rclone",)}  # the programs that a backend needs
 RUN = 'exec restic "$@" 2>&1'
 RUN_SILENTLY = 'exec restic "$@" 2>&1 >/dev/null'
@@ -327,7 +318,7 @@ class Restic:
             options += [f"--limit-upload={limit_kib}", f"--limit-download={limit_kib}"]
         address = self._variables["RESTIC_REPOSITORY"]
         backend = address.partition(":")[0]
-        script = _READ_VARIABLES + (_SET_UP_SSH if backend == "sftp" else "") + script
+        script = READ_VARIABLES + (SET_UP_SSH if backend == "sftp" else "") + script
         return dataclasses.replace(
             access,
             argv=("sh", "-c", script, "restic", *options, *arguments),

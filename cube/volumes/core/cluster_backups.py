@@ -96,13 +96,17 @@ def essentials(state: ClusterState) -> object:
     }
     return (
         {job.id: (job.versions, job.stopped) for job in state.jobs.values() if job.listed},
-        {key: (one.node_id, one.series, one.backup is None) for key, one in data.items()},
+        {
+            key: (volume.node_id, volume.series, volume.backup is None, volume.is_unchanged)
+            for key, volume in data.items()
+        },
         state.settings,
         state.trust,
         state.stored,
         state.certificates,
         state.repositories,
         state.apps,
+        {name: known.own for name, known in state.dns_names.items()},
     )
 
 

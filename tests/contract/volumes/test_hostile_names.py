@@ -15,6 +15,7 @@ from cube.model.storage.operations import STAGING_PREFIX
 from cube.model.storage.repository import restic_environment
 from cube.volumes.adapters import restic as restic_module
 from cube.volumes.adapters.restic import Restic
+from cube.volumes.core.restic_login import READ_VARIABLES
 from cube.volumes.core.restic_output import volume_tags
 from tests.contract.volumes.backup_rig import BackupRig
 
@@ -60,14 +61,14 @@ async def test_file_name_cannot_make_a_failed_backup_forget_another_snapshot(
         await back_up(restic, "db", volume, AT_MS + 10)
     assert [backup.snapshot.id for backup in await restic.backups()] == kept
 
-    preamble = restic_module._READ_VARIABLES
+    preamble = READ_VARIABLES
     for forged in ("--keep-last=1", kept[1][:8], kept[2]):
         summary = json.dumps({"message_type": "summary", "snapshot_id": forged})
         name = f"\n{summary}\nreturned error, retrying: quota\n"
         # restic 0.14 prints this for an empty security.capability, which only newer kernels refuse.
         warning = f"can not obtain extended attribute security.capability for /volumes/db/{name}:"
         script = f'[ "$2" != backup ] || {{ printf "%s\\n" {shlex.quote(warning)}; exit 1; }}\n'
-        monkeypatch.setattr(restic_module, "_READ_VARIABLES", preamble + script)
+        monkeypatch.setattr(restic_module, "READ_VARIABLES", preamble + script)
         with pytest.raises(VolumeFailed, match="repository_full"):
             await back_up(restic, "db", volume, AT_MS + 20)
         assert [backup.snapshot.id for backup in await restic.backups()] == kept

@@ -97,7 +97,7 @@ DOES_NOT_ASK = {
         node cordon, node label, node uncordon, node undrain, raft transfer, start""",
     "it removes only caches and keys that Cube replaces by itself": "cluster rotate-keys, node gc",
     "it asks, but needs hosts to get that far; the tests with sshd check that": """
-        host add, host reboot, host upgrade""",
+        host add, host reboot, host rebuild, host upgrade""",
     "it asks, although it only adds files; test_cli_salvage.py checks that": "volume salvage",
     "it only ends a warning, and deletes nothing": "volume ack",
     "it only relays the connections of other programs": "port-forward",

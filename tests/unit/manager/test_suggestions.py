@@ -65,7 +65,8 @@ def test_why_command_suggests_how_to_make_an_unavailable_node_accept_tasks() -> 
     )
 
 
-ADD_NODE_HINT = "add a node with {} free: cube agent --join HOST:PORT"
+ADD_NODE_HINT = "add a node with {} free: cube host add USER@HOST"
+LABEL_HINT = "add a node with {} free: cube agent --join HOST:PORT"
 NO_CAPACITY_CASES: list[tuple[GroupSpec, list[str]]] = [
     (
         group(resources=Resources(5000, GIB, 0)),
@@ -118,7 +119,7 @@ def test_why_command_suggests_relaxing_or_removing_a_constraint_or_making_a_node
         "node.labels.disk in [ssd, hdd]",
         "in the job file: groups.g.placement.constraints: remove node.labels.disk == ssd",
         "cube node label n disk=ssd",
-        ADD_NODE_HINT.format("0.1 cores and 64MiB of memory") + " --label disk=ssd",
+        LABEL_HINT.format("0.1 cores and 64MiB of memory") + " --label disk=ssd",
     ]
 
 
@@ -130,7 +131,7 @@ def test_why_command_suggests_only_a_new_node_if_the_existing_node_has_several_p
         web(1, resources=Resources(5000, GIB, 0), placement=Placement(constraints=(DISK, ZONE)))
     )
     assert suggestions_for(cluster) == [
-        ADD_NODE_HINT.format("5 cores and 1GiB of memory") + " --label disk=ssd --label zone=a"
+        LABEL_HINT.format("5 cores and 1GiB of memory") + " --label disk=ssd --label zone=a"
     ]
 
 

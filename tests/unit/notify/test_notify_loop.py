@@ -13,6 +13,7 @@ from cube.model.findings import Finding, JobFailed
 from cube.model.lifecycle import NodeStatus
 from cube.model.notifications import ATTEMPTS_MAX, NOTICES_MAX, SendError, SendFailure
 from cube.model.outcome import Done
+from cube.model.storage.operations import VolumeSettings
 from cube.notify.notify_loop import NotifyLoop
 from cube.scheduler.why.explain import explain
 from cube.statemachine import snapshot
@@ -77,6 +78,17 @@ async def test_dead_node_causes_one_message_and_none_for_its_tasks() -> None:
     rig.world.roll()
     await rig.wait(60)
     assert rig.titles() == ["n3 is down", "resolved: n3 is down"]
+
+
+async def test_restored_copy_is_silent_but_a_cluster_with_paused_backups_is_not() -> None:
+    rig = Rig("ops", "alive")
+    rig.world.do(c.ChangeSettings(volumes=VolumeSettings(is_read_only=True, is_copy=True)))
+    rig.world.down("n3")
+    await rig.wait(200)
+    assert not any(target.sent_at_ms for target in rig.world.state.notifications.targets.values())
+    rig.world.do(c.ChangeSettings(volumes=VolumeSettings(is_read_only=True)))
+    await rig.wait(200)
+    assert all(target.sent_at_ms for target in rig.world.state.notifications.targets.values())
 
 
 async def test_node_that_flaps_for_an_hour_causes_few_messages() -> None:

@@ -390,6 +390,8 @@ def _volumes(
         changed = msgspec.structs.replace(changed, bandwidth_bytes_per_s=rate)
     if body.volume_backups is not None:
         changed = msgspec.structs.replace(changed, is_read_only=not body.volume_backups)
+    if body.volume_backups or not changed.repository:
+        changed = msgspec.structs.replace(changed, is_copy=False)
     if body.volume_password_saved is not None:
         is_unsaved = not body.volume_password_saved
         changed = msgspec.structs.replace(changed, is_password_unsaved=is_unsaved)

@@ -172,7 +172,7 @@ def _consequences(state: ClusterState, volume_set: VolumeSet, copy: StandbyCopy)
                 f"for a planned change, use cube volume move {name}",
             )
         return (kept, moved, *(f"warning: {one}" for one in warnings))
-    if volume_set.node_id in state.nodes:
+    if (node := state.nodes.get(volume_set.node_id)) and not node.is_left_behind:
         if not state.storage.missing(volume_set.node_id, volume_set.names):
             absent = absent_part(state, volume_set.node_id, home) or "the server"
             lines.append(f"if you wait and {absent} comes back, nothing is lost")

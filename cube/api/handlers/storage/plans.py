@@ -375,7 +375,7 @@ def owner_warnings(
 
 
 def status_of(node: Node | None) -> str:
-    if node is None:
+    if node is None or node.is_left_behind:
         return "removed"
     return NodeStatus.DOWN.value if node.is_braked else node.status.value
 

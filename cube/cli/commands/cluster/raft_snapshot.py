@@ -184,22 +184,9 @@ def _time(at_ms: int) -> str:
 @command("restore")
 @click.argument("file", metavar="[FILE|BACKUPS]", required=False)
 @click.option("--repository", metavar="ADDRESS", help="Restore from this restic repository.")
-@click.option(
-    "--password-file",
-    metavar="FILE",
-    help="File with the repository's password (default: RESTIC_PASSWORD_FILE or RESTIC_PASSWORD).",
-)
-@click.option(
-    "--credentials-file",
-    metavar="FILE",
-    help="File with the repository's credentials as KEY=VALUE lines (default: variables such as "
-    "AWS_ACCESS_KEY_ID).",
-)
-@click.option(
-    "--snapshot",
-    metavar="ID",
-    help="Snapshot to restore from the repository (default: the newest).",
-)
+@restore_repository.password_option
+@restore_repository.credentials_option
+@restore_repository.snapshot_option
 @click.option(
     "--data-dir",
     metavar="DIR",
@@ -228,11 +215,11 @@ def restore(
     """Restore a snapshot as a single-node cluster. Works offline.
 
     --data-dir becomes the data directory of a new node, which is the cluster's only voter. The
-    cluster keeps its id, CA and jobs. All previous nodes are removed and must rejoin with empty
-    data directories.
+    cluster keeps its id, CA and jobs. All previous nodes are removed.
 
     --repository is the cluster's volume_repository, which holds the state, the keys and the pushed
-    images. This command restores them, and prints the commands that restore the volumes.
+    images. This command restores them, and prints the commands that restore the volumes. To do
+    all of that from your laptop, use `cube host rebuild`.
 
     BACKUPS is a directory of files named cube-*.snapshot. The newest one that is signed with the
     cluster key is restored.
@@ -265,7 +252,7 @@ def restore(
     note(f"next: {start_command(data_dir, given)}")
     steps = [] if file else restore_repository.volume_steps(saved.state, options["repository"])
     if steps:
-        note("tasks with volumes are waiting for their data; join the other hosts, and then run:")
+        note("tasks with volumes are waiting for their data; run cube host add, and then:")
         note("\n".join(f"  {clean(step)}" for step in steps))
     if provider := clean(saved.state.settings.ingress.dns.provider):
         note("the DNS provider is disabled so that a test restore does not change any records")
@@ -277,7 +264,7 @@ def restore(
         )
         note(f"if this is not a test, enable it: cube cluster settings ingress_address={address}")
     if saved.state.settings.volumes.repository:
-        note("backups are paused so that a test restore does not write to the repository")
+        note("backups and notifications are paused, in case the original cluster is still running")
         note("if this is not a test, resume them: cube cluster settings volume_backups=on")
 
 
@@ -322,7 +309,8 @@ def _restore_from_repository(
     )
     repository = OfflineRepository(variables, config.drivers.docker.host)
     with restore_repository.explained("cannot read the cluster from the repository", again):
-        chosen = restore_repository.choose_state(repository, options["snapshot"] or "", again)
+        prefix = options["snapshot"] or ""
+        chosen = restore_repository.choose_state(repository.states(prefix), prefix, again)
         saved, keys = repository.read_state(chosen)
     aside = _restore(saved, data_dir, config, keys, again, is_forced=is_forced)
     restore_repository.restore_images(repository, chosen, saved.state, data_dir, again)
@@ -332,7 +320,11 @@ def _restore_from_repository(
 def _report(
     settings: Settings, saved: Saved, data_dir: str, raft_address: str, aside: Path | None
 ) -> None:
-    _print(settings, saved.header)
+    if settings.output == "json":
+        original = restore_repository.original_of(saved.state, saved.header.saved_at_ms)
+        raw(msgspec.json.encode(msgspec.to_builtins(saved.header) | msgspec.to_builtins(original)))
+    else:
+        _print(settings, saved.header)
     if aside is not None:
         note(f"moved the previous contents of {data_dir} to {aside}")
     note(

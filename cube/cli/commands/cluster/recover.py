@@ -44,8 +44,8 @@ def recover(settings: Settings, data_dir: str, advertise: str | None, yes: bool)
 
     This command works offline, so stop the node's agent first. It shows the contents of the node's
     log, including entries that may not have been committed, and asks for confirmation. It then
-    makes the node the cluster's only voter. All other nodes must rejoin with empty data
-    directories.
+    makes the node the cluster's only voter. All other nodes are removed permanently; replace them with
+    `cube host add`.
 
     If only the nodes' addresses have changed, do not use this command. Instead, start each agent
     with --join and the address of another node.
@@ -86,8 +86,10 @@ def recover(settings: Settings, data_dir: str, advertise: str | None, yes: bool)
         note(f"saved a copy of the original log: {copy}")
     note(
         f"next: {next_start}    (with its other options, if it is not a service)\n"
-        "then, on each other host: delete its data directory and run cube agent --join with "
-        "this node's address"
+        "then, on your laptop:\n"
+        "  cube why JOB                  shows how to get a job's data from a standby or a backup\n"
+        "  cube node rm NODE             for each lost node that cube status still lists\n"
+        "  cube host add USER@HOST...    replaces them with new or reinstalled hosts"
     )
 
 
@@ -181,9 +183,8 @@ def _show(findings: Findings) -> None:
         out(
             f"\nNever start {', '.join(left_voters)} again with the old data: together they are "
             "a majority of\nthe old voters, and would form a second cluster with the same jobs. "
-            "Delete their data\ndirectories first. A single old node is harmless: it is told "
-            "that it was removed.\nIf another surviving node has a later entry, recover that "
-            "node instead. Never recover both."
+            "Delete or reinstall\nthose hosts.\nIf another surviving node has a later entry, "
+            "recover that node instead. Never recover both."
         )
 
 

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sys
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
+
+import click
+import msgspec
 
 from cube.cli.exits import FAILED, NOT_FOUND, USAGE, CommandError, clean
 from cube.cli.output import note
@@ -27,13 +31,56 @@ if TYPE_CHECKING:
 LOGIN_BYTES_MAX = 64 << 10
 SHORT_ID_CHARS = 8  # as restic shows them
 
+password_option = click.option(
+    "--password-file",
+    metavar="FILE",
+    help="File with the repository's password (default: RESTIC_PASSWORD_FILE, RESTIC_PASSWORD "
+    "or a prompt).",
+)
+credentials_option = click.option(
+    "--credentials-file",
+    metavar="FILE",
+    help="File with the repository's credentials as KEY=VALUE lines (default: variables such as "
+    "AWS_ACCESS_KEY_ID).",
+)
+snapshot_option = click.option(
+    "--snapshot",
+    metavar="ID",
+    help="Snapshot to restore from the repository (default: the newest).",
+)
+
+
+class Original(msgspec.Struct, frozen=True, kw_only=True):
+    """The cluster that was saved, with its nodes' addresses and the settings that a restore clears."""
+
+    cluster_id: str
+    cluster_name: str
+    saved_at_ms: int
+    dns_provider: str = ""
+    ingress_address: str = ""
+    addresses: tuple[str, ...] = ()
+
+
+def original_of(state: ClusterState, saved_at_ms: int) -> Original:
+    from cube.model.published_records import node_records
+
+    return Original(
+        cluster_id=state.cluster_id,
+        cluster_name=state.cluster_name,
+        saved_at_ms=saved_at_ms,
+        dns_provider=state.settings.ingress.dns.provider,
+        ingress_address=state.settings.ingress.address,
+        addresses=tuple(sorted(record.value for record in node_records(state.nodes).values())),
+    )
+
 
 def read_login(
     address: str, password_file: str | None, credentials_file: str | None
 ) -> dict[str, str]:
     """Return the environment variables that restic needs to open the repository.
 
-    The password and credentials come from the given files, or else from the environment.
+    The password and credentials come from the given files, or else from the environment. On a
+    terminal, a missing password is asked for.
     """
     if "@" in address and not address.startswith("sftp:"):
         raise CommandError(
@@ -45,6 +92,8 @@ def read_login(
         raise CommandError(USAGE, f"--repository {problem}")
     password_file = password_file or os.environ.get("RESTIC_PASSWORD_FILE")
     password = _read(password_file) if password_file else os.environb.get(b"RESTIC_PASSWORD", b"")
+    if not (password or password_file) and sys.stdin.isatty():
+        password = click.prompt("The repository's password", hide_input=True, err=True).encode()
     if not password.strip():
         raise CommandError(
             USAGE,
@@ -98,14 +147,13 @@ def explained(what: str, again: str) -> Iterator[None]:
         raise CommandError(FAILED, what, str(error), again) from None
 
 
-def choose_state(repository: OfflineRepository, prefix: str, again: str) -> ClusterSnapshot:
-    """Return the newest saved state whose id begins with `prefix`.
+def choose_state(found: Sequence[ClusterSnapshot], prefix: str, again: str) -> ClusterSnapshot:
+    """Return the only one of the saved states that were found for the id `prefix`.
 
     Raise CommandError if nothing matches, or if states of several clusters match.
     """
     import datetime
 
-    found = repository.states(prefix)
     if not found:
         raise CommandError(
             NOT_FOUND,

@@ -48,14 +48,14 @@ def add(
     """Check the hosts, ask once, make them nodes, and log in. Raise CommandError on failure."""
     context_name, cluster_id, nodes = _current_cluster(settings)
     # One host at a time, because ssh may ask about a host key or for a password.
-    hosts = remote.for_each(destinations, _check, at_once=1)
+    hosts = remote.for_each(destinations, check, at_once=1)
     first = hosts[0].member
     known = known_destinations(settings) if cluster_id else []
     cluster_id = cluster_id or (first.cluster_id if first else "")
     remote.raise_all(list(planning.problems(hosts, cluster_id)))
     remote.raise_all(list(planning.former_nodes(hosts, nodes)))
     software.check_program(program, [host for host in hosts if planning.needs_program(host)])
-    addresses = _choose_addresses(hosts, network, nodes, known)
+    addresses = choose_addresses(hosts, network, nodes, known)
     if lines := planning.changes(hosts, addresses):
         if not cluster_id:
             action = f"create a cluster of {plural(len(hosts), 'host')}"
@@ -63,18 +63,18 @@ def add(
             name = context_name or (first.cluster_name if first else cluster_id)
             action = f"set up {plural(len(lines), 'host')} in cluster {name}"
         announce_and_confirm(action, lines, yes=yes)
-    _install_software(hosts, program)
+    install_software(hosts, program)
     for host in hosts:
         if host.member and not host.runs_agent:
             note(f"{host}: starting the agent")
-            _install_agent(host, "start the agent", [])
+            install_agent(host, "start the agent", [])
     members = [host.destination for host in hosts if host.member]
     joiners = [host for host in hosts if not host.member]
     if not cluster_id:
         founder = joiners.pop(0)
         members.append(founder.destination)
         note(f"{founder}: creating the cluster")
-        _install_agent(founder, "create the cluster", _addresses_of(founder, addresses))
+        install_agent(founder, "create the cluster", addresses_of(founder, addresses))
     if not nodes:
         context_name = log_in_over_ssh(members, context_name, yes=yes).name
     with (
@@ -82,9 +82,10 @@ def add(
     ):
         retry_during_outages(settings, client)  # a small host is busy after each join
         for host in joiners:
-            _join(client, host, addresses)
+            join(client, host, addresses)
         context = log_in_over_ssh(destinations, context_name, yes=yes)
-        _report(client, hosts, context.name, settings.timeout_s)
+        wait_until_ready(client, hosts, settings.timeout_s)
+        _report(client, context.name)
 
 
 def known_destinations(settings: Settings) -> list[Destination]:
@@ -117,12 +118,12 @@ def _current_cluster(settings: Settings) -> tuple[str | None, str, list[NodeView
     return target.context.name if target.context else None, cluster_id, nodes
 
 
-def _check(destination: Destination) -> Host:
+def check(destination: Destination) -> Host:
     note(f"{destination}: checking")
     return survey(destination)
 
 
-def _choose_addresses(
+def choose_addresses(
     hosts: Sequence[Host],
     network: ipaddress.IPv4Network | None,
     nodes: Sequence[NodeView],
@@ -188,7 +189,7 @@ def _responding(destinations: Sequence[Destination]) -> list[Destination]:
     return found
 
 
-def _install_software(hosts: Sequence[Host], path: Path | None) -> None:
+def install_software(hosts: Sequence[Host], path: Path | None) -> None:
     # Build first, so that a failed build leaves every host untouched.
     architectures = sorted({host.architecture for host in hosts if planning.needs_program(host)})
     programs = {one: software.program_for(one, path) for one in architectures}
@@ -201,14 +202,14 @@ def _install_software(hosts: Sequence[Host], path: Path | None) -> None:
     remote.for_each(hosts, install)
 
 
-def _addresses_of(host: Host, addresses: dict[Destination, str]) -> list[str]:
+def addresses_of(host: Host, addresses: dict[Destination, str]) -> list[str]:
     """Return the options that give a new node its addresses."""
     advertise = addresses[host.destination]
     is_different = host.dialled not in ("", advertise) and not host.setting("bind", "public")
     return ["--advertise", advertise, *(["--public", host.dialled] if is_different else [])]
 
 
-def _install_agent(host: Host, action: str, options: Sequence[str], token: str = "") -> None:
+def install_agent(host: Host, action: str, options: Sequence[str], token: str = "") -> None:
     """Run `cube agent install` on the host until the agent is ready."""
     script = remote.EXCLUSIVELY
     if token:  # the shell's `read` and `export` start no process that could show it
@@ -225,15 +226,14 @@ def _install_agent(host: Host, action: str, options: Sequence[str], token: str =
         raise remote.failure(host.destination, action, result)
 
 
-def _join(client: Client, host: Host, addresses: dict[Destination, str]) -> None:
+def join(client: Client, host: Host, addresses: dict[Destination, str]) -> None:
+    """Make the host a node, with a join token that is valid only once."""
     note(f"{host}: joining the cluster")
     peers = [node.http_address for node in client.nodes() if node.status == "ready"][:PEERS_MAX]
     options = [word for peer in peers for word in ("--join", peer)]
     made = client.create_join_token(JOIN_TOKEN_LIFETIME, 1, f"for {host}", rotate=False)
     try:
-        _install_agent(
-            host, "join the cluster", options + _addresses_of(host, addresses), made.token
-        )
+        install_agent(host, "join the cluster", options + addresses_of(host, addresses), made.token)
     except CommandError:
         with contextlib.suppress(ClientError):
             client.remove_join_token(made.id)
@@ -250,14 +250,18 @@ def _client_of(context_name: str | None) -> Client:
     return Client(context.addresses, Credentials(token=token, ca_file=ca_file))
 
 
-def _report(client: Client, hosts: Sequence[Host], context: str, timeout_s: float | None) -> None:
-    """Wait until the hosts can run containers, and print the state of the cluster."""
+def wait_until_ready(client: Client, hosts: Sequence[Host], timeout_s: float | None) -> None:
+    """Wait until the hosts can run containers."""
     members = remote.for_each(hosts, lambda host: host.member or survey(host.destination).member)
     node_ids = [member.node_id for member in members if member]
     health.wait(client, HealthBody(node_ids=tuple(node_ids)), timeout_s)
-    nodes = {node.id: node for node in client.nodes() if node.status != "left"}
+    nodes = {node.id: node for node in client.nodes()}
     for host, node_id in zip(hosts, node_ids, strict=True):
         note(f"{host}: node {clean(nodes[node_id].name)} is ready")
+
+
+def _report(client: Client, context: str) -> None:
+    nodes = [node for node in client.nodes() if node.status != "left"]
     for finding in client.attention().items:
         note(f"{'note' if finding.expected else 'warning'}: {clean(finding.summary)}")
     note(f"logged in to {context}, which has {plural(len(nodes), 'node')}")

@@ -4,13 +4,20 @@ from __future__ import annotations
 
 import ipaddress
 from pathlib import Path
+from typing import Any
 
 import click
 
+from cube.cli.commands.cluster import restore_repository
 from cube.cli.confirm import yes_option
 from cube.cli.context import Settings, command, group
 from cube.cli.exits import USAGE, CommandError
 
+_network_option = click.option(
+    "--network",
+    metavar="CIDR",
+    help="Private network or VPN for traffic between nodes, such as 10.0.0.0/24.",
+)
 _program_option = click.option(
     "--program",
     type=click.Path(path_type=Path),
@@ -21,7 +28,7 @@ _program_option = click.option(
 
 @group("host")
 def host() -> None:
-    """Set up, upgrade and reboot hosts over SSH.
+    """Set up, upgrade and reboot hosts, or rebuild a cluster, over SSH.
 
     Cube uses your ssh client, keys and configuration. Connect as root, or as a user who may run
     sudo without a password.
@@ -30,11 +37,7 @@ def host() -> None:
 
 @command("add")
 @click.argument("hosts", nargs=-1, required=True, metavar="[USER@]HOST[:PORT]...")
-@click.option(
-    "--network",
-    metavar="CIDR",
-    help="Private network or VPN for traffic between nodes, such as 10.0.0.0/24.",
-)
+@_network_option
 @_program_option
 @yes_option
 def host_add(
@@ -49,12 +52,53 @@ def host_add(
     from cube.cli.commands.hosts.adding import add
     from cube.cli.commands.hosts.rolling import destination_of
 
+    add(settings, list(map(destination_of, hosts)), program, _parse_network(network), yes=yes)
+
+
+@command("rebuild")
+@click.argument("hosts", nargs=-1, required=True, metavar="[USER@]HOST[:PORT]...")
+@click.option(
+    "--repository", metavar="ADDRESS", required=True, help="The lost cluster's volume_repository."
+)
+@restore_repository.password_option
+@restore_repository.credentials_option
+@restore_repository.snapshot_option
+@_network_option
+@_program_option
+@click.option("--drill", is_flag=True, help="Do not ask, and do not take over.")
+@yes_option
+def host_rebuild(settings: Settings, hosts: tuple[str, ...], **options: Any) -> None:
+    """Rebuild a lost cluster on new hosts, from its backups.
+
+    The command checks the hosts and the repository, installs Cube, and restores the cluster's
+    state, its images and the newest data of every volume. It then asks whether to take over the
+    backups, notifications and DNS. If you decline, the original cluster is not affected, and the
+    copy keeps a context of its own. If the command is interrupted, run it again.
+    """
+    from cube.cli.commands.hosts.rebuilding import Request, rebuild
+    from cube.cli.commands.hosts.repository import Login
+    from cube.cli.commands.hosts.rolling import destination_of
+
+    address = options["repository"]
+    files = (options["password_file"], options["credentials_file"])
+    request = Request(
+        destinations=list(map(destination_of, hosts)),
+        network=_parse_network(options["network"]),
+        login=Login(address, restore_repository.read_login(address, *files)),
+        snapshot=options["snapshot"] or "",
+        program=options["program"],
+        is_drill=options["drill"],
+        yes=options["yes"],
+    )
+    rebuild(settings, request)
+
+
+def _parse_network(network: str | None) -> ipaddress.IPv4Network | None:
     try:
-        parsed = None if network is None else ipaddress.IPv4Network(network, strict=False)
+        return None if network is None else ipaddress.IPv4Network(network, strict=False)
     except ValueError:
         what = f"--network: {network!r} is not a valid IPv4 network"
         raise CommandError(USAGE, what, hint="--network 10.0.0.0/24") from None
-    add(settings, list(map(destination_of, hosts)), program, parsed, yes=yes)
 
 
 @command("upgrade")
@@ -89,5 +133,5 @@ def host_reboot(settings: Settings, names: tuple[str, ...], yes: bool) -> None:
     reboot(settings, names, yes=yes)
 
 
-for _command in (host_add, host_upgrade, host_reboot):
+for _command in (host_add, host_upgrade, host_reboot, host_rebuild):
     host.add_command(_command)

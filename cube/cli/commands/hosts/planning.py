@@ -17,7 +17,7 @@ from cube.model.views.nodes import NodeView
 
 NAMED_MAX = 5
 SITE_PORTS = (80, 443)
-_WIPE = "cube agent uninstall --stop-tasks; rm -r /var/lib/cube"
+WIPE = "cube agent uninstall --stop-tasks; rm -r /var/lib/cube"
 Ports = Sequence[tuple[str, int]]
 
 
@@ -49,10 +49,10 @@ def problems(hosts: Sequence[Host], cluster_id: str) -> Iterator[CommandError]:
                 f"{host} belongs to another cluster",
                 f"it holds data from cluster {host.member.cluster_name} ({host.member.cluster_id})",
                 f"cube login {host.destination.url}    to work with that cluster\n"
-                f"{_WIPE}    on the host, if that cluster is no longer needed",
+                f"{WIPE}    on the host, if that cluster is no longer needed",
             )
         elif (other := seen.setdefault(host.member.node_id, host)) is not host:
-            hint = f"{_WIPE}    on the clone"
+            hint = f"{WIPE}    on the clone"
             yield CommandError(
                 CONFLICT, f"{other} and {host} are clones of the same node", hint=hint
             )
@@ -71,7 +71,7 @@ def former_nodes(hosts: Sequence[Host], nodes: Sequence[NodeView]) -> Iterator[C
                 CONFLICT,
                 f"{host} holds data from a node that is not in this cluster",
                 "a node that was removed cannot rejoin, but its host can join as a new node",
-                f"{_WIPE}    on the host, then run this command again",
+                f"{WIPE}    on the host, then run this command again",
             )
         for node in nodes if host.member is None else ():
             if node.status != "ready" and node.hosts & {host.dialled, *host.own[:1]}:

@@ -152,7 +152,9 @@ def test_restored_secrets_can_be_decrypted_with_the_supplied_keys(tmp_path: Path
     assert not any(b"canary" in path.read_bytes() for path in written)
 
 
-@pytest.mark.parametrize(("level", "is_held"), [(LEVEL, False), (OLDEST_LEVEL, True)])
+@pytest.mark.parametrize(
+    ("level", "is_held"), [(LEVEL, False), (OLDEST_LEVEL, False), (OLDEST_LEVEL, True)]
+)
 def test_restored_cluster_has_its_backups_paused_at_any_level(
     tmp_path: Path, level: int, is_held: bool
 ) -> None:
@@ -163,7 +165,9 @@ def test_restored_cluster_has_its_backups_paused_at_any_level(
     done = cube_alone("cluster", "restore", file, *options)
     assert "volume_backups=on" in done.err
     settings = restored_state(tmp_path / "data")[1].settings
-    assert settings.volumes == VolumeSettings(repository="s3:host/b", is_read_only=True)
+    assert settings.volumes == VolumeSettings(
+        repository="s3:host/b", is_read_only=True, is_copy=not is_held
+    )
     assert settings.hold_level == is_held
 
 
