@@ -266,8 +266,8 @@ def project_warnings(state: ClusterState, volume_set: VolumeSet, verb: str) -> I
         names = {name for found in project_sets(state, project) for name in found.named_volumes}
         if (others := sorted(names.difference(volume_set.names))) and is_project(state, project):
             yield (
-                f"this data may then disagree with {volumes_named(tuple(others))}; for the whole "
-                f"project, use cube volume {verb} {project}"
+                f"this data may then disagree with {volumes_named(tuple(others))}; to take the "
+                f"whole project back to one instant, use cube volume {verb} {project}"
             )
 
 

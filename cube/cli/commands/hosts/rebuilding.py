@@ -77,6 +77,8 @@ def rebuild(settings: Settings, request: Request) -> None:
                 note("never start the old hosts again, because they would form a second cluster")
                 note("tokens that were removed after the backup are valid again; see cube token ls")
                 note(f"logged in to {name}, which has {plural(len(hosts), 'node')}")
+            elif copy.client.settings().volume_backups:
+                note("these hosts have already taken over, so this is not a drill; keep them")
             else:
                 note(
                     "this is a drill: the copy leaves the backups and DNS alone, and notifies no one"

@@ -157,13 +157,14 @@ def take_over(settings: Settings, original: Original) -> list[CommandError]:
     """Turn on what the restore turned off, wait for DNS, and return what went wrong."""
     client = settings.client
     problems: list[CommandError] = []
-    client.change_settings({"volume_backups": True})
-    note("backups and notifications are on")
     wanted = {"dns_provider": original.dns_provider, "ingress_address": original.ingress_address}
     for key, value in wanted.items():
         if value:
             with _collecting(problems, f"cannot set {key}", f"cube cluster settings {key}={value}"):
                 client.change_settings({key: value})
+    # Backups come last, so that the next saved state has the settings above.
+    client.change_settings({"volume_backups": True})
+    note("backups and notifications are on")
     nodes = client.nodes()
     own = {address for node in nodes for address in node.hosts}
     with _collecting(problems, "DNS does not lead to the new hosts", "cube dns ls"):
