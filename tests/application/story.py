@@ -99,10 +99,10 @@ class Reader:
 
 
 @contextlib.contextmanager
-def new_reader(directory: Path) -> Iterator[Reader]:
-    """Yield a reader with seven empty hosts, whose site's name leads to the old machine."""
+def new_reader(directory: Path, hosts: int = 3) -> Iterator[Reader]:
+    """Yield a reader with empty hosts, whose site's name leads to the old machine."""
     with contextlib.ExitStack() as stack:
-        bed = stack.enter_context(rented_hosts(7))
+        bed = stack.enter_context(rented_hosts(hosts))
         for number, host in enumerate(bed.hosts, 1):
             bed.network.forward(number, OPEN_PORTS)
             host.path("/etc/resolv.conf").write_text(f"nameserver {CLIENTS}\n")

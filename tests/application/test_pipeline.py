@@ -13,6 +13,7 @@ import re
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -197,6 +198,7 @@ def test_pipeline_deploys_a_running_project_and_previews_that_cannot_reach_it(
     # No registry is reachable, so both applications need the hosts' own image of PostgreSQL.
     runner.stored |= json.loads(team.cluster.cube(*COMMAND.split()[1:], "--yes", "-o", "json"))
     team.cube("app", "grant", "notes-pr", "registry=local")
+    sql(team, "insert into notes values ('after')")
     runner.install()
     commit(team, "2")
     assert "DB_PASSWORD" in runner.github("production", dotenv="", code=2)
@@ -214,15 +216,15 @@ def test_pipeline_deploys_a_running_project_and_previews_that_cannot_reach_it(
         runner.github("preview", is_closed=True)
     wait_for("the preview is gone", lambda: "notes-pr" not in inventory(team), WAIT_S)
 
+    inserted_by = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
     for job in ("preview", "remove", "production"):
         runner.gitlab(job)
     await_page(team, "notes", "version", "3")
 
     # The only backup is from before the handover, and the WAL continues across it.
-    sql(team, "insert into notes values ('after')")
     team.cube("exec", "notes/web", "--", "mv", "/www/uploads/photo", "/www/uploads/lost")
-    for volume in ("notes_uploads", "notes_db"):
-        team.cube("volume", "restore", volume, "--yes")
+    team.cube("volume", "restore", "notes_uploads", "--yes")
+    team.cube("volume", "restore", "notes_db", "--at", inserted_by, "--yes")
     await_page(team, "notes", "uploads/photo", "real")
     assert sql(team, "select key from notes").split() == ["before", "after"]
 

@@ -101,7 +101,7 @@ class Writer:
 def test_application_moves_to_three_hosts_and_survives_the_loss_of_each_and_then_of_all(
     tmp_path: Path,
 ) -> None:
-    with new_reader(tmp_path) as reader:
+    with new_reader(tmp_path, hosts=7) as reader:
         ledger = fill_under_compose(reader)
         move_to_cluster(reader, ledger)
         failovers = []
