@@ -48,9 +48,9 @@ def options_of_set(state: ClusterState, volume_set: VolumeSet) -> VolumeOptions:
     streamed = [options for options in every if options.is_postgres and standby_ms]
     automatic = streamed or automatic
     backed_up = [options for options in every if options.backup_ms] or every
-    is_disposable = all(_is_disposable(state, name) for name in volume_set.names)
+    is_preview = all(is_disposable(state, name) for name in volume_set.names)
     return VolumeOptions(
-        backup_ms=0 if is_disposable else min(options.backup_ms for options in backed_up),
+        backup_ms=0 if is_preview else min(options.backup_ms for options in backed_up),
         keep_daily=max(options.keep_daily for options in backed_up),
         keep_weekly=max(options.keep_weekly for options in backed_up),
         keep_monthly=max(options.keep_monthly for options in backed_up),
@@ -63,7 +63,8 @@ def options_of_set(state: ClusterState, volume_set: VolumeSet) -> VolumeOptions:
     )
 
 
-def _is_disposable(state: ClusterState, volume: str) -> bool:
+def is_disposable(state: ClusterState, volume: str) -> bool:
+    """Return True if the volume was created for a preview."""
     app = app_of(state.apps, NameKind.VOLUME.of(volume))
     return bool(app) and state.apps[app].is_disposable(volume)
 

@@ -58,7 +58,7 @@ from cube.model.volume_claims import (
     resolve_reference,
 )
 from cube.model.volume_contents import mounted_by
-from cube.model.volume_options import is_wal_archived, options_of_set
+from cube.model.volume_options import is_disposable, is_wal_archived, options_of_set
 from cube.model.volume_sets import sets_on
 
 NAME_CHARS_MAX = 255
@@ -153,6 +153,7 @@ def _view(
         target=volume.target,
         missing=bool(data.missing_since_ms),
         unchanged=data.is_unchanged,
+        disposable=is_disposable(state, volume.name),
         wal_archived=is_wal_archived(state, data),
         copied_from=volume.copied_from,
         label=data_label(state, (volume.name,)),

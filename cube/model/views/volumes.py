@@ -136,7 +136,7 @@ class VolumeView(msgspec.Struct, frozen=True, kw_only=True):
     `missing` is true if the data has vanished from the node. An `unchanged` volume holds only the
     project's files, which any node can get again. `wal_archived` is true if a restore would also
     recover the commits since `backup`, except for about the last minute's. `copied_from` names the
-    originals of a project that was restored under a new name.
+    originals of a project that was restored under a new name. A `disposable` volume is a preview's.
     """
 
     name: str
@@ -159,6 +159,7 @@ class VolumeView(msgspec.Struct, frozen=True, kw_only=True):
     target: str = ""
     missing: bool = False
     unchanged: bool = False
+    disposable: bool = False
     wal_archived: bool = False
     copied_from: tuple[str, ...] = ()
     label: str = ""

@@ -24,7 +24,7 @@ from cube.model.diagnostics.volume_failures import volumes_named
 from cube.model.storage.repository import CREDENTIALS_SECRET, PASSWORD_SECRET, is_credential_key
 from cube.model.views.dns import DnsStatus
 from cube.model.views.health import shortfalls_of
-from cube.model.views.volumes import RestorePlan, VolumeView
+from cube.model.views.volumes import OperationView, RestorePlan, VolumeView
 
 SERVICES_TIMEOUT_S = 300.0
 DNS_TIMEOUT_S = 180.0
@@ -103,26 +103,34 @@ def restore_volumes(settings: Settings) -> list[CommandError]:
         handled.add((volume.name, volume.node_id))
         what = f"{volume.job}/{volume.group} is waiting for {volume.name}"
         with _collecting(problems, what, f"cube why {volume.job}    lists the choices"):
-            if volume.operation:  # an interrupted run has started it
-                operation = client.volume_operation(volume.operation)
-                at = volume.backup.at if volume.backup else None
+            at = None
+            if volume.disposable and not volume.backup:
+                note(f"{clean(volume.name)} starts empty, because previews are not backed up")
+                client.recover_volume(volume.name, "", volume.node_id)
             else:
-                plan = _plan_newest(client, volume)
-                at = plan.until or plan.backup.at
-                names = clean(volumes_named(plan.volumes))
-                note(f"restoring {names} as of {local_time(at)} ({age(at)} ago)")
-                for warning in plan.warnings:
-                    note(f"  warning: {clean(warning)}")
-                operation = client.restore_volume(volume.name, plan)
-            handled.update((name, volume.node_id) for name in operation.volumes)
-            wait_for(settings, operation)
+                operation, at = _start_restore(client, volume)
+                handled.update((name, volume.node_id) for name in operation.volumes)
+                wait_for(settings, operation)
             if _has_migrated_since(client, volume.job, at):
                 outdated.add(volume.job)
     for job in sorted(outdated):
-        note(f"restarting {clean(job)}, because its backup is older than its last migration")
+        note(f"restarting {clean(job)}, because its data is older than its last migration")
         with _collecting(problems, f"cannot restart {job}"):
             client.restart_job(job)
     return problems
+
+
+def _start_restore(client: Client, volume: VolumeView) -> tuple[OperationView, str | None]:
+    """Return the operation that restores the volume, and the time of the data that it restores."""
+    if volume.operation:  # an interrupted run has started it
+        at = volume.backup.at if volume.backup else None
+        return client.volume_operation(volume.operation), at
+    plan = _plan_newest(client, volume)
+    at = plan.until or plan.backup.at
+    note(f"restoring {clean(volumes_named(plan.volumes))} as of {local_time(at)} ({age(at)} ago)")
+    for warning in plan.warnings:
+        note(f"  warning: {clean(warning)}")
+    return client.restore_volume(volume.name, plan), at
 
 
 def _has_migrated_since(client: Client, name: str, at: str | None) -> bool:

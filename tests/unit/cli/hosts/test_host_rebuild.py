@@ -24,8 +24,10 @@ from cube.model.dns import DnsName, Record, RecordType
 from cube.model.encoding.codec import decode_command
 from cube.model.ids import NodeId
 from cube.model.outcome import Done
+from cube.model.security.apps import App
 from cube.model.storage.operations import data_key
 from cube.model.views.dns import DnsNameView, DnsStatus
+from cube.model.volume_claims import all_volumes
 from cube.volumes.core.cluster_backups import essentials
 from tests.support.command_line import cube, cube_alone
 from tests.unit.cli.hosts.test_host_planning import host
@@ -88,6 +90,15 @@ async def test_second_run_waits_for_the_restores_of_the_first(shop: Shop) -> Non
     started = shop.parts()
     assert await restore(shop) == []
     assert shop.parts() == started
+
+
+async def test_preview_starts_empty_instead_of_failing_the_rebuild(shop: Shop) -> None:
+    names = (f"volume={DB}", f"volume={FILES}")
+    previews = App(owned=names, granted=("previews=pr-*.example.com",), claimed=names)
+    shop.state = replace(shop.state, apps={"pr": previews})
+    shop.backups.clear()
+    assert await restore(shop) == []
+    assert not any(volume.lost_with for volume in all_volumes(shop.state))
 
 
 async def test_volume_without_a_backup_is_reported_and_the_others_are_restored(shop: Shop) -> None:
