@@ -261,9 +261,8 @@ class JobGaps:
         why = self._explanations.get((name, slot))
         if why is None:
             return TasksDown, last
-        is_waiting = why.kind is ExplanationKind.WAITING
-        kind = TasksWaiting if is_waiting else TasksUnplaced
-        return kind, why.cause or why.summary
+        kinds = {ExplanationKind.WAITING: TasksWaiting, ExplanationKind.FAILING: TasksFailing}
+        return kinds.get(why.kind, TasksUnplaced), why.cause or why.summary
 
     def _since_ms(self, tasks: Sequence[Task]) -> int:
         """Return when the slot stopped serving, or 0 if it has not run since it was asked for.

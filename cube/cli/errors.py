@@ -180,6 +180,8 @@ def _hint(error: NoAgent, *, has_address: bool) -> str:
             "cube dev                      start a temporary cluster on this machine"
         )
     hint = "cube context show         shows which cluster is used, and why\n"
+    if Unreachable.TIMED_OUT in causes and not first.ssh:
+        hint = f"check that the hosts' firewall opens TCP port {first.port} to this machine\n{hint}"
     if first.port != PORT_DEFAULT and Unreachable.CONNECTION_CLOSED in causes:
         return f"{hint}cube --addr {first.host}:{PORT_DEFAULT} …   the default API port"
     return f"{hint}cube --addr HOST:PORT …   another node, or a comma-separated list of nodes"

@@ -118,7 +118,9 @@ SECTIONS: dict[str, dict[str, Entry]] = {
         "context": Entry("context", "Switch between saved clusters", "ls, use, show, rm"),
         "token": Entry("token", "Manage API tokens", "create, ls, rm"),
         "app": Entry(
-            "app", "Control what each application may use", "ls, grant, revoke, assign, release"
+            "app",
+            "Control what each application may use",
+            "pipeline, ls, grant, revoke, assign, release",
         ),
     },
     "Other": {

@@ -58,7 +58,7 @@ def cause_of(
         case ConnectionRefusedError():
             return "connection refused"
         case TimeoutError():
-            return "timed out"
+            return Unreachable.TIMED_OUT
         case OSError():
             return error.strerror or str(error)
         case _:

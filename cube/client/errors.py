@@ -33,6 +33,7 @@ class Unreachable(enum.Enum):
     """The connection failures that have a known remedy. Any other cause is given as text."""
 
     CONNECTION_CLOSED = "the connection was closed"
+    TIMED_OUT = "timed out"
     NO_HTTPS = "it speaks HTTP, not HTTPS"
     SPEAKS_TLS = "it speaks HTTPS, not HTTP"
     UNKNOWN_CA = "it speaks HTTPS, but its certificate is from an unknown CA"

@@ -18,7 +18,7 @@ from cube.model.images.repository import split_own
 from cube.model.job import JobSpec, MountType
 from cube.model.lifecycle import NodeStatus
 from cube.model.security.app_names import names_in
-from cube.model.security.apps import NameKind, has_prefix, owners, split_name
+from cube.model.security.apps import NameKind, has_prefix, owner_of, owners, split_name
 from cube.model.storage.bundles import bundles_in
 from cube.model.storage.stored_values import CERT, FROM_FILES, StoredKind, StoredRef, is_reserved
 from cube.model.storage.volumes import Volume, volumes_of, written_by
@@ -74,6 +74,18 @@ def stored_belongings(state: ClusterState, job: str) -> list[Belonging]:
     return [*survey.values(), *survey.images()]
 
 
+def app_of_job(state: ClusterState, job: str) -> str:
+    """Return the job's application, or "". A preview has one even if it was never accepted."""
+    name = NameKind.JOB.of(job)
+    if owner := owner_of(state.apps, name):
+        return owner
+    records = (record for of_job in state.volumes.values() for record in of_job.values())
+    if job in state.job_names or any(record.job == job for record in records):
+        return ""
+    app = max((app for app in state.apps if has_prefix(app, name)), key=len, default="")
+    return app if app and state.apps[app].previews else ""
+
+
 def external_volumes(job: Job) -> set[str]:
     """Return the volumes that any version of the job mounts but does not own.
 
@@ -121,7 +133,8 @@ class _Survey:
         self.state = state
         self.job = job
         self.owners = owners(state.apps)
-        self.app = self.owners.get(NameKind.JOB.of(job), "")
+        self.app = app_of_job(state, job)
+        self.is_preview = bool(self.app and state.apps[self.app].previews)
         self.shared = {
             name for app, record in state.apps.items() if app != self.app for name in record.granted
         }
@@ -179,7 +192,7 @@ class _Survey:
                 item = Belonging(Kind.IMAGE, f"{repository.name}@{image.digest}")
                 if proxy is not None and proxy[0] == repository.name:
                     yield msgspec.structs.replace(item, kept=Kept.RESERVED)
-                elif name not in self.names:
+                elif name not in self.names and not self.is_preview:
                     yield msgspec.structs.replace(item, kept=Kept.UNPROVEN)
                 # The earlier builds in the job's own repository go too.
                 elif image.digest in own or (is_alone and self._is_apps(name)):

@@ -27,10 +27,23 @@ class Suite:
     environment: Mapping[str, str] = field(default_factory=dict)
 
 
+def _files(*folders: str) -> list[str]:
+    paths = (path for name in folders for path in (TESTS.parent / name).rglob("test_*.py"))
+    return sorted(str(path.relative_to(TESTS.parent)) for path in paths)
+
+
+# These would take a fifth of the quick suite's time, so .ci/run runs them separately.
+_LONG_PROPERTIES = (
+    "tests/property/test_statemachine_properties.py",
+    "tests/property/test_scheduler_properties.py",
+    "tests/property/test_task_answers.py",
+    "tests/property/test_gossip_clusters.py",
+    "tests/property/test_worker_properties.py",
+)
 # Files run in the order given. Slow files come first so that the workers finish at about the same
 # time.
 QUICK = Suite(
-    "the quick suite (about 3 minutes on two cores)",
+    "the quick suite (about 4 minutes on two cores)",
     (
         "tests/e2e/test_walkthroughs.py::test_cli_can_inspect_and_scale_the_example_job_through_any_node",
         "tests/e2e/test_walkthroughs.py::test_killing_the_leader_leaves_tasks_on_other_nodes_running",
@@ -41,7 +54,8 @@ QUICK = Suite(
         "tests/contract/test_fake_driver_contract.py",
         "tests/contract/test_http_peers.py",
         "tests/contract/tools",
-        *UNIT_FOLDERS,
+        *(path for path in _files("tests/property") if path not in _LONG_PROPERTIES),
+        *(folder for folder in UNIT_FOLDERS if folder != "tests/property"),
     ),
     extra_workers=1,
     environment={"CUBE_TEST_EXAMPLES": "0.2"},
@@ -60,7 +74,7 @@ _SLOW_FIRST = (
 )
 _OTHERS = sorted({path.relative_to(TESTS).parts[0] for path in TESTS.rglob("test_*.py")})
 ALL = Suite(
-    "every test that this machine can run (about 30 minutes on two cores)",
+    "every test that this machine can run (about 75 minutes on two cores)",
     tuple(f"tests/{name}" for name in dict.fromkeys([*_SLOW_FIRST, *_OTHERS])),
     extra_workers=2,
     environment={"CUBE_TEST_EXAMPLES": "0.2"},
@@ -155,11 +169,6 @@ FEATURES = {
 }
 
 
-def _files(*folders: str) -> list[str]:
-    paths = (path for name in folders for path in (TESTS.parent / name).rglob("test_*.py"))
-    return sorted(str(path.relative_to(TESTS.parent)) for path in paths)
-
-
 def _account_dependent_unit_tests() -> list[str]:
     """Return the files of unit tests that can skip, or that behave differently as root."""
     signs = re.compile(rb"pytest\.skip|mark\.(skipif|root|needs)|gete?uid|support\.ipv6")
@@ -170,7 +179,7 @@ def _account_dependent_unit_tests() -> list[str]:
 
 def _ci_suite(summary: str, *paths: str) -> Suite:
     """Return a suite for .ci/run, which has already run the quick suite on a bare system."""
-    paths = (*paths, *_account_dependent_unit_tests())
+    paths = (*paths, *_LONG_PROPERTIES, *_account_dependent_unit_tests())
     return replace(ALL, summary=summary, paths=paths, options=("--no-skips", "--early-failures"))
 
 

@@ -70,6 +70,12 @@ def app_pipeline(settings: Settings, job: str, previews: str, yes: bool) -> None
         if names:
             client.change_app(name, action, names)
             note(f"application {name} {_ACTIONS[action][1]} {' '.join(names)}")
+    needs = [name for name in plan.grant if name.startswith(("registry=", "image=", "allow="))]
+    if plan.preview_app and needs:
+        note(
+            "warning: previews may need these grants too; if you trust every pull request with "
+            f"them: cube app grant {plan.preview_app} {' '.join(needs)}"
+        )
     for old in client.tokens():
         if old.app in apps.values():
             note(

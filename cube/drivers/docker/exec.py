@@ -385,7 +385,7 @@ async def _kill_inside(engine: Engine, prepared: Prepared, pid: int) -> None:
 async def kill_leftovers(engine: Engine, leftovers: list[Prepared]) -> None:
     """Kill the exec processes of an earlier agent. Any that this pass misses are found later."""
     for leftover in leftovers:
-        log.warning(
+        log.info(
             "docker_exec_left_over exec=%s container=%s", leftover.exec_id, leftover.container_id
         )
         await kill_exec(engine, leftover)

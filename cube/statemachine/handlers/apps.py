@@ -77,12 +77,14 @@ def admit(draft: Draft, body: c.Body) -> Rejected | None:
         return _forbidden(
             f"this token is limited to application {token.app} and cannot make this change"
         )
-    owned = draft.apps.get(token.app, App()).owned
-    wanted = [name for name in names if name not in owned]
+    record = draft.apps.get(token.app, App())
+    wanted = [name for name in names if name not in record.owned]
     is_creating = isinstance(body, c.SubmitJob | c.StoreVersion | c.PushImage)
+    # A preview that was refused has pushed its images, but has not claimed its job's name.
+    is_creating |= isinstance(body, c.PurgeJob) and bool(record.previews)
     free = free_names(draft.base, token.app, wanted) if is_creating else []
     if foreign := [name for name in wanted if name not in free]:
-        return _forbidden(not_owned(token.app, foreign[0]))
+        return _forbidden(not_owned(token.app, record, foreign[0]))
     if isinstance(body, c.SteerDeployment) and body.action in _ADVANCING:
         job = draft.job_named(body.job)
         if why := revoked(draft, None if job is None else job.spec):
@@ -135,22 +137,46 @@ def revoked(draft: Draft, spec: JobSpec | None) -> str:
     others = sorted(set(names_in(spec)).difference(record.owned, record.granted))
     names = [name for name in others if split_name(name)[0] is not NameKind.IMAGE]
     missing = [name for name in names if not record.may_use(name)]
-    return not_granted(app, missing) if missing else ""
+    return not_granted(app, record, missing) if missing else ""
 
 
-def not_granted(app: str, names: list[str]) -> str:
+def not_granted(app: str, record: App, names: list[str]) -> str:
     """Return the error for names that the application is not allowed to use.
 
-    The message includes the command that grants access.
+    The message includes the command that grants access, unless that could open production to every
+    pull request.
     """
+    for name in names if record.previews else ():
+        if remedy := _remedy_for_preview(app, record, name):
+            return f"a preview may not use {name}; {remedy}"
     return (
         f"application {app} may not use {listed(names, NAMED_MAX)}; an operator can allow it "
         f"with `cube app grant {app} {' '.join(names[:NAMED_MAX])}`"
     )
 
 
-def not_owned(app: str, name: str) -> str:
+def _remedy_for_preview(app: str, record: App, name: str) -> str:
+    match kind := split_name(name)[0]:
+        case NameKind.SITE:
+            patterns = listed(record.previews, NAMED_MAX)
+            return f"set ingress from a variable, to a name that matches {patterns}"
+        case NameKind.PORT:
+            return "use expose instead of ports"
+        case NameKind.VOLUME | NameKind.NETWORK:
+            return "begin its name with ${COMPOSE_PROJECT_NAME}"
+        case NameKind.SECRET | NameKind.CONFIG:
+            return (
+                f"run `cube {kind} set {app}.NAME` with the previews' token, and take the name "
+                "from a variable"
+            )
+        case _:
+            return ""
+
+
+def not_owned(app: str, record: App, name: str) -> str:
     """Return the error for a name that the application does not own. The owner is not revealed."""
+    if record.previews:
+        return f"a preview may not change {name}; use a free name that begins with {app}-"
     other = "a different name" if has_prefix(app, name) else f"a free name that begins with {app}-"
     return (
         f"{name} does not belong to application {app}; use {other}, "
@@ -224,29 +250,8 @@ def check_spec(draft: Draft, job: JobSpec, *, is_assigned: bool = False) -> Reje
     wanted = [name for name in names if not draft.apps[app].may_use(name)]
     free = free_names(draft.base, app, wanted, job.name)
     if missing := [name for name in wanted if name not in free]:
-        return _forbidden(_not_for_previews(draft.apps[app], missing) or not_granted(app, missing))
+        return _forbidden(not_granted(app, draft.apps[app], missing))
     return _own(draft, app, free, is_assigned=is_assigned)
-
-
-def _not_for_previews(app: App, names: list[str]) -> str:
-    """Return the error for a preview that uses production's names, or "" in any other case.
-
-    It suggests no grant, because that would open production to every pull request.
-    """
-    if not app.previews:
-        return ""
-    own_name = "begin its name with ${COMPOSE_PROJECT_NAME}"
-    remedies = {
-        NameKind.SITE: "set ingress from a variable, to a name that matches "
-        + listed(app.previews, NAMED_MAX),
-        NameKind.PORT: "use expose instead of ports",
-        NameKind.VOLUME: own_name,
-        NameKind.NETWORK: own_name,
-    }
-    for name in names:
-        if remedy := remedies.get(split_name(name)[0]):
-            return f"a preview may not use {name}; {remedy}"
-    return ""
 
 
 def _images_by_other_names(draft: Draft, app: App, job: JobSpec) -> list[str]:

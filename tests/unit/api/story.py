@@ -28,6 +28,7 @@ from cube.model.images.repository import Blob, PushedImage
 from cube.model.launch import DriverInfo, LogChunk
 from cube.model.lifecycle import Health, NodeStatus, TaskState
 from cube.model.network.site_traffic import SiteRequest
+from cube.model.parsing.addresses import with_host
 from cube.model.security.trust import TokenRole
 from cube.model.storage.operations import (
     ARCHIVE_TYPE,
@@ -381,6 +382,7 @@ async def run_steps(*, is_behind: bool = False) -> dict[str, Any]:
             examples[name] = json.loads(re.sub(r'("code"|"token"): "[^"]+"', r'\1: "…"', text))
         text = json.dumps(examples).replace(api.address, "10.0.0.1:7700")
         n2 = world.state.nodes[world.state.node_names["n2"]]
+        text = text.replace(with_host(api.address, "10.0.0.1"), "10.0.0.1:7700")
         text = text.replace(n2.facts.http_address, "10.0.0.2:7700")
     return dict(sorted(json.loads(text.replace(f'"{cube.__version__}"', f'"{VERSION}"')).items()))
 

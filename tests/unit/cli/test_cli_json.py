@@ -33,6 +33,7 @@ service ls | service ls shop | service resolve nix
 events | events --topic secret
 raft members | raft transfer
 secret ls | secret show nix | config ls | config versions nix
+app pipeline shop --yes
 app ls | app grant shop port=80 | app revoke shop port=81 | app assign shop job=x | app release shop job=y
 notify add ops json://host | notify ls | notify test ops | notify rm ops --yes
 dns ls | dns take-over nix

@@ -90,3 +90,13 @@ async def test_cause_that_the_scheduler_does_not_explain_is_kept() -> None:
     world = two_services(ports={"http": PortSpec()}, restart=RestartPolicy(RestartCondition.NEVER))
     world.report(world.live("shop", "web")[0], "completed", exit_code=0, released=True)
     assert "it exited with code 0" in await why(world, "shop")
+
+
+async def test_failure_of_a_dependency_is_stated_once() -> None:
+    world = Cluster("n1")
+    world.submit(job("shop", {"db": group(), "web": group(depends_on=("db",))}))
+    world.settle()
+    world.report(world.live("shop", "db")[0], "rejected", message="cannot pull db", released=True)
+    out = await why(world, "shop")
+    assert out.count("cannot pull db") == 1 and "waiting for db" in out, out
+    assert "cannot be placed" not in out

@@ -21,7 +21,7 @@ from cube.model.volume_sets import set_or_alone
 from tests.fakes.served import Served, served
 from tests.property.histories import TRUST
 from tests.support.builders import Machine, World
-from tests.unit.cli.cluster.test_cli_apps import as_operator
+from tests.unit.cli.cluster.test_cli_apps import JOB, TOKEN, as_operator, as_shop
 from tests.unit.statemachine.test_apps import SHOP, config, push, submit
 
 GRANT = "previews=shop-pr-*.example.com"
@@ -83,8 +83,7 @@ def test_only_a_volume_that_a_preview_created_is_disposable(
 
 def test_purged_previews_give_up_their_names_and_open_ones_keep_them() -> None:
     machine = Machine()
-    machine.do(c.CreateToken("0000000a", secret_hash(b"s"), TokenRole.DEPLOYER, app="shop-pr"))
-    machine.do(ChangeApp("shop-pr", AppAction.GRANT, (GRANT,)))
+    create_token(machine, "shop-pr", GRANT)
     machine.do(submit("shop-pr-open"), actor=SHOP)
     for name in ("shop-pr-1", "shop-pr-2"):
         machine.do(submit(name), actor=SHOP)
@@ -156,3 +155,43 @@ def test_second_handover_does_not_bring_back_a_revoked_grant() -> None:
     world.do(ChangeApp("shop", AppAction.REVOKE, ("network=metrics",)))
     [job] = world.state.jobs.values()
     assert plan_handover(world.state, "shop", job) == ((), ())
+
+
+def create_token(world: Machine, app: str, *grants: str) -> None:
+    world.do(c.CreateToken(TOKEN.id, secret_hash(TOKEN.secret), TokenRole.DEPLOYER, app=app))
+    world.do(ChangeApp(app, AppAction.GRANT, grants))
+
+
+async def test_pipeline_deploys_from_a_checkout_with_another_name(api: Served) -> None:
+    api.world.do(msgspec.structs.replace(submit("shop"), origin="command"))
+    api.world.do(ChangeApp("shop", AppAction.ASSIGN, ("job=shop",)))
+    create_token(api.world, "shop")
+    done = await as_shop(api, "run --detach -", JOB)
+    assert done.code == 0, done.err
+
+
+async def test_purge_deletes_the_image_of_a_preview_that_was_refused(api: Served) -> None:
+    create_token(api.world, "shop-pr", GRANT)
+    for name in ("shop-pr-1-web", "shop-pr-12-web"):
+        api.world.do(push(name))
+        api.world.do(ChangeApp("shop-pr", AppAction.ASSIGN, (f"image={name}",)))
+    assert (await as_shop(api, "rm shop --purge --yes")).code == 4
+    done = await as_shop(api, "rm shop-pr-1 --purge --yes")
+    assert done.code == 0, done.err
+    assert sorted(api.world.state.repositories) == ["base", "shop-pr-12-web", "shop-web"]
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        push("shop-web"),
+        submit("shop"),
+        submit("shop-pr-1", mounts=(volume("shop_db"),)),
+        submit("shop-pr-1", mounts=(MountSpec(MountType.SECRET, "/key", "shop_key"),)),
+    ],
+)
+def test_refused_preview_is_not_told_to_ask_for_productions_names(body: c.Body) -> None:
+    machine = Machine()
+    create_token(machine, "shop-pr", GRANT)
+    outcome = machine.do(body, actor=SHOP)
+    assert isinstance(outcome, Rejected) and "cube app" not in outcome.message

@@ -158,7 +158,8 @@ def _replacement(
     copies = [call.state.storage.data_of(one.node_id, one.name) for one in records]
     unchanged = {one.name for one in copies} - {one.name for one in copies if not one.is_unchanged}
     anonymous = [(one.group, one.target, one.name) for one in records if one.target]
-    origin = origin if "origin" in call.query else ""
+    # A pipeline's token already identifies the project, whatever its checkout is called.
+    origin = origin if "origin" in call.query and call.identity.app != job.name else ""
     if not spelling.is_compose:  # `cube plan` does not say that it has converted a compose file
         spelling = job.spelling
     prepared = prepare(
@@ -192,11 +193,11 @@ def _with_new_names(call: Call, state: ClusterState, spec: JobSpec) -> ClusterSt
     used = sorted({NameKind(ref.kind.value).of(ref.name) for ref in refs_of(spec)})
     owned = {*known.owned, *free_names(call.api.cluster.state(), app, (job, *stored, *used))}
     if job not in owned:
-        raise Problem("forbidden", not_owned(app, job))
+        raise Problem("forbidden", not_owned(app, known, job))
     # Reject secrets and configs that the application may not use. They are hidden from the dry run,
     # which would otherwise suggest creating them even though that is not allowed.
     if missing := [name for name in used if name not in owned and not known.may_use(name)]:
-        raise Problem("forbidden", not_granted(app, missing))
+        raise Problem("forbidden", not_granted(app, known, missing))
     return msgspec.structs.replace(state, apps={app: App(tuple(sorted(owned)), known.granted)})
 
 

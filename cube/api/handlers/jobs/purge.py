@@ -16,7 +16,7 @@ from cube.api.errors import Problem, invalid
 from cube.api.lookup import find_job, shown
 from cube.api.security.app_scope import may_delete_volume
 from cube.model import commands
-from cube.model.belongings import Belonging, Kept, Kind, belongings
+from cube.model.belongings import Belonging, Kept, Kind, app_of_job, belongings
 from cube.model.cluster import ClusterState
 from cube.model.images.repository import short
 from cube.model.job import NAME_CHARS_MAX
@@ -45,7 +45,7 @@ async def list_belongings(call: Call) -> Reply[BelongingsView]:
     name = call.path("job")
     state = call.api.cluster.state()
     app = call.identity.app
-    is_visible = not app or owner_of(state.apps, NameKind.JOB.of(name)) == app
+    is_visible = not app or app_of_job(state, name) == app
 
     def views() -> tuple[BelongingView, ...]:
         return tuple(_view(call, state, item) for item in belongings(state, name))

@@ -267,7 +267,8 @@ def project_warnings(state: ClusterState, volume_set: VolumeSet, verb: str) -> I
         if (others := sorted(names.difference(volume_set.names))) and is_project(state, project):
             yield (
                 f"this data may then disagree with {volumes_named(tuple(others))}; to take the "
-                f"whole project back to one instant, use cube volume {verb} {project}"
+                f"whole project back to one instant, and abandon all later writes, use "
+                f"cube volume {verb} {project}"
             )
 
 

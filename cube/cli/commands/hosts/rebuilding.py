@@ -29,6 +29,7 @@ from cube.cli.waiting.watching import retry_during_outages
 from cube.client.contexts import NAME, Contexts
 from cube.client.errors import ClientError
 from cube.client.ssh import Destination, parse_destination
+from cube.model.parsing.addresses import with_host
 from cube.model.units import format_time, plural
 from cube.volumes.core.cluster_backups import states_matching
 
@@ -71,6 +72,7 @@ def rebuild(settings: Settings, request: Request) -> None:
             problems = restoring.restore_projects(copy, request.login)
             if _may_take_over(copy, request, first, record, problems):
                 problems += restoring.take_over(copy, record.original)
+                _note_pipelines(copy)
                 _rename_context(contexts, copy_name, name)
                 if not problems:
                     repository.remove_record(first)
@@ -89,8 +91,21 @@ def rebuild(settings: Settings, request: Request) -> None:
                 note(f"to reach the copy, add --context {copy_name} to any command suggested here")
     if problems:
         why = "\n".join(": ".join(filter(None, (error.what, error.why))) for error in problems)
-        hints = dict.fromkeys([*(error.hint for error in problems), f"{_AGAIN}    tries again"])
+        hints = dict.fromkeys(
+            [
+                *(line for error in problems for line in error.hint.splitlines()),
+                f"{_AGAIN}    tries again",
+            ]
+        )
         raise CommandError(FAILED, "the rebuild is incomplete", why, "\n".join(filter(None, hints)))
+
+
+def _note_pipelines(copy: Settings) -> None:
+    if any(token.app for token in copy.client.tokens()):
+        addresses = ",".join(
+            with_host(node.http_address, node.public) for node in copy.client.nodes()
+        )
+        note(clean(f"in your pipelines, set CUBE_ADDR={addresses}, and open that port to them"))
 
 
 def _start_first_node(

@@ -27,7 +27,7 @@ from cube.model.outcome import Done
 from cube.model.security.apps import App
 from cube.model.storage.operations import data_key
 from cube.model.views.dns import DnsNameView, DnsStatus
-from cube.model.volume_claims import all_volumes
+from cube.model.volume_claims import all_volumes, records_named
 from cube.volumes.core.cluster_backups import essentials
 from tests.support.command_line import cube, cube_alone
 from tests.unit.cli.hosts.test_host_planning import host
@@ -92,10 +92,22 @@ async def test_second_run_waits_for_the_restores_of_the_first(shop: Shop) -> Non
     assert shop.parts() == started
 
 
-async def test_preview_starts_empty_instead_of_failing_the_rebuild(shop: Shop) -> None:
+def make_preview(shop: Shop) -> None:
     names = (f"volume={DB}", f"volume={FILES}")
     previews = App(owned=names, granted=("previews=pr-*.example.com",), claimed=names)
     shop.state = replace(shop.state, apps={"pr": previews})
+
+
+@pytest.mark.parametrize("is_preview", [True, False])
+def test_purge_forgets_lost_volumes_only_for_a_preview(shop: Shop, is_preview: bool) -> None:
+    if is_preview:
+        make_preview(shop)
+    assert shop.do(c.PurgeJob("shop", 1, ())) == Done()
+    assert bool(records_named(shop.state, DB)) != is_preview
+
+
+async def test_preview_starts_empty_instead_of_failing_the_rebuild(shop: Shop) -> None:
+    make_preview(shop)
     shop.backups.clear()
     assert await restore(shop) == []
     assert not any(volume.lost_with for volume in all_volumes(shop.state))
