@@ -100,8 +100,8 @@ ANNOUNCE_FAILOVER_MS = 900_000  # how long an acknowledged failover may wait for
 STUCK_FACTOR = 2
 STUCK_MS_MIN = 120_000
 REPLACED_RUNS_MIN = 3  # runs in a row that were replaced before they finished
-# A token is reported this long before and after it expires, but for at most a quarter of its
-# lifetime beforehand. A token with a shorter lifetime is meant to expire, and gets only a note.
+# How long to warn before and after a token expires. The advance warning is limited to a quarter of
+# the token's lifetime. Tokens that last less than this are meant to expire, and get only a note.
 TOKEN_NOTICE_MS = 7 * 86_400_000
 # These warnings describe planned work, a choice or the cluster's size, so they are only notes.
 EXPECTED_TOPICS = frozenset(

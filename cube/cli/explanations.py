@@ -12,7 +12,7 @@ from cube.model.views.why import ExplanationView, ReasonView
 NODES_SHOWN = 20
 _SLOTS_SHOWN = 5
 _SHORTAGES = (Obstacle.CPU, Obstacle.MEMORY, Obstacle.DISK, Obstacle.PORT_RANGE)
-_NODE_LOSSES = ("node_down", "node_left")  # the node has a problem of its own in the report
+_NODE_LOSSES = ("node_down", "node_left")  # reported separately, as node problems
 _VERBS: dict[str, str] = {
     ExplanationKind.UNPLACED: "cannot be placed: ",
     ExplanationKind.FAILING: "failing: ",

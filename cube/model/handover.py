@@ -15,7 +15,7 @@ _LINKS = {"/var/run": "/run", "/var/lock": "/run/lock"}
 
 
 class Handover(NamedTuple):
-    """The sorted `KIND=VALUE` names to assign and to grant, without those that already are."""
+    """The sorted `KIND=VALUE` names that still need to be assigned or granted."""
 
     assign: tuple[str, ...]
     grant: tuple[str, ...]

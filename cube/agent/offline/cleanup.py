@@ -136,7 +136,7 @@ def delete_volumes(config: Config, names: Iterable[str]) -> list[str]:
     """Delete Docker volumes, and return the names of those that could not be deleted."""
 
     def delete(name: str, client: Client) -> None:
-        client.remove_volume(name, force=True)  # `force` only accepts that the volume is gone
+        client.remove_volume(name, force=True)  # `force` only ignores a missing volume
 
     left = []
     for name in sorted(names):

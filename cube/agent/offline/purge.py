@@ -50,7 +50,7 @@ async def purge_engine(config: Config) -> list[str]:
 
 
 def _adoptions(data_dir: Path, node_id: NodeId) -> IsAdopted:
-    """Return a test for the cluster's unlabelled volumes. None pass it if the log is damaged."""
+    """Return a predicate that matches adopted volumes, or no volumes if the log is damaged."""
     try:
         storage = replayed(read_contents(data_dir / "raft")).storage
     except (CubeError, OSError):

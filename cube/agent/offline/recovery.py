@@ -173,7 +173,8 @@ def make_order(
     """Build the recovery commands for `term`, which remove every node except `keep`.
 
     Tasks on the removed nodes are rescheduled, and those nodes' certificates are rejected. The
-    commands in `more` are appended. If a node is kept, those with leased tasks remain as down.
+    commands in `more` are appended. If `keep` is given, other nodes with leased tasks are marked as
+    down but not removed.
     """
     lineage = entropy.short_id()
     bodies: list[Body] = []
@@ -199,7 +200,7 @@ def make_order(
 def _release_tasks(state: ClusterState, node: Node) -> ReportTasks:
     """Report the node's tasks as gone, so that their leases do not prevent its removal.
 
-    A restored cluster gains nothing by waiting: the original is either gone, or renews them.
+    Waiting for the leases would not help: the original cluster is gone or is still renewing them.
     """
     reports = (
         TaskReport(

@@ -252,7 +252,9 @@ async def remove_volume(call: Call) -> Reply[VolumeRemoved]:
     if call.request.get(PASSED_ON):
         return await _remove_copy(call, node, name)
     if call.identity.app and not may_delete_volume(call.whole_state, call.identity.app, name):
-        raise Problem("forbidden", "only an operator may delete a volume that is not a preview's")
+        raise Problem(
+            "forbidden", "this token may delete only its previews' volumes; ask an operator"
+        )
     engine_name = resolve_reference(call.whole_state, node.id, name)
     if engine_name is not None:
         if reference_of(call.whole_state, node.id, engine_name) == name != engine_name:

@@ -98,7 +98,7 @@ def uninstall(stop_tasks: bool, purge: bool, yes: bool) -> int:
     if purge:
         consequences = (
             "the cluster's volumes on this host will be deleted, even if there is no other copy",
-            "so will its tasks, images, keys and configuration, and the cube program",
+            "this host's tasks, images, keys, configuration and cube program will also be deleted",
         )
         confirm(f"delete Cube and its data from {os.uname().nodename}", consequences, yes=yes)
     elif stop_tasks:

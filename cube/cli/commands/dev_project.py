@@ -35,7 +35,7 @@ def adapt_project(job: ReadJob) -> ReadJob:
     existing = engine.docker("volume", "ls", "--quiet").stdout.split()
     prefix = f"dev{secrets.token_hex(3)}-"
     spec = _on_one_machine(spec, existing, prefix)
-    # Under its own name, the project would be offered the data of Docker Compose's containers.
+    # Rename the project, so that Cube does not offer to take over its Docker Compose volumes.
     return job._replace(data=json.dumps(render(spec)).encode(), spec=spec, project=f"{prefix}cube")
 
 

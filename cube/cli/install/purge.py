@@ -52,11 +52,11 @@ def purge_host(config: Config) -> None:
     except OSError as error:
         raise CommandError(FAILED, "cannot delete Cube's files", str(error), again) from None
     note("removed Cube from this host; Docker and the other packages are still installed")
-    note("if the cluster has other hosts that you keep: cube node rm NAME")
+    note("if you are keeping the cluster, remove this node from it: cube node rm NAME")
 
 
 def remove_data_dir(data_dir: Path, default: Path) -> None:
-    """Delete the data directory, unless the user chose its place, where other files may be."""
+    """Delete the default data directory. Keep a custom one, which may contain other files."""
     if data_dir.resolve() == default and not data_dir.is_mount():
         remove_tree(default)
     elif data_dir.exists():

@@ -94,7 +94,7 @@ class App(msgspec.Struct, frozen=True):
     events with that name concern another owner's object.
 
     `inherited` lists the owned volumes that were in use before they were assigned. Their backups
-    continue as those of a volume outside any application, so that the earlier ones stay restorable.
+    are not tagged with the application, so that earlier backups can still be restored.
     """
 
     owned: tuple[str, ...] = ()

@@ -260,7 +260,7 @@ def _admitted(
 
 
 def without_previews(findings: Iterable[Finding], apps: dict[str, App]) -> list[Finding]:
-    """Leave out the problems of previews, because a broken pull request must wake nobody."""
+    """Omit findings about previews, so that a broken pull request does not trigger an alert."""
     previews = {
         name: app for app, record in apps.items() if record.previews for name in record.owned
     }

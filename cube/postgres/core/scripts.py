@@ -76,7 +76,7 @@ where case when name = parts[level + 1] then false
         then exists (select pg_ls_dir(path) except select pg_ls_dir(parent))
     else name !~ '^(lost[+]found|[.]([a-z]+_history|lesshst|viminfo))$' end"""
 
-# In the database's container. The server is its first process, and would take a killed orphan for a
+# In the database's container. The server is PID 1, and would mistake a killed orphan for a
 # crashed backend, so every script must be INTERRUPTIBLE.
 
 # The image's entrypoint runs a temporary server without TCP, which must be left alone.

@@ -330,7 +330,7 @@ def free_names(
 
 
 def _names_in_use(state: ClusterState, ignored_jobs: Container[str]) -> set[str]:
-    """Return the names of stored objects, and those that any but the ignored jobs refer to."""
+    """Return the names of stored objects, and the names used by jobs not in `ignored_jobs`."""
     taken = {NameKind.IMAGE.of(name) for name in state.repositories}
     taken.update(NameKind(item.kind.value).of(item.name) for item in state.stored.values())
     for item in state.jobs.values():

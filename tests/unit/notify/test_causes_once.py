@@ -95,8 +95,13 @@ async def test_cause_that_the_scheduler_does_not_explain_is_kept() -> None:
 async def test_failure_of_a_dependency_is_stated_once() -> None:
     world = Cluster("n1")
     world.submit(job("shop", {"db": group(), "web": group(depends_on=("db",))}))
-    world.settle()
-    world.report(world.live("shop", "db")[0], "rejected", message="cannot pull db", released=True)
+    for _ in range(3):
+        world.now_ms += 60_000
+        world.plan()
+        [task] = world.live("shop", "db").values()
+        world.report(
+            task, "rejected", reason="pull_failed", message="cannot pull db", released=True
+        )
     out = await why(world, "shop")
     assert out.count("cannot pull db") == 1 and "waiting for db" in out, out
     assert "cannot be placed" not in out

@@ -340,7 +340,7 @@ def _report(
     )
     note(
         "Never restart nodes of the old cluster with their old data: they would form a second "
-        "cluster\nwith the same jobs. Delete their data directories first."
+        "cluster\nwith the same jobs. Delete or reinstall those hosts."
     )
 
 

@@ -148,7 +148,7 @@ def explained(what: str, again: str) -> Iterator[None]:
 
 
 def choose_state(found: Sequence[ClusterSnapshot], prefix: str, again: str) -> ClusterSnapshot:
-    """Return the only one of the saved states that were found for the id `prefix`.
+    """Return the single saved state in `found`, the list of matches for `prefix`.
 
     Raise CommandError if nothing matches, or if states of several clusters match.
     """

@@ -56,7 +56,7 @@ def rebuild(settings: Settings, request: Request) -> None:
             USAGE,
             "confirmation is required to take over the backups and DNS, but there is no terminal",
             hint=f"{_AGAIN} with --yes    if the original cluster is lost\n"
-            f"{_AGAIN} with --drill    to take over nothing",
+            f"{_AGAIN} with --drill    to test the rebuild without taking over",
         )
     contexts = Contexts(os.environ)
     chosen = settings.context or os.environ.get("CUBE_CONTEXT")

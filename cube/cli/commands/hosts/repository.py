@@ -65,8 +65,8 @@ class Contents(NamedTuple):
 class Record(msgspec.Struct, frozen=True):
     """The file that marks the first host of an unfinished rebuild.
 
-    Nothing else tells that host from one of the original cluster, which has the same id. `digest`
-    is the repository's when the rebuild began.
+    Only this file distinguishes the copy from the original cluster, which has the same id. `digest`
+    is the repository's digest at the start of the rebuild.
     """
 
     snapshot: str
