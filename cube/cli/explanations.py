@@ -27,14 +27,10 @@ def print_explanations(
     for item in explanations:
         key = (item.kind, item.cause, *_node_lines(item)) if item.cause else item
         by_cause.setdefault(key, []).append(item)
-    failures = [item.cause for item in explanations if item.kind == ExplanationKind.FAILING]
     suggested: set[str] = set()
     for items in by_cause.values():
         first = items[0]
         summary = first.summary if len(items) == 1 else _VERBS.get(first.kind, "") + first.cause
-        if first.kind == ExplanationKind.WAITING:  # it may quote the failure of a dependency
-            for failure in filter(None, failures):
-                summary = summary.replace(f": {failure}", "")
         line(f"{_names(items)}: {clean(summary)}")
         reasons = (
             reason.message

@@ -105,7 +105,7 @@ def _problem(state: ClusterState, job: Job, dependent: GroupSpec, name: str) -> 
     if name in dependent.depends_on_started and other.spec.type is not JobType.CRON:
         if not spec.count or any(_has_started(task, spec) for task in tasks):
             return None
-        return "not started yet" + _last_failure(other, tasks)
+        return "not started yet" + _last_failure(other, tasks, job)
     if other.spec.is_everywhere(spec):
         return _everywhere_problem(state, other, spec, tasks)
     match JobType.BATCH if spec.one_shot else other.spec.type:
@@ -114,14 +114,14 @@ def _problem(state: ClusterState, job: Job, dependent: GroupSpec, name: str) -> 
         case JobType.BATCH:
             done = {task.slot for task in _completed(other, spec, tasks)}
             shortfall = _shortfall("completed", sum(slot < spec.count for slot in done), spec.count)
-            return shortfall and shortfall + _last_failure(other, tasks)
+            return shortfall and shortfall + _last_failure(other, tasks, job)
         case JobType.SERVICE | JobType.SYSTEM:
             slots = {task.slot for task in tasks if task.live and task.is_up}
             # The tasks that an autoscaled group has added may be starting or have no room.
             needed = spec.autoscale.min if spec.autoscale else spec.count
             healthy = min(needed, sum(slot < spec.count for slot in slots))
             shortfall = _shortfall("healthy", healthy, needed)
-            return shortfall and shortfall + _last_failure(other, tasks)
+            return shortfall and shortfall + _last_failure(other, tasks, job)
 
 
 def _has_started(task: Task, group: GroupSpec) -> bool:
@@ -143,15 +143,17 @@ def _completed(job: Job, group: GroupSpec, tasks: list[Task]) -> list[Task]:
     return [task for task in completed if has_run_once(job, by_slot[task.slot])]
 
 
-def _last_failure(job: Job, tasks: list[Task]) -> str:
+def _last_failure(job: Job, tasks: list[Task], dependent: Job) -> str:
     """Describe the newest task's failure, or return "" if it has not failed.
 
-    Example: ` (shop.db.0 failed: exited with code 1)`.
+    Example: ` (shop.db.0 failed: exited with code 1)`. The cause is omitted within one job,
+    because the failed group has an explanation of its own.
     """
     newest = max(tasks, key=lambda task: (task.created_at_ms, task.id), default=None)
     if newest is None or newest.state not in FAILED_STATES or not up_to_date(job, newest):
         return ""
-    return f" ({newest.name} {newest.state}: {status_message(newest)})"
+    cause = "" if job.id == dependent.id else f": {status_message(newest)}"
+    return f" ({newest.name} {newest.state}{cause})"
 
 
 def _everywhere_problem(

@@ -19,6 +19,7 @@ NOT_RUN = {
     "cube agent": "changes a host",
     "cube host": "needs other hosts",
     "cube dev": "starts a cluster of its own",
+    "cube app pipeline": "would hand over the job that the other examples use",
     "cube cluster recover": "needs a cluster without a quorum",
     "cube cluster restore": "starts a cluster of its own",
     "cube cluster rotate-ca": "needs a cluster with certificates",

@@ -169,7 +169,11 @@ SENTENCES = {
     "deployment": _DEPLOYMENT,
     "task": _TASK,
     "exec": {"ran": "a command was run in {task}", "counted": "more commands were run"},
-    "audit": dict.fromkeys(("done", "refused", "unknown"), "{message}"),
+    "audit": {
+        "done": "{target}{message}",
+        "refused": "refused: {target}{message}",
+        "unknown": "outcome unknown: {target}{message}",
+    },
     "secret": _STORED,
     "config": _STORED,
 }
@@ -184,6 +188,7 @@ def describe_event(event: Mapping[str, object]) -> tuple[str, str]:
     """Return a sentence that says what happened, and any further detail."""
     fields = defaultdict(str, {"node": "a removed node"})
     fields.update({key: str(value) for key, value in event.items()})
+    fields["target"] = fields["name"] and f"{fields['name']}: "
     kind = fields["kind"] or fields["status"]
     value = fields["draining" if kind == "drain" else kind]
     sentences = SENTENCES.get(fields["topic"], {})

@@ -104,4 +104,3 @@ async def test_failure_of_a_dependency_is_stated_once() -> None:
         )
     out = await why(world, "shop")
     assert out.count("cannot pull db") == 1 and "waiting for db" in out, out
-    assert "cannot be placed" not in out

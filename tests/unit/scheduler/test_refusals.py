@@ -252,12 +252,11 @@ def test_update_is_rolled_back_when_its_new_task_is_rejected() -> None:
 
 
 @pytest.mark.parametrize("type_", [JobType.SERVICE, JobType.BATCH])
-def test_explanation_for_a_waiting_group_says_why_its_dependency_failed(type_: JobType) -> None:
+def test_explanation_for_a_waiting_group_names_its_failed_dependency(type_: JobType) -> None:
     cluster = Cluster("a")
     groups = one(reschedule=ONCE_MORE) | {"web": group(depends_on=("g",))}
     cluster.submit(job("shop", groups, type=type_))
     _ = simulate(cluster, "shop", {"a": "mount_missing"}, DAY_MS)
-    found = next(
-        one for one in explain(cluster.state, cluster.now_ms, "shop") if one.group == "web"
-    )
-    assert "(shop.g.0 failed: no mount_missing)" in found.summary
+    found = {item.group: item.summary for item in explain(cluster.state, cluster.now_ms, "shop")}
+    assert "(shop.g.0 failed)" in found["web"]
+    assert "no mount_missing" in found["g"]
