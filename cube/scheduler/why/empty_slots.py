@@ -388,7 +388,7 @@ def _given_up(view: GroupView, slots: Sequence[int]) -> Iterator[Explanation]:
         summary,
         reasons=[*view.failures(failed, LAST), limit],
         hints=hints,
-        cause=failure_text(failure),
+        cause=f"{failure_text(failure)} (no attempts are left)",
     )
 
 

@@ -121,3 +121,8 @@ def test_recorded_events_read_as_sentences_without_gaps() -> None:
 )
 def test_node_event_says_once_what_happened(fields: dict[str, object], text: str) -> None:
     assert describe_event({"topic": "node", "node": "h2", **fields}) == (text, "")
+
+
+def test_audit_event_names_its_target_and_outcome() -> None:
+    event = {"topic": "audit", "kind": "refused", "name": "shop", "message": "stop job, by ann"}
+    assert describe_event(event) == ("refused: shop: stop job, by ann", "")
