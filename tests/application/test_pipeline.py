@@ -206,6 +206,9 @@ def test_pipeline_deploys_a_running_project_and_previews_that_cannot_reach_it(
     await_page(team, "notes", "version", "2")
     assert sql(team, "select pg_postmaster_start_time()") == started_at
 
+    # From here on, the repository has a .env of its own, with a default that the file needs.
+    compose = COMPOSE.replace("period: 1s", "period: ${GRACE:?}")
+    write_files(team.checkout, {"compose.yaml": compose, ".env": "GRACE=1s", ".gitignore": ""})
     commit(team, "3")
     runner.github("preview")
     await_page(team, "notes-pr-12", "version", "3")

@@ -69,7 +69,13 @@ runs:
         if [ -n "$INPUT_PREVIEW" ]; then options+=(--project "$INPUT_PREVIEW" --yes); fi
         if [ -n "$INPUT_DOTENV" ]; then
           dotenv="$(dirname "${files[0]}")/.env"
-          trap 'rm -f "$dotenv"' EXIT
-          printf '%s\n' "$INPUT_DOTENV" >"$dotenv"
+          # A committed .env supplies defaults. Later steps must not find the secrets in it.
+          if [ -e "$dotenv" ]; then
+            cp "$dotenv" "$RUNNER_TEMP/cube/dotenv"
+            trap 'cp "$RUNNER_TEMP/cube/dotenv" "$dotenv"' EXIT
+          else
+            trap 'rm -f "$dotenv"' EXIT
+          fi
+          printf '\n%s\n' "$INPUT_DOTENV" >>"$dotenv"
         fi
         "$cube" run "${options[@]}"
