@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from cube.model.belongings import is_from_project
 from cube.model.cluster import ClusterState, Job
 from cube.model.images.repository import split_own
 from cube.model.security.app_names import image_aliases, names_in
@@ -68,17 +69,16 @@ def _used_by_others(state: ClusterState, app: str, job: Job) -> set[str]:
 
 def _belongs_to(job: str, name: str, *, is_shared: bool) -> bool:
     kind, value = split_name(name)
-    # Job names contain neither of these separators, so such a name cannot be another project's.
-    is_from_project = value == job or value.startswith((f"{job}_", f"{job}."))
+    is_own = value == job or is_from_project(job, value)
     match kind:
         case NameKind.JOB:
             return value == job
         case NameKind.IMAGE:  # a job outside the application could no longer run it
             return not is_shared
         case NameKind.VOLUME:
-            return is_from_project or not is_shared
+            return is_own or not is_shared
         case NameKind.SECRET | NameKind.CONFIG | NameKind.NETWORK:
-            return is_from_project or (has_prefix(job, name.replace("_", "-")) and not is_shared)
+            return is_own or (has_prefix(job, name.replace("_", "-")) and not is_shared)
         case _:
             return False
 

@@ -70,6 +70,9 @@ async def change_app(call: Call) -> Reply[AppView]:
             kind, _, value = given.partition("=")
             if kind == NameKind.JOB and (job := call.state.job_named(value)):
                 names += plan_handover(call.state, name, job).assign
+    if body.action is AppAction.GRANT and App(granted=body.names).previews:
+        await call.catch_up()
+        _check_free_for_previews(call.state, name)
     await call.propose(ChangeApp(name, body.action, tuple(dict.fromkeys(names))), data)
     app = call.state.apps.get(name, App())
     return call.json(AppView(name, app.owned, app.granted))
@@ -130,14 +133,19 @@ def _previews(state: ClusterState, job: Job, domain: str) -> tuple[str, str]:
     grant = NameKind.PREVIEWS.of(f"{app}-*.{domain.lower()}")
     if name_error(grant, AppAction.GRANT):
         raise Problem("bad_parameter", "previews must be a domain, such as example.com")
+    _check_free_for_previews(state, app)
+    return app, grant
+
+
+def _check_free_for_previews(state: ClusterState, app: str) -> None:
+    """Raise Problem if a `previews` grant would make the application's data disposable."""
     existing = state.apps.get(app, App())
     if existing.owned and not existing.previews:
         raise Problem(
             "refused",
             f"application {app} is already in use, and would lose its backups and notifications",
-            hint=f"cube app grant {app} '{grant}'    if it holds only previews",
+            hint=f"cube app release {app} {' '.join(existing.owned)}    if these are only previews",
         )
-    return app, grant
 
 
 async def _why_node_images(call: Call, job: Job) -> str:

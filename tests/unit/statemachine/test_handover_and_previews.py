@@ -195,3 +195,18 @@ def test_refused_preview_is_not_told_to_ask_for_productions_names(body: c.Body) 
     create_token(machine, "shop-pr", GRANT)
     outcome = machine.do(body, actor=SHOP)
     assert isinstance(outcome, Rejected) and "cube app" not in outcome.message
+
+
+@pytest.mark.parametrize(
+    "command", [f"app grant shop-pr {GRANT}", "app pipeline shop --previews example.com"]
+)
+async def test_application_in_use_cannot_be_given_to_previews(api: Served, command: str) -> None:
+    api.world.do(submit("shop", image="shop-web:1"))
+    api.world.do(ChangeApp("shop-pr", AppAction.ASSIGN, ("job=shop-pr", "volume=shop-pr_db")))
+    refused = await as_operator(api, command)
+    assert refused.code == 5 and not api.world.state.apps["shop-pr"].previews
+
+    release = "app release shop-pr job=shop-pr volume=shop-pr_db"
+    assert release in refused.err
+    assert (await as_operator(api, release)).code == 0
+    assert (await as_operator(api, command)).code == 0
