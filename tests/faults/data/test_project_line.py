@@ -57,7 +57,10 @@ def test_running_project_gains_and_loses_the_line_without_losing_data(tmp_path: 
         for name in "web", "queue":
             team.cube("exec", f"bank/{name}", "--", "sh", "-c", f"echo {name} >/files/own")
         bank.wait("all volumes are known", lambda: len(volumes()) == 4)
-        for name, agent in zip(JOINED, team.cluster.agents, strict=True):
+        # The data is gathered beside db, so `old` needs a move of its own only if it is elsewhere.
+        db_node = volumes()[bank.volume_name]["node_name"]
+        agents = sorted(team.cluster.agents, key=lambda agent: agent.name != db_node)
+        for name, agent in zip(JOINED, agents, strict=True):
             if volumes()[name]["node_name"] != agent.name:
                 team.cube("volume", "move", name, agent.name)
 
