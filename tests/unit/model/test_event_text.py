@@ -16,6 +16,7 @@ from cube.model.cluster import ClusterState
 from cube.model.deployment import DeploymentStatus
 from cube.model.diagnostics.event_text import SENTENCES, describe_event
 from cube.model.encoding import codec
+from cube.model.network.floating import LeaseAddress
 from cube.model.storage.operations import OperationKind, OperationStep
 from cube.statemachine.apply import apply
 from tests.releases import recording
@@ -89,6 +90,8 @@ def recorded_events() -> list[dict[str, Any]]:
             command = codec.decode_command(bytes.fromhex(data))
             step = apply(state, c.Entry(index, term, at_ms, command))
             state = step.state
+            if isinstance(command.body, LeaseAddress) and not command.body.address:
+                continue  # Only generated logs lease an address when none is configured.
             for event in step.events:
                 fields = msgspec.to_builtins(event)
                 kind = [str(fields.get(key, "")) for key in ("topic", "kind", "state", "status")]
