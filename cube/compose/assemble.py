@@ -1,7 +1,8 @@
 """Combine the files of a compose project into one tree.
 
-The steps are reading, interpolation, `extends`, merging and `include`, in the order that the
-specification defines (13-merge.md, 14-include.md).
+Each file is read and interpolated, and merged over the files that it includes. Then its `extends`
+are resolved, and the result is merged over the earlier files. This is the order of Docker Compose 5.
+The specification (13-merge.md, 14-include.md) still forbids changes to an included definition.
 
 This module does no I/O. It requests files by path and receives their contents in
 ProjectInputs.files. If a file has not been supplied yet, its path is recorded, and the caller
@@ -22,13 +23,13 @@ from cube.compose.dotenv import read_dotenv
 from cube.compose.extends import CHAIN_CHARS_SHOWN, ExtendsResolver, Source, SourceOpener
 from cube.compose.interpolate import Interpolation
 from cube.compose.keys import KINDS, SECTIONS
-from cube.compose.merge import Tree, comparable, merged_file
+from cube.compose.merge import Tree, merged_file, merged_include
 from cube.compose.notes import Weight
 from cube.compose.placed import YamlNode, beneath, named, placed, settled, size
 from cube.compose.section import Reading
 from cube.compose.yamltext import NODES_MAX, yaml_documents
 from cube.model.errors import BadConfig
-from cube.model.parsing.tree_reader import join, kind, shown, spelling_hint
+from cube.model.parsing.tree_reader import kind, shown, spelling_hint
 from cube.model.parsing.tree_text import FILE
 
 DOTENV = ".env"
@@ -95,14 +96,17 @@ class Assembly:
         for number, file in enumerate(project.files):
             is_named = bool(project.chain[1:]) or number > 0
             for found in self._read(file.data, f"{named(file.name)}:" if is_named else ""):
+                own = _rebase_file(_interpolated(found, interpolation), project.directory)
+                self._include(own, project)
                 source = Source(file.path, project.directory, {})
-                ready = self._resolve_extends(_interpolated(found, interpolation), source, opened)
+                ready = self._resolve_extends(own, source, opened)
                 root = ready if root is None else settled(merged_file(root, ready))
         interpolation.note_unset(self._reading.note_unset)
         self._reading.filled |= interpolation.filled
-        if root is not None:
-            root = settled(root)
-            self._include(root, project)
+        if root is None:
+            return None
+        root = settled(root)
+        _set_default_contexts(root, project.directory)
         return root
 
     def _reject(self, at: str, problem: str, hint: str = "") -> None:
@@ -143,12 +147,10 @@ class Assembly:
 
     def _resolve_extends(self, root: YamlNode, source: Source, opened: SourceOpener) -> YamlNode:
         """Return one file's tree with `extends` resolved, ready to be merged."""
-        root = _rebase_secrets_and_configs(root, source.directory)
         services = root.inner("services")
         if services is None or not isinstance(services.value, dict):
             return root
-        for name, child in services.value.items():
-            source.services[name] = _rebase_service(child, source.directory)
+        source.services.update(services.value)
         extended = self._extending.services(source, opened)
         assert isinstance(root.value, dict)
         return YamlNode(
@@ -324,7 +326,7 @@ class Assembly:
         return {**own, **outer}
 
     def _merge_included(self, tree: YamlNode, root: YamlNode) -> None:
-        """Add the resources of an included file to `root`. Duplicates must be identical."""
+        """Add the definitions of an included file to `root`, whose own settings take precedence."""
         assert isinstance(tree.value, dict)
         assert isinstance(root.value, dict)
         for key, found in tree.value.items():
@@ -340,16 +342,7 @@ class Assembly:
                 here = root.value[key] = YamlNode({}, key)
             if not isinstance(here.value, dict):
                 continue  # the error is reported when the section is read
-            for name, child in found.value.items():
-                existing = here.value.setdefault(name, child)
-                assert isinstance(existing, YamlNode)
-                if comparable(existing) != comparable(child):
-                    self._errors.add(
-                        child.at,
-                        f"{join(key, name)} is already defined differently at {existing.at}",
-                        "rename one of them, or override the included file with path: [FILE, "
-                        "OVERRIDE]",
-                    )
+            root.value[key] = merged_include(found, here, is_services=key == "services")
 
     def _report_unused_key(self, key: str, found: YamlNode) -> None:
         if key in ("name", "x-cube"):
@@ -396,23 +389,25 @@ def _rebase_service(service: YamlNode, directory: str) -> YamlNode:
     return YamlNode(found, service.at, service.tag)
 
 
-def _rebase_secrets_and_configs(root: YamlNode, directory: str) -> YamlNode:
-    """Return the tree with secret and config file paths relative to the project's directory."""
+def _rebase_secret_or_config(definition: YamlNode, directory: str) -> YamlNode:
+    file = definition.inner("file")
+    if file is None:
+        return definition
+    assert isinstance(definition.value, dict)
+    rebased = {**definition.value, "file": _file_path(file, directory)}
+    return YamlNode(rebased, definition.at, definition.tag)
+
+
+def _rebase_file(root: YamlNode, directory: str) -> YamlNode:
+    """Return a file's tree with its paths rewritten relative to the project directory."""
     if not directory or not isinstance(root.value, dict):
         return root
     tree: Tree = dict(root.value)
-    for section in ("secrets", "configs"):
-        definitions = root.inner(section)
-        if definitions is None or not isinstance(definitions.value, dict):
-            continue
-        rebased: Tree = {}
-        for name, child in definitions.value.items():
-            rebased[name] = child
-            if (file := child.inner("file")) is not None:
-                rebased[name] = YamlNode(
-                    {**child.value, "file": _file_path(file, directory)}, child.at, child.tag
-                )
-        tree[section] = YamlNode(rebased, definitions.at, definitions.tag)
+    for key, rebase in _SECTIONS_WITH_PATHS.items():
+        section = root.inner(key)
+        if section is not None and isinstance(section.value, dict):
+            rebased = {name: rebase(child, directory) for name, child in section.value.items()}
+            tree[key] = YamlNode(rebased, section.at, section.tag)
     return YamlNode(tree, root.at, root.tag)
 
 
@@ -467,8 +462,9 @@ def _build(node: YamlNode, directory: str) -> YamlNode:
 
     if not isinstance(node.value, dict):
         return local(node)
-    rebased: Tree = {"context": YamlNode(".", node.at), **node.value}
-    rebased["context"] = local(rebased["context"])
+    rebased: Tree = dict(node.value)
+    if "context" in rebased:
+        rebased["context"] = local(rebased["context"])
     more = node.inner("additional_contexts")
     if more is not None and isinstance(more.value, dict):
         contexts = {name: local(context) for name, context in more.value.items()}
@@ -476,9 +472,29 @@ def _build(node: YamlNode, directory: str) -> YamlNode:
     return YamlNode(rebased, node.at, node.tag)
 
 
+def _set_default_contexts(root: YamlNode, directory: str) -> None:
+    """Make an included project's directory the context of its builds that have none.
+
+    This must follow all merges, or the default would replace a context from another file.
+    """
+    services = root.inner("services")
+    if not directory or services is None or not isinstance(services.value, dict):
+        return
+    for service in services.value.values():
+        build = service.inner("build")
+        if build is not None and isinstance(build.value, dict):
+            context = YamlNode(_rebase_bind_source(".", directory), build.at)
+            build.value.setdefault("context", context)
+
+
 _PATHS = {
     "build": _build,
     "env_file": _each(_file_path),
     "label_file": _each(_file_path),
     "volumes": _each(_mount),
+}
+_SECTIONS_WITH_PATHS = {
+    "services": _rebase_service,
+    "secrets": _rebase_secret_or_config,
+    "configs": _rebase_secret_or_config,
 }

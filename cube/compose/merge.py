@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable
 
-from cube.compose.placed import YamlNode
+from cube.compose.placed import YamlNode, placed
 from cube.compose.section import pair
 
 Tree = dict[str, YamlNode]
@@ -30,7 +30,7 @@ _PAIRS: dict[Path, str] = {
     ("storage_opt",): "=",
 }
 _HOSTS: frozenset[Path] = frozenset({("extra_hosts",), ("build", "extra_hosts")})
-_BY_NAME: frozenset[Path] = frozenset({("depends_on",), ("networks",), ("models",)})
+_BY_NAME: frozenset[Path] = frozenset({("networks",), ("models",)})
 # For these keys, a single string stands for a one-item list.
 _STRING_OR_LIST: frozenset[Path] = frozenset(
     {("dns",), ("dns_opt",), ("dns_search",), ("env_file",), ("label_file",), ("tmpfs",)}
@@ -63,6 +63,26 @@ def merged_file(base: YamlNode, over: YamlNode) -> YamlNode:
         else:
             merged[key] = _value(old, new, ("x",))
     return YamlNode(merged, base.at)
+
+
+def merged_include(included: YamlNode, own: YamlNode, *, is_services: bool) -> YamlNode:
+    """Merge a file's own services, volumes or other resources over those that it includes.
+
+    As in Docker Compose, a tag on a whole resource discards only the definitions of earlier files.
+    """
+    assert isinstance(included.value, dict)
+    assert isinstance(own.value, dict)
+    tagged = [name for name in included.value if name in own.value and own.value[name].tag]
+    untagged: Tree = dict(own.value)
+    for name in tagged:
+        resource = untagged.pop(name)
+        if resource.tag == "!override":
+            untagged[name] = YamlNode(resource.value, resource.at)
+    merged = _merged_named(included, YamlNode(untagged, own.at), is_services=is_services).value
+    assert isinstance(merged, dict)
+    for name in tagged:
+        merged[name] = YamlNode(merged[name].value, merged[name].at, "!override")
+    return YamlNode(merged, own.at, own.tag)
 
 
 def _merged_named(base: YamlNode, over: YamlNode, *, is_services: bool) -> YamlNode:
@@ -105,6 +125,8 @@ def _value(old: YamlNode, new: YamlNode, path: Path) -> YamlNode:
         old, new = _as_map(old, separators), _as_map(new, separators)
     elif path in _HOSTS:
         old, new = _as_hosts(old), _as_hosts(new)
+    elif path == ("depends_on",):
+        old, new = _as_map(old, ""), _as_dependencies(new)
     elif path in _BY_NAME:
         old, new = _as_map(old, ""), _as_map(new, "")
     elif path in _STRING_OR_LIST:
@@ -116,7 +138,7 @@ def _value(old: YamlNode, new: YamlNode, path: Path) -> YamlNode:
     if _are_maps(old, new):
         return _merged(old, new, path, old.at)
     if isinstance(old.value, list) and isinstance(new.value, list):
-        return YamlNode(_appended(old.value, new.value, _KEYS.get(path, comparable)), old.at)
+        return YamlNode(_appended(old.value, new.value, _KEYS.get(path, _comparable)), old.at)
     return new
 
 
@@ -154,6 +176,20 @@ def _as_map(node: YamlNode, separators: str) -> YamlNode:
     return YamlNode(merged, node.at)
 
 
+def _as_dependencies(node: YamlNode) -> YamlNode:
+    """Convert a `depends_on` list to a map, whose default settings replace those of the base."""
+    names = _as_map(node, "")
+    if names is node:
+        return node
+    assert isinstance(names.value, dict)
+    defaults = {"condition": "service_started", "required": True}
+    dependencies = {
+        name: YamlNode(placed(defaults, item.at).value, item.at, item.tag)
+        for name, item in names.value.items()
+    }
+    return YamlNode(dependencies, node.at)
+
+
 def _as_hosts(node: YamlNode) -> YamlNode:
     """Convert `extra_hosts` to a map from each name to the list of its addresses."""
     hosts: Tree = {}
@@ -178,13 +214,13 @@ def _drivers_differ(old: YamlNode, new: YamlNode) -> bool:
 # -- identity of list items ------------------------------------------------------------------------
 
 
-def comparable(node: YamlNode) -> Hashable:
+def _comparable(node: YamlNode) -> Hashable:
     """Return a hashable key that is equal for equal trees, to avoid quadratic list searches."""
     value = node.value
     if isinstance(value, dict):
-        return frozenset((key, comparable(inner)) for key, inner in value.items())
+        return frozenset((key, _comparable(inner)) for key, inner in value.items())
     if isinstance(value, list):
-        return tuple(map(comparable, value))
+        return tuple(map(_comparable, value))
     assert isinstance(value, Hashable)
     return value
 
@@ -193,9 +229,9 @@ def _target(node: YamlNode) -> Hashable:
     """Return the path in the container at which a volume or device is mounted."""
     if isinstance(node.value, dict):
         target = node.inner("target")
-        return comparable(node if target is None else target)
+        return _comparable(node if target is None else target)
     if not isinstance(node.value, str):
-        return comparable(node)
+        return _comparable(node)
     parts = node.value.split(":")
     return parts[1] if len(parts) > 1 else parts[0]
 
@@ -207,7 +243,7 @@ def _mount_path_key(directory: str) -> Callable[[YamlNode], Hashable]:
         target = node.inner("target") or node.inner("source") or node
         name = target.value
         if not isinstance(name, str):
-            return comparable(node)
+            return _comparable(node)
         return name if name.startswith("/") else f"{directory}/{name}"
 
     return key
@@ -223,16 +259,16 @@ def _port(node: YamlNode) -> Hashable:
         parts = ["", "", *text.rsplit(":", 2)][-3:]
         values = [parts[0], parts[2], parts[1], protocol]
     else:
-        return comparable(node)
+        return _comparable(node)
     if not all(isinstance(value, str | int | None) for value in values):
-        return comparable(node)
+        return _comparable(node)
     fields = ["" if value is None else str(value) for value in values]
     return (fields[0].strip("[]"), fields[1], fields[2], fields[3] or "tcp")
 
 
 def _path(node: YamlNode) -> Hashable:
     """Return the path of an env_file entry."""
-    return comparable(node.inner("path") or node)
+    return _comparable(node.inner("path") or node)
 
 
 _KEYS: dict[Path, Callable[[YamlNode], Hashable]] = {

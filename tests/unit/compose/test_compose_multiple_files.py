@@ -243,8 +243,7 @@ def test_long_form_include_supports_project_directory_and_env_files() -> None:
 
 INCLUDED = {
     "db.yaml": "services:\n  db: {image: db}\nnonsense: 1\nx-cube: {priority: 1}\n",
-    "same.yaml": "services:\n  web: {image: nginx}\n", "other.yaml": "services:\n  web: {image: other}\n",
-    "vol.yaml": "volumes: {data: {name: other}}\n", "self.yaml": "include: [self.yaml]\n",
+    "same.yaml": "services:\n  web: {image: nginx}\n", "self.yaml": "include: [self.yaml]\n",
     "back.yaml": "include: [compose.yaml]\n", "list.yaml": "services: []\n", "bad.yaml": "a: [",
     "unset.yaml": "services:\n  db: {image: '${X:?why}'}\n",
     "api.yaml": "services:\n  db: {image: a, use_api_socket: true}\n",
@@ -289,16 +288,6 @@ INCLUDED = {
         (["db.yaml"], "db.yaml: nonsense", "unknown key"),
         (["list.yaml"], "list.yaml: services", "must be a map, not a list"),
         (
-            ["same.yaml", "other.yaml"],
-            "other.yaml: services.web",
-            "services.web is already defined differently",
-        ),
-        (
-            ["vol.yaml"],
-            "vol.yaml: volumes.data",
-            "volumes.data is already defined differently at volumes.data",
-        ),
-        (
             ["self.yaml"],
             "self.yaml: include[0]",
             "circular include: compose.yaml → self.yaml → self.yaml",
@@ -319,7 +308,7 @@ INCLUDED = {
 def test_invalid_compose_include_is_reported_with_the_yaml_key_at_fault(
     include: Any, path: str, problem: str
 ) -> None:
-    main = text({"web": {"image": "nginx"}}, include=include, volumes={"data": {"name": "mine"}})
+    main = text({"web": {"image": "nginx"}}, include=include)
     assert problem in read_errors({MAIN: main}, INCLUDED)[path]
 
 
@@ -333,6 +322,14 @@ def test_unreadable_compose_file_causes_no_secondary_errors() -> None:
     )
     assert sorted(read_errors({MAIN: main}, INCLUDED)) == [
         "bad.yaml", "include[0]", "services.x.extends.file",
+    ]  # fmt: skip
+
+
+def test_error_in_a_merged_service_names_the_file_with_the_faulty_key() -> None:
+    main = text({"db": {"shm_size": "1x"}}, include=["db.yaml"])
+    included = {"db.yaml": text({"db": {"image": "db", "mem_limit": "1x"}})}
+    assert sorted(read_errors({MAIN: main}, included)) == [
+        "db.yaml: services.db.mem_limit", "services.db.shm_size",
     ]  # fmt: skip
 
 
