@@ -194,7 +194,9 @@ SERVICE = {
     "oom_kill_disable": _warned(
         "a container that exceeds its memory limit is always killed; raise mem_limit instead"
     ),
-    "oom_score_adj": _warned("is ignored; reserve memory with mem_reservation instead", 0),
+    "oom_score_adj": _warned(
+        "is ignored, so the largest process is killed first; limit a service with mem_limit", 0
+    ),
     "pid": _honoured("docker.pid: host"),
     "pids_limit": _honoured("resources.pids; up to 32,768 by default, and -1 means unlimited"),
     "platform": _honoured("docker.platform"),

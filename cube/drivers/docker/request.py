@@ -14,7 +14,6 @@ from cube.drivers.docker import mesh
 from cube.drivers.docker.engine.settings import DockerSettings
 from cube.drivers.docker.labels import CONTAINER_NETWORK_PREFIX, NodeLabels, network_names
 from cube.drivers.docker.mounts import mount_fields
-from cube.host import oom_score
 from cube.model.errors import DriverFailed
 from cube.model.images.references import pinned
 from cube.model.job import PIDS_MAX, PIDS_UNLIMITED, UNMASKED_PATHS, DockerOptions, MountType
@@ -257,7 +256,6 @@ def _limits(launch: Launch, settings: DockerSettings) -> dict[str, object]:
         limits["CpuQuota"] = max(CPU_QUOTA_US_MIN, launch.cpu_max_milli * CPU_PERIOD_US // 1000)
     if launch.memory_bytes >= MEMORY_BYTES_MIN:
         limits["MemoryReservation"] = launch.memory_bytes
-    limits["OomScoreAdj"] = oom_score.task_score(launch.memory_bytes)
     if launch.memory_limit_bytes:
         limits["Memory"] = launch.memory_limit_bytes
         # This is memory plus swap, so without memory_swap the task gets no swap.

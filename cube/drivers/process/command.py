@@ -56,8 +56,6 @@ def exec_command(order: Order) -> tuple[str, str, bool]:
         signal.signal(number, signal.SIG_DFL)
     os.umask(0o022)
     set_oom_score_adj(OOM_SCORE_ADJ_OF_TASKS)
-    if "oom_score_adj" in order:
-        set_oom_score_adj(order["oom_score_adj"][0])
     # The task's own directory may be inside a root-only directory, so enter it before switching
     # users. Enter any other directory as the task's user.
     is_own = cwd == os.path.dirname(os.path.dirname(first(order, "dir"))) + "/work"

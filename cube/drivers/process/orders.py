@@ -15,7 +15,6 @@ from cube.drivers.process.records import SAFE_ID, TaskPaths
 from cube.drivers.process.settings import ProcessSettings
 from cube.drivers.process.users import User, user_of
 from cube.drivers.process.wire import pack
-from cube.host import oom_score
 from cube.model.job import Ulimit
 from cube.model.launch import Launch
 from cube.model.parsing import signals
@@ -33,7 +32,6 @@ EXEC_FIELDS = (
     "gid",
     "group",
     "no_new_privileges",
-    "oom_score_adj",
 )
 Fields = list[tuple[str, bytes]]
 
@@ -101,7 +99,6 @@ def order_fields(
         ("segments", str(settings.log_segments).encode()),
         ("cwd", os.fsencode(_absolute(launch.working_dir) or paths.work)),
     ]
-    fields.append(("oom_score_adj", str(oom_score.task_score(launch.memory_bytes)).encode()))
     if launch.memory_limit_bytes:
         fields.append(("memory_limit_bytes", str(launch.memory_limit_bytes).encode()))
     if launch.lease is not None:

@@ -79,8 +79,7 @@ SHUTDOWN_MS = 100_000
 
 
 # The OOM killer should pick the task, not the supervisor, which has to report the task's exit. The
-# kubelet uses the same value for a pod's sandbox. Only root can set this value. The task's own
-# score is in its launch order (see cube/host/oom_score.py).
+# kubelet uses the same value for a pod's sandbox. Only root can set this value.
 OOM_SCORE_ADJ = b"-998"
 
 

@@ -69,6 +69,7 @@ async def test_launch_limits_and_options_are_applied_to_container(rig: DockerRig
         "CpuPeriod": 100_000,
         "CpuQuota": 150_000,
         "MemoryReservation": 16 << 20,
+        "OomScoreAdj": 0,  # a reservation must not make the kernel kill the container sooner
         "Memory": 64 << 20,
         "MemorySwap": 72 << 20,
         "PidsLimit": 77,

@@ -257,19 +257,20 @@ async def test_task_does_not_inherit_oom_score_of_its_supervisor(
     bootstrap = BOOTSTRAP.replace("main()", f"import cube.drivers.process.supervisor; {setting}")
     monkeypatch.setattr("cube.drivers.process.forking.BOOTSTRAP", bootstrap)
     launch = rig.shell(rig.launch(new_task_id()), "cat /proc/self/oom_score_adj")
-    assert await output_of(rig, launch) == "999\n", "it has reserved nothing"
+    assert await output_of(rig, launch) == "0\n"
 
 
-async def test_task_with_larger_memory_reservation_gets_lower_oom_score(rig: ProcessRig) -> None:
-    host_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+@pytest.mark.parametrize("reserved_bytes", [0, 64 << 20, 4 << 30])
+async def test_task_has_the_default_oom_score_whatever_it_reserves(
+    rig: ProcessRig, reserved_bytes: int
+) -> None:
     launch = rig.shell(rig.launch(new_task_id()), "cat /proc/self/oom_score_adj")
-    launch = changed(launch, memory_bytes=host_bytes // 4)
-    assert await output_of(rig, launch) in ("750\n", "751\n")
-    launch = changed(launch, task_id=new_task_id(), memory_bytes=2 * host_bytes)
-    assert await output_of(rig, launch) == "1\n", "never before a program that is no task"
+    assert await output_of(rig, changed(launch, memory_bytes=reserved_bytes)) == "0\n"
 
 
-async def test_task_has_higher_oom_score_than_its_supervisor(rig: ProcessRig) -> None:
+async def test_supervisor_is_not_killed_before_its_task_when_memory_runs_out(
+    rig: ProcessRig,
+) -> None:
     own = Path("/proc/self/oom_score_adj")
     before = own.read_text().strip()
     own.write_text("300")
@@ -278,11 +279,11 @@ async def test_task_has_higher_oom_score_than_its_supervisor(rig: ProcessRig) ->
         observation = await rig.driver.start(launch)
     finally:
         own.write_text(before)
-    await wait_for_output(rig, launch.task_id, "999\n")
+    await wait_for_output(rig, launch.task_id, "0\n")
     exec_result = await rig.driver.execute(
         launch.task_id, 1, ("cat", "/proc/self/oom_score_adj"), NEVER_MS
     )
-    assert exec_result.output == b"999\n"
+    assert exec_result.output == b"0\n"
     parent = Path(f"/proc/{observation.handle}/stat").read_text().rpartition(")")[2].split()[1]
     # Even if a supervisor cannot lower its OOM score, it must not be more likely to be killed than
     # its task.

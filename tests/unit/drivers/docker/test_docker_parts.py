@@ -202,7 +202,7 @@ def test_options_not_set_in_the_launch_spec_are_omitted_so_that_image_defaults_a
     }  # fmt: skip
     assert set(config["HostConfig"]) == {
         "LogConfig", "RestartPolicy", "Privileged", "Init", "ReadonlyRootfs", "SecurityOpt",
-        "CapAdd", "CapDrop", "OomScoreAdj",
+        "CapAdd", "CapDrop",
     }  # fmt: skip
     assert config["Labels"] == {
         "cube.cluster": "c",
