@@ -336,7 +336,7 @@ class ClusterView:
             Topic.VOLUME_BACKUPS: backup_warnings(state, now_ms),
             Topic.NETWORK: self._network_warnings(state.nodes, state.settings),
             Topic.CA_ROTATION: [_rotation_warning(state)],
-            Topic.JOIN_TOKENS: endless_token_warnings(state.trust.all_join_tokens()),
+            Topic.JOIN_TOKENS: endless_token_warnings(state.trust.join_tokens),
             Topic.ENROLMENTS: enrolment_warnings(state.trust.join_tokens, now_ms),
             Topic.CLOCKS: [clocks],
             Topic.RELEASES: _summaries(self._versions.of(state.nodes)),

@@ -54,7 +54,7 @@ def make_drivers(
 
     If Docker is set to `auto`, its driver always exists and is healthy whenever an engine responds.
     If the process driver is set to `auto`, it is enabled only with --insecure. Without that flag,
-    it accepts no new tasks and only manages those left by an earlier release or configuration.
+    it accepts no new tasks and only manages those left by an earlier configuration.
 
     For `files_max`, see ProcessSettings. `registry` is the registry from which the engine pulls the
     cluster's images. `on_answer` receives the duration of each engine request. Without

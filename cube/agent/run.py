@@ -98,7 +98,6 @@ def run(config_file: str | None, flags: Mapping[str, object]) -> int:
         return EXIT_FAILED
     configure_logging(config.logs)
     keep_recent_log()
-    _warn_about_ignored_keys(config)
     files_before = raise_limit()
     protect_agent()
     keep_collections_short()
@@ -116,11 +115,6 @@ def run(config_file: str | None, flags: Mapping[str, object]) -> int:
     except BaseExceptionGroup as group:
         return _report_error_group(group)
     return 0
-
-
-def _warn_about_ignored_keys(config: Config) -> None:
-    for key in config.ignored_keys:
-        _log.warning("%s no longer exists and is ignored; remove it from the configuration", key)
 
 
 def _report_error_group(group: BaseExceptionGroup[BaseException]) -> int:
@@ -221,7 +215,6 @@ class ConfigReloader:
         self._running = adopted(self._running, loaded)
         agent.adopt(loaded)
         configure_logging(loaded.logs)
-        _warn_about_ignored_keys(loaded)
 
 
 async def _serve(

@@ -17,7 +17,7 @@ import msgspec
 from yarl import URL
 
 from cube.api.call import Call, Kind, Reply, View
-from cube.api.errors import Problem, refused
+from cube.api.errors import Problem
 from cube.api.lookup import find_task, shown
 from cube.api.node_connector import WrongNode
 from cube.api.security.auth import (
@@ -32,10 +32,7 @@ from cube.api.security.tickets import TICKET, Ticket, write_ticket
 from cube.api.slots import Unplaced
 from cube.api.tracing import REQUEST
 from cube.model.cluster import Node
-from cube.model.commands import KeepTokenKey
 from cube.model.lifecycle import NodeStatus
-from cube.model.outcome import Rejected
-from cube.model.security.trust import ApiToken
 from cube.model.task import Task
 from cube.model.views.answers import ProblemView
 
@@ -225,9 +222,6 @@ async def _ticket(call: Call, node: Node, method: str, target_url: URL) -> str:
     token = token_of(authorization_of(call.request) or "")
     signer = call.api.access.signer
     assert signer is not None, "who asks for tokens can sign with them"
-    record = call.api.cluster.state().trust.tokens.get(token.id)
-    if record is not None and not record.key:
-        await _store_token_key(call, token)
     ticket = Ticket(
         token=token.id,
         by=call.api.cluster.node_id(),
@@ -238,20 +232,6 @@ async def _ticket(call: Call, node: Node, method: str, target_url: URL) -> str:
         remote=call.remote,
     )
     return write_ticket(signer, token.secret, ticket)
-
-
-async def _store_token_key(call: Call, token: ApiToken) -> None:
-    """Save this token's ticket verification key in the cluster's state. May raise Problem.
-
-    Tokens created before 0.2.0 are still valid, but their key is saved only when it is first
-    needed.
-    """
-    command = KeepTokenKey(token.id, call.api.tokens.token_key(token.secret))
-    proposed = await call.api.cluster.propose(command, actor=call.actor)
-    # refresh the state, because the target node must catch up to the new log index
-    call.state = call.api.cluster.state()
-    if isinstance(proposed.outcome, Rejected):
-        raise refused(proposed.outcome)
 
 
 def timeout(call: Call, read_ms: int | None) -> aiohttp.ClientTimeout:

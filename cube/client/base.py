@@ -67,7 +67,7 @@ class BaseClient:
     def has_quorum(self) -> bool | None:
         """Return whether the cluster had a quorum according to the last response.
 
-        Return None if there has been no response yet or the agent is too old to report it.
+        Return None if there has been no response yet.
         """
         return self._transport.has_quorum
 

@@ -47,7 +47,7 @@ from cube.model.views.cluster import (
 from cube.model.views.dry_runs import JobPlanView, NodePlanView, PreparedJob
 from cube.model.views.failures import FailuresView
 from cube.model.views.forecast import ForecastView, JobRisksView
-from cube.model.views.health import HealthBody, HealthView, check_health
+from cube.model.views.health import HealthBody, HealthView
 from cube.model.views.images import ImageRemoved, ImageView, RepositoryView
 from cube.model.views.jobs import DeploymentView, JobChanged, JobVersionView, JobView, RunTriggered
 from cube.model.views.node_gc import GcDoneView, GcPlanView
@@ -223,13 +223,7 @@ class Client(DnsClient, NotificationClient, VolumeClient):
         return self._get("/v1/cluster/settings", SettingsView)
 
     def health(self, request: HealthBody) -> HealthView:
-        try:
-            return self._plan("/v1/cluster/health", HealthView, msgspec.json.encode(request), JSON)
-        except ApiProblem as problem:
-            if problem.code != "no_route":
-                raise
-        # `cube host upgrade` must be just as careful while it talks to an agent of release 0.4.0.
-        return check_health(request, self.raft(), self.nodes(), self.jobs(), self.attention().items)
+        return self._plan("/v1/cluster/health", HealthView, msgspec.json.encode(request), JSON)
 
     def change_settings(self, changes: Mapping[str, str | bool | int]) -> SettingsChanged:
         return self._write_json("PUT", "/v1/cluster/settings", SettingsChanged, dict(changes))
@@ -252,7 +246,7 @@ class Client(DnsClient, NotificationClient, VolumeClient):
         return self._get("/v1/cluster/ca", CaView)
 
     def rotate_ca(self, reason: str = "", *, revoke_tokens: bool = False) -> CaView:
-        body = {"reason": reason, **({"revoke_tokens": True} if revoke_tokens else {})}
+        body = {"reason": reason, "revoke_tokens": revoke_tokens}
         return self._write_json("POST", "/v1/cluster/rotate-ca", CaView, body)
 
     # Job operations
@@ -560,7 +554,6 @@ class Client(DnsClient, NotificationClient, VolumeClient):
     def remove_node(
         self, node: str, *, compromised: bool = False, keep_tokens: bool = False
     ) -> NodeRemoved:
-        # An older agent would only remove the node. It rejects `keep_tokens`, so always send that.
         query = {"compromised": "1", "keep_tokens": str(int(keep_tokens))} if compromised else None
         return self._write("DELETE", _node(node), NodeRemoved, query=query)
 

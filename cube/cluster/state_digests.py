@@ -23,9 +23,6 @@ PAUSE_S = 0.0005
 # busy cluster with a million tasks would be hashing constantly. This node reports no digest for
 # milestones that it skips.
 REST_RATIO = 20
-# Below this feature level, a node may run 0.4.0, whose digests include the text of messages. Equal
-# states would seem to differ, so this node neither reports nor compares digests until then.
-DIGEST_LEVEL = 6
 
 
 def pause() -> None:
@@ -65,8 +62,6 @@ class StateDigests:
         try:
             milestone = self._feed.milestones.pop()
         except IndexError:  # loading a snapshot has just cleared the milestones
-            return
-        if milestone.state.level < DIGEST_LEVEL:
             return
         digest = await asyncio.to_thread(content_digest, milestone.state, pause)
         self._own = StateDigest(milestone.at, digest)

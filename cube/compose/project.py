@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Container, Sequence
+from collections.abc import Sequence
 from functools import reduce
 
 import msgspec
@@ -74,8 +74,6 @@ class Composed(msgspec.Struct, frozen=True):
     differences: tuple[Note, ...]
     to_store: tuple[ValueToStore, ...] = ()
     builds: tuple[Build, ...] = ()  # sorted in dependency order
-    # maps each volume name to its legacy name; see keep_volume_names()
-    former_volumes: dict[str, str] = {}
     conversions: tuple[str, ...] = ()  # the routes that became sites, as `path: sentence`
     # maps each group with converted sites to the ports that it has without them
     routed: dict[str, dict[str, PortSpec]] = {}
@@ -185,7 +183,6 @@ def parse_project(
         tuple(reading.notes),
         to_store,
         builds,
-        reading.former_volumes,
         tuple(reading.conversions),
         routed,
         project,
@@ -321,7 +318,7 @@ def _read(reading: Reading, tree: dict[str, object], chosen_name: str) -> str:
             for name in services
             if name not in active_services
         },
-        volumes=_volumes(root, volume_prefix, project),
+        volumes=_volumes(root, volume_prefix),
         stored={
             f"{stored_kind}s": stored_names(root, stored_kind, project)
             for stored_kind in StoredKind
@@ -510,7 +507,7 @@ def _groups(reading: Reading, names: list[str]) -> dict[str, str]:
     return groups
 
 
-def _volumes(root: ComposeSection, project: str, job: str) -> dict[str, str]:
+def _volumes(root: ComposeSection, project: str) -> dict[str, str]:
     """Map the file's volume keys to volume names, using Docker Compose's PROJECT_NAME format."""
     volumes = {}
     used = sources_by_user(root.reading)
@@ -525,8 +522,6 @@ def _volumes(root: ComposeSection, project: str, job: str) -> dict[str, str]:
             root.reading.driver_mounts[name] = mount
         elif users:
             root.reading.volume_owners[volumes[name]] = name
-        if not given and not is_external and project != job:
-            root.reading.former_volumes[volumes[name]] = storage_name(f"{job}_{name}")
     return volumes
 
 
@@ -546,22 +541,6 @@ def _read_volume_options(root: ComposeSection, volumes: dict[str, str]) -> None:
         elif x_cube:
             sentence = "has no effect: no active service mounts the volume"
             reading.note(f"{path}.x-cube", sentence, Weight.NOTE)
-
-
-def keep_volume_names(composed: Composed, existing: Container[str]) -> Composed:
-    """Return the job, using the legacy name for each volume that exists only under that name.
-
-    Releases up to 0.2.0 named volumes after the job (`my-shop_data`) instead of the project
-    (`my_shop_data`). Changing the name would give such a job a new, empty volume.
-    """
-    old_names = {
-        name: former
-        for name, former in composed.former_volumes.items()
-        if former in existing and name not in existing
-    }
-    if not old_names:
-        return composed
-    return msgspec.structs.replace(composed, spec=rename_volumes(composed.spec, old_names))
 
 
 def rename_volumes(spec: JobSpec, names: dict[str, str]) -> JobSpec:

@@ -80,8 +80,6 @@ class Reading:
         self.init_scripts: set[str] = set()  # paths that are read-only even without :ro
         # maps the key of each volume with `driver_opts` to the mount that they describe
         self.driver_mounts: dict[str, dict[str, object]] = {}
-        # maps each volume name to the name that older releases used
-        self.former_volumes: dict[str, str] = {}
         self.filled: dict[str, dict[str, str]] = {}  # see Interpolation.filled
         self.dotenvs: set[bytes] = set()  # the contents of each file of variables or labels
         self.external_volumes: set[str] = set()

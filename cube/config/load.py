@@ -87,9 +87,6 @@ SECTIONS: dict[str, type[msgspec.Struct]] = {
     "telemetry": TelemetrySection,
 }
 
-# Obsolete keys that older supported releases still accept, grouped by section. They are ignored
-# with a warning, so that an upgraded agent can start with its old configuration.
-_REMOVED_KEYS = {"images": ("share",)}
 
 _BOUNDS = {
     "bind.http": (1, 65_535),
@@ -179,14 +176,11 @@ def build(tree: object, env: Mapping[str, str], flags: Mapping[str, object]) -> 
     _add_flags(layers, flags)
     root = Table(errors, "", _without_empty_sections(tree))
     drivers = root.table("drivers")
-    ignored_keys: list[str] = []
 
     def section(path: str) -> SectionReader:
         parent, _, key = path.rpartition(".")
         inner = drivers if parent == "drivers" else root
-        reader = SectionReader(errors, path, inner.raw(key), layers[path])
-        ignored_keys.extend(reader.discard(_REMOVED_KEYS.get(path, ())))
-        return reader
+        return SectionReader(errors, path, inner.raw(key), layers[path])
 
     # these labels are merged with the labels in the file and do not replace them
     labels = layers["node"].pop("labels", None)
@@ -211,9 +205,7 @@ def build(tree: object, env: Mapping[str, str], flags: Mapping[str, object]) -> 
         telemetry=_read_section(section("telemetry"), TelemetrySection),
         insecure=insecure,
         given_addresses=given_addresses,
-        ignored_keys=tuple(ignored_keys),
     )
-    _refuse_backup_directory(root, env)
     drivers.close({"exec": "process", "containers": "docker"})
     root.close({"server": "bind", "log": "logs", "driver": "drivers", "insecure": "--insecure"})
     errors.raise_if_any()
@@ -226,7 +218,7 @@ def build(tree: object, env: Mapping[str, str], flags: Mapping[str, object]) -> 
 def _env_names() -> dict[str, tuple[str, str]]:
     names = dict(_ENV_NAMES)
     for path in SECTIONS:
-        for key in (*keys_of(path), *_REMOVED_KEYS.get(path, ())):
+        for key in keys_of(path):
             names[f"CUBE_{path}_{key}".replace(".", "_").upper()] = (path, key)
     return names
 
@@ -258,8 +250,7 @@ def _add_environment(layers: Layers, env: Mapping[str, str], errors: Errors) -> 
             if name not in _ENV_NAMES or key not in layers[path]:
                 layers[path][key] = Override(name, from_text(_type_of(path, key), env[name]))
         elif name.startswith(prefixes) and name not in names:
-            current = [known for known, (path, key) in names.items() if key in keys_of(path)]
-            near = difflib.get_close_matches(name[:80], current, n=1)
+            near = difflib.get_close_matches(name[:80], names, n=1)
             errors.add(name[:80], "unknown key", f"did you mean `{near[0]}`?" if near else "")
 
 
@@ -458,7 +449,7 @@ def _docker(section: SectionReader, env: Mapping[str, str]) -> DockerSection:
     if host and not host.startswith("unix://") and values["enabled"] is not Switch.OFF:
         section.errors.add(
             section.at("host") if values["host"] else "DOCKER_HOST",
-            f"{shown(host)} is not a unix:// address; remote Docker Engines are no longer supported",
+            f"{shown(host)} is not a unix:// address; remote Docker Engines are not supported",
             "run the agent on the engine's host, and remove this setting or use unix:///PATH",
         )
     section.close({"socket": "host"})
@@ -507,22 +498,6 @@ def _gc(section: SectionReader) -> GcSection:
         section.error("finished_for", f"must be at least {least}, or 0 for no age limit")
     section.close({"finished": "finished_per_slot", "finished_after": "finished_for"})
     return GcSection(**values)
-
-
-def _refuse_backup_directory(root: Table, env: Mapping[str, str]) -> None:
-    """Report 0.4.0's backup directory as an error, so that backups cannot stop unnoticed.
-
-    The rest of [backup] is ignored, because it had no effect without a directory.
-    """
-    problem = "backups to a directory are no longer supported"
-    hint = (
-        "remove this setting, and use `cube cluster settings volume_repository=URL`, or run "
-        "`cube raft snapshot save FILE` regularly; existing backups can still be restored"
-    )
-    if root.table("backup").raw("directory"):
-        root.errors.add("backup.directory", problem, hint)
-    if env.get("CUBE_BACKUP_DIRECTORY"):
-        root.errors.add("CUBE_BACKUP_DIRECTORY", problem, hint)
 
 
 def _network(section: SectionReader) -> NetworkSection:

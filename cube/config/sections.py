@@ -9,7 +9,7 @@ import enum
 import functools
 import math
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any, TypeVar
 
 import msgspec
@@ -78,12 +78,6 @@ class SectionReader(Table):
 
     def at(self, key: str) -> str:
         return self._places.get(key) or join(self.path, key)
-
-    def discard(self, keys: Sequence[str]) -> list[str]:
-        """Drop `keys` without reading them, and return the names of the keys that were set."""
-        given = [self.at(key) for key in keys if key in self._tree]
-        self._tree = {key: value for key, value in self._tree.items() if key not in keys}
-        return given
 
     def read(self, type_: type[S], bounds: Mapping[str, tuple[int, int]]) -> dict[str, Any]:
         """Return a value for each field of the struct that has a scalar or list type."""

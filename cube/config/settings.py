@@ -232,8 +232,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
 
     The fields after the sections have no key in the file. `insecure` can be set only by a flag, so
     that it cannot be left in a file by accident. `given_addresses` names the addresses in [bind]
-    that the user set. `ignored_keys` lists the obsolete keys that the user set, in their original
-    spelling. The remaining fields are filled in by cube.agent.addresses.
+    that the user set. The remaining fields are filled in by cube.agent.addresses.
     """
 
     node: NodeSection = NodeSection()
@@ -251,7 +250,6 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     telemetry: TelemetrySection = TelemetrySection()
     insecure: bool = False
     given_addresses: frozenset[str] = frozenset()
-    ignored_keys: tuple[str, ...] = ()
     # the host's own IP address at which connections to `bind.advertise` arrive
     local_address: str = ""
     is_behind_nat: bool = False  # True if no interface has the advertised address

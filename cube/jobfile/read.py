@@ -42,7 +42,7 @@ META_MAX = 64
 META_KEY_CHARS_MAX = 128
 # cronsim accepts seconds as a sixth field, but the scheduler is not that precise.
 CRON_FIELDS = ("minute", "hour", "day of the month", "month", "day of the week")
-# From crontab(5). They are expanded on reading, so that older nodes understand the schedule.
+# From crontab(5). They are expanded on reading.
 SCHEDULE_NICKNAMES = {
     "@yearly": "0 0 1 1 *",
     "@annually": "0 0 1 1 *",

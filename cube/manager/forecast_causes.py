@@ -312,9 +312,6 @@ def _of_standby(
             reason = f"the standby of {subject} is more than max_loss behind"
             key = "x-cube.max_loss" if job.spelling.is_compose else "max_loss"
             return Cause(reason, f"see cube volume ls, or raise {key}")
-        case Blocker.UNACKNOWLEDGED:
-            reason = f"an earlier failover of {subject} has not been acknowledged"
-            return Cause(reason, f"cube volume ack {reference}")
         case Blocker.TOO_OFTEN:
             reason = f"failovers of {subject} have lost writes too often in the last hour"
             return Cause(reason, f"cube volume ack {reference}")

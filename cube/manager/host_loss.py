@@ -216,10 +216,8 @@ class HostLoss(Simulation):
         }
         image = image_of(job, group)
         is_stranded = (digest_in(image), self.lost) in self.surroundings.sole_copies
-        # Older nodes ask no registry, and list every image that has not got a digest yet.
-        is_known = bool(ran_on or digest_in(image)) or group.docker.pull == "never"
         is_in_cluster = is_pulled_from_cluster(self.state, job, group)
-        if image in here and (is_stranded or (is_known and not is_in_cluster)):
+        if image in here and (is_stranded or not is_in_cluster):
             return MissingImage(image)
         # An agent may not see the engine's files, and then misses a path where a task is using it.
         unseen = set[str]().union(*(absent.get(other, ()) for other in ran_on))

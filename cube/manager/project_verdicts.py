@@ -21,7 +21,6 @@ from cube.model.errors import BadConfig
 from cube.model.failovers import is_gone, usable_copy
 from cube.model.ids import JobId, NodeId
 from cube.model.job import JobSpec, JobType, VolumeOptions
-from cube.model.levels import SINCE
 from cube.model.projects import parts_of
 from cube.model.replica_volumes import with_sharing
 from cube.model.storage.volumes import volumes_of
@@ -98,8 +97,6 @@ def _obstacle(state: ClusterState, job: Job, spec: JobSpec) -> str:
     """Return why a deploy of `spec` would be refused and what to do about it, or ""."""
     spelling = job.spelling
     key = spelling.path("max_loss")
-    if state.level < SINCE["JobSpec.max_loss_ms"]:
-        return f"finish upgrading the cluster, and then set {key}"
     try:
         parse_tree(render(spec), spelling)
     except BadConfig as bad:

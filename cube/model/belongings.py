@@ -89,8 +89,7 @@ def app_of_job(state: ClusterState, job: str) -> str:
 def external_volumes(job: Job) -> set[str]:
     """Return the volumes that any version of the job mounts but does not own.
 
-    Older releases did not record `external`, so a compose job's volume also counts as external if
-    it is not named after the project.
+    A compose job's volume also counts as external if it is not named after the project.
     """
     names: set[str] = set()
     for entry in job.versions:

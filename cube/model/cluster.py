@@ -283,9 +283,6 @@ class JobVersion(msgspec.Struct, frozen=True):
     edits: tuple[str, ...] = ()
     pinned: tuple[str, ...] = ()
     looked_up: tuple[str, ...] = ()
-    # True if this version of the proxy job may receive the private keys of the ingress sites (see
-    # cube.model.proxy_trust).
-    approved: bool = False
     platforms: dict[str, tuple[str, ...]] = {}
     checkout: Checkout | None = None
     is_rollback: bool = False
@@ -508,8 +505,6 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
     nodes: Map[NodeId, Node] = Map()
     jobs: Map[JobId, Job] = Map()
     tasks: Map[TaskId, Task] = Map()
-    # Limit on the total size of all job specs, or 0 until a command first sets it.
-    specs_bytes_max: int = 0
     # start time of the current rebalancing round, or 0 if no round is in progress
     rebalance_since_ms: int = 0
     # volume records, keyed by job id and then by volume_key

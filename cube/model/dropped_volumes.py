@@ -3,7 +3,7 @@
 Only a node knows an image's VOLUMEs. Its driver leaves out the volumes that neither the image nor the
 job declares, and it reports what the task has mounted. The slot stays on the node until that version
 is stable, so a failed update goes back to its data. The volume is then *dropped*: its record is
-retired, and its data is kept. The same happens to scratch space that release 0.4.0 has adopted.
+retired, and its data is kept.
 
 The slot gets the volume back if the job declares it again or returns to an earlier image. If only a
 new image declares it, a task gets it on the volume's node, and otherwise starts without it.
@@ -17,14 +17,11 @@ from msgspec.structs import replace
 
 from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.job import GroupSpec
-from cube.model.levels import SINCE
 from cube.model.lifecycle import NodeStatus
 from cube.model.projects import asks_for_stream, streamed_volume
 from cube.model.storage.anonymous import clean_path, is_scratch, keeps_volume_at
 from cube.model.storage.volumes import Volume, retired_id, shared_by, volumes_of
 from cube.model.task import Task
-
-DROPS_LEVEL = SINCE["Volume.is_dropped"]
 
 
 def dropped_volumes_of(state: ClusterState, task: Task) -> list[Volume]:
@@ -113,7 +110,7 @@ def _is_replaced(job: Job, record: Volume) -> bool:
 def is_being_given_up(state: ClusterState, record: Volume) -> bool:
     """Return True if the volume will leave its slot when the deployment in progress succeeds."""
     job = state.jobs.get(record.job_id)
-    if not (job and job.deployment and job.deployment.is_open and state.level >= DROPS_LEVEL):
+    if not (job and job.deployment and job.deployment.is_open):
         return False
     return record.unmounted_in == job.version if record.target else _is_replaced(job, record)
 

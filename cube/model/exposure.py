@@ -149,14 +149,8 @@ def loopback_ports(group: GroupSpec | None) -> set[str]:
 
 
 def notices(old: JobSpec, new: JobSpec, spelling: Spelling) -> list[str]:
-    """Return a `path: message` sentence for everything that `new` exposes and `old` does not.
-
-    Ports that become private although the file still names them follow, because a file that was
-    written for an older release does that without having changed.
-    """
+    """Return a `path: message` sentence for everything that `new` exposes and `old` does not."""
     opened = removals(old, new, spelling)
-    closed = []
-    remedy = "list it in ports" if spelling.is_compose else 'write host = "any"'
     for name, group in sorted(new.groups.items()):
         former = old.groups.get(name)
         before, after = openings(former), openings(group)
@@ -170,16 +164,7 @@ def notices(old: JobSpec, new: JobSpec, spelling: Spelling) -> list[str]:
                 # A site may come from a compose file's labels, so no key is right for every file.
                 path = spelling.group(name, "" if opening.site else f"ports.{opening.name}")
                 opened.append(f"{path}: {_describe(opening, group)}")
-        private = group.ports.keys() - {opening.name for opening in after if not opening.site}
-        closed += [
-            f"{spelling.group(name, f'ports.{opening.name}')}: port {opening.port.target} "
-            f"is no longer public; to keep it open, {remedy}"
-            for opening in before
-            if opening.port.any_host
-            and opening.name in private
-            and not group.ports[opening.name].address
-        ]
-    return opened + closed
+    return opened
 
 
 def bypasses(spec: JobSpec, spelling: Spelling) -> Iterator[str]:

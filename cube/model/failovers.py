@@ -2,38 +2,26 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Sequence
 
 import msgspec
 
 from cube.model.cluster import ClusterState
-from cube.model.derived import once_per_change
 from cube.model.ids import NodeId
 from cube.model.leases import wait_ms
-from cube.model.levels import EXTEND_LEVEL
 from cube.model.lifecycle import NodeStatus
-from cube.model.security.apps import App, NameKind
 from cube.model.storage.operations import (
     ADOPTED,
-    SET_ASIDE_MAX,
-    OperationKind,
-    SetAsideCopy,
     StartVolumeOperation,
 )
 from cube.model.storage.standbys import (
-    APP_SET_ASIDE_MAX,
-    FAILOVERS_MAX,
     OWNER_ACTIVE_FAILOVERS_MAX,
-    UNATTENDED_LEVEL,
     Failover,
     StandbyCopy,
 )
-from cube.model.storage.streams import FAULTS_LEVEL
 from cube.model.volume_contents import mounted_by
 from cube.model.volume_sets import (
     VolumeSet,
-    app_of,
     jobs_of_set,
     owners_of_set,
     set_of,
@@ -84,7 +72,7 @@ def may_fail_over(
 ) -> bool:
     """Return True if the volumes are out of reach, or a user asks for a standby that is in sync."""
     standby = state.storage.standby_of(node_id, names[0])
-    is_lossless = standby is not None and standby.in_sync and state.level >= FAULTS_LEVEL
+    is_lossless = standby is not None and standby.in_sync
     return (is_lossless and not is_automatic) or is_out_of_reach(state, node_id, names)
 
 
@@ -145,7 +133,7 @@ def usable_copy(state: ClusterState, volume_set: VolumeSet) -> StandbyCopy | Non
     if standby is None or standby.does_not_start or (copy := standby.copy) is None:
         return None
     lacking = set(volume_set.names) - set(copy.names)
-    if lacking and (state.level < EXTEND_LEVEL or standby.stream or not standby.has_own_copy):
+    if lacking and (standby.stream or not standby.has_own_copy):
         return None
     return copy if all(_is_newer(state, volume_set, name, copy) for name in lacking) else None
 
@@ -183,14 +171,6 @@ def failover_obstacle(
     if copy is None or copy.node_id != request.target:
         target = state.name_of_node(request.target)
         return f"node {target} has no standby copy of {', '.join(volume_set.names)}"
-    if state.level >= UNATTENDED_LEVEL:
-        return _exceeded_share(state, volume_set) if request.is_automatic else ""
-    if request.is_automatic and not copy.in_sync and unacknowledged_failovers(state, volume_set):
-        return "an earlier failover has not been acknowledged"
-    if len(state.storage.failovers) >= FAILOVERS_MAX:
-        return "too many earlier failovers have not been acknowledged"
-    if _diverged_by_app(state.storage.set_aside, state.apps).total() >= SET_ASIDE_MAX:
-        return f"earlier failovers have set aside {SET_ASIDE_MAX} volumes; remove some of them"
     return _exceeded_share(state, volume_set) if request.is_automatic else ""
 
 
@@ -206,19 +186,4 @@ def _exceeded_share(state: ClusterState, volume_set: VolumeSet) -> str:
             "too many failovers of its job or application are running (the limit is "
             f"{OWNER_ACTIVE_FAILOVERS_MAX})"
         )
-    if state.level >= UNATTENDED_LEVEL:
-        return ""
-    by_app = _diverged_by_app(storage.set_aside, state.apps)
-    if sum(by_app[owner] for owner in owners) + len(volume_set.names) > APP_SET_ASIDE_MAX:
-        return (
-            f"its application has reached the limit of {APP_SET_ASIDE_MAX} volumes set aside by "
-            "failovers; remove some of them"
-        )
     return ""
-
-
-@once_per_change
-def _diverged_by_app(set_aside: tuple[SetAsideCopy, ...], apps: dict[str, App]) -> Counter[str]:
-    """Count the volumes that failovers have set aside, by application. "" stands for none."""
-    names = (one.name for one in set_aside if one.replaced_by is OperationKind.FAILOVER)
-    return Counter(app_of(apps, NameKind.VOLUME.of(name)) for name in names)

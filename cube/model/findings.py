@@ -122,7 +122,6 @@ class ClusterWarning(Finding, frozen=True):
     """A warning that was put into words where it was detected (see cluster_warnings)."""
 
     code = FindingCode.WARNING
-    # Release 0.4.0 takes the headline from the record's `detail`.
     stored = {"detail": "headline", "name": "detail", "number": "count"}
     topic: str
     headline: str

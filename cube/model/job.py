@@ -21,9 +21,6 @@ from cube.model.spelling import Spelling
 NAME_CHARS_MAX = 63
 JOB_BYTES_MAX = 4 << 20  # an encoded spec, which must fit in one log entry once it is compressed
 PLAIN_JOB_BYTES_MAX = 256 * 1024  # the limit for everything but variables
-# Total encoded size of all job versions; enough for ten thousand typical jobs with five versions
-# each.
-SPECS_BYTES_MAX = 64 << 20
 GROUPS_MAX = 64  # maximum number of groups per job
 COUNT_MAX = 100_000  # maximum number of tasks, both per group and per job
 # Maximum number of constraints and affinities per job. The limit is needed because the leader
@@ -388,7 +385,7 @@ class DockerOptions(msgspec.Struct, frozen=True):
     cap_drop: tuple[str, ...] = ()
     devices: tuple[str, ...] = ()
     gpus: str = ""
-    ulimits: tuple[Ulimit, ...] = ()  # legacy location of GroupSpec.ulimits
+    ulimits: tuple[Ulimit, ...] = ()  # the driver also gets GroupSpec.ulimits here
     shm_size_bytes: int = 0
     memory_swap_bytes: int = 0  # swap allowed in addition to the memory limit
     read_only: bool = False

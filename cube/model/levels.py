@@ -25,102 +25,12 @@ from cube.model.errors import DataTooOld, TooOld
 from cube.model.restarts import AnnounceRestart
 from cube.model.units import listed
 
-LEVEL = 6  # the highest feature level that this release supports
+LEVEL = 7  # the highest feature level that this release supports
 # The oldest release that can be upgraded to this one, and its level.
-OLDEST_RELEASE = "0.4.0"
-OLDEST_LEVEL = 5
+OLDEST_RELEASE = "0.6.0"
+OLDEST_LEVEL = 7
 # The level that introduced each `Struct`, `Struct.field` or `Enumeration.MEMBER` after OLDEST_LEVEL.
-SINCE: dict[str, int] = {
-    "Abandonment": 6,
-    "App.inherited": 6,
-    "Checkout": 6,
-    "ClosedPort": 6,
-    "DataDirectory": 6,
-    "Database.beside": 6,
-    "Deployment.resumes": 6,
-    "DeploymentStep.resumes": 6,
-    "Failover.fault": 6,
-    "FailureCode.DUMP": 6,
-    "FailureCode.MOUNT_POINT": 6,
-    "FailureCode.NEEDS_UPGRADE": 6,
-    "FailureCode.OLDER_IMAGE": 6,
-    "FailureCode.OTHER_MAJOR": 6,
-    "FailureCode.OTHER_PART": 6,
-    "FailureCode.REFUSED": 6,
-    "FailureCode.ROWS_DIFFER": 6,
-    "FailureCode.TASK_FAILED": 6,
-    "FindingCode.FILES_ABANDONED": 6,
-    "FindingCode.MAX_LOSS_UNMET": 6,
-    "FindingCode.ROLLOUT_PAUSED": 6,
-    "FindingCode.SITE_FAILING": 6,
-    "FindingCode.TOKEN_EXPIRING": 6,
-    "Freezes": 6,
-    "GroupSpec.shares_volumes": 6,
-    "HistoryEntry.cause": 6,
-    "Job.databases": 6,
-    "JobAccepted.operation_id": 6,
-    "JobSpec.max_loss_ms": 6,
-    "JobVersion.checkout": 6,
-    "JobVersion.group_restarts": 6,
-    "JobVersion.is_rollback": 6,
-    "LockOut": 6,
-    "MountedVolumes": 6,
-    "NodeFacts.sites": 6,
-    "OperationKind.CHECK": 6,
-    "OperationKind.UPGRADE": 6,
-    "OperationStep.READY": 6,
-    "ProjectDatabase": 6,
-    "RecordSalvage": 6,
-    "RecordStream.fault": 6,
-    "ReportTasks.leases": 6,
-    "ReportTasks.seen_index": 6,
-    "ReportVolumes.mounted": 6,
-    "RestartJob.group": 6,
-    "SeenVolume.databases": 6,
-    "SeenVolume.identity": 6,
-    "SetAsideCopy.abandoned": 6,
-    "SetAsideCopy.beside": 6,
-    "SetAsideCopy.job_id": 6,
-    "SetAsideCopy.job_version": 6,
-    "SiteReport": 6,
-    "Standby.freezes": 6,
-    "StartProjectOperation": 6,
-    "StartVolumeOperation.batch": 6,
-    "StartVolumeOperation.is_scheduled": 6,
-    "StartVolumeOperation.may_upgrade": 6,
-    "StartVolumeOperation.project": 6,
-    "StartVolumeOperation.snapshots": 6,
-    "Stream.fault": 6,
-    "Stream.fault_since_ms": 6,
-    "StreamStep.PROBED": 6,
-    "SubmitJob.checkout": 6,
-    "SubmitJob.new_major": 6,
-    "Task.cause": 6,
-    "Task.closed_port": 6,
-    "Task.has_project_lease": 6,
-    "Task.is_upgrade": 6,
-    "TaskReport.cause": 6,
-    "TaskReport.closed_port": 6,
-    "Volume.copied_from": 6,
-    "Volume.is_dropped": 6,
-    "Volume.unmounted_in": 6,
-    "VolumeData.contents_at_ms": 6,
-    "VolumeData.databases": 6,
-    "VolumeData.emptied_at_ms": 6,
-    "VolumeData.identity": 6,
-    "VolumeData.is_suspicious": 6,
-    "VolumeOperation.backup": 6,
-    "VolumeSettings.is_copy": 6,
-}
-BESIDE_LEVEL = SINCE["Database.beside"]
-CHECKOUT_LEVEL = SINCE["Checkout"]
-COPY_LEVEL = SINCE["VolumeSettings.is_copy"]
-FREEZES_LEVEL = SINCE["Freezes"]
-EXTEND_LEVEL = 6  # from then on, a standby and its copy stay in use when their set grows
-LOCK_OUT_LEVEL = SINCE["LockOut"]
-PIPELINES_LEVEL = SINCE["App.inherited"]  # also that of the `previews` grant
-PROJECT_BACKUPS_LEVEL = SINCE["StartProjectOperation"]
-NAMES_LEVEL = 6  # from then on, an anonymous volume's name is claimed like any other
+SINCE: dict[str, int] = {}
 
 # Commands that nodes send automatically. Until the level rises, their new fields are stripped
 # instead of causing a rejection. A rejection would stop all task placement. It would also prevent a
@@ -195,7 +105,7 @@ def usable(
     if isinstance(body, AUTOMATIC_COMMANDS):
         body = _without(body, above)
     wanted = max((above[name] for name in features_used(body, above)), default=0)
-    return level_refusal(state, wanted) if wanted else body
+    return _level_refusal(state, wanted) if wanted else body
 
 
 def _without(value: Any, above: Container[str]) -> Any:
@@ -214,7 +124,7 @@ def _without(value: Any, above: Container[str]) -> Any:
     return replace(value, **changed) if changed else value
 
 
-def level_refusal(state: ClusterState, wanted: int) -> str:
+def _level_refusal(state: ClusterState, wanted: int) -> str:
     """Return why the cluster has not reached the feature level `wanted`."""
     older = sorted(node.name for node in state.nodes.values() if node.facts.level < wanted)
     if older:

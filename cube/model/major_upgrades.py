@@ -17,7 +17,6 @@ from msgspec.structs import replace
 from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.ids import TaskId, TaskIds
 from cube.model.job import GroupSpec, JobSpec, JobType, MountSpec, MountType
-from cube.model.levels import SINCE
 from cube.model.one_offs import one_off_spec
 from cube.model.projects import asks_for_stream
 from cube.model.standby_rules import is_database_path, postgres_major
@@ -26,7 +25,6 @@ from cube.model.storage.copies import copied_volumes
 from cube.model.storage.operations import UPGRADE_KINDS, StartVolumeOperation, VolumeOperation
 from cube.model.storage.volumes import Volume, written_by
 
-UPGRADE_LEVEL = SINCE["OperationKind.UPGRADE"]
 _UPGRADES_ITSELF = "autoupgrade"  # as in pgautoupgrade/pgautoupgrade
 
 

@@ -1,8 +1,8 @@
-"""Decide which versions of the proxy job may receive the private keys of the hosted sites."""
+"""Decide who may change the proxy job, which receives the private keys of the hosted sites."""
 
 from __future__ import annotations
 
-from cube.model.cluster import ClusterState, Job, JobVersion
+from cube.model.cluster import ClusterState, JobVersion
 from cube.model.images.repository import split_own
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.security.trust import TokenRole, TrustState
@@ -19,28 +19,6 @@ def is_operator(trust: TrustState, actor: str) -> bool:
         return True
     token = trust.tokens.get(token_id)
     return token is not None and token.role is TokenRole.OPERATOR
-
-
-def is_trusted(state: ClusterState, job: Job, version: JobVersion) -> bool:
-    """Return True if an operator or the leader chose this version's spec and images.
-
-    An upgraded cluster may still run a version from before the `approved` flag existed. Such a
-    version is judged by the job's history.
-    """
-    if version.approved:
-        return True
-    if untrusted_image(state, version):
-        return False
-    return any(
-        other.spec == version.spec and _is_by_operator(state, other) for other in job.versions
-    )
-
-
-def _is_by_operator(state: ClusterState, version: JobVersion) -> bool:
-    # An automatic rollback, or a rollout caused by a changed secret, only copies another version's
-    # spec.
-    is_copy = version.reason or version.actor == "cube" or version.actor.startswith("rollback")
-    return not is_copy and is_operator(state.trust, version.actor)
 
 
 def untrusted_image(state: ClusterState, version: JobVersion) -> str:

@@ -18,7 +18,7 @@ PREEMPTED = "preempted by "  # prefix of a preempted task's desired_reason; `job
 class NodeReason(enum.StrEnum):
     """The values of Node.status_reason that rules depend on. Any other value is only displayed.
 
-    They are codes, spelled as 0.4.0 stores them. To reword one, change Node.display_reason.
+    They are codes. To reword one, change Node.display_reason.
     """
 
     SILENT = "no heartbeat"
@@ -40,7 +40,6 @@ class StopReason(enum.StrEnum):
 
     NONE = ""  # the task should run
     UPDATE = "update"
-    ROLLOUT = "rollout"  # older spelling of UPDATE
     SCALE_DOWN = "scale_down"
     DRAIN = "drain"
     DRAIN_DEADLINE = "drain_deadline"
@@ -91,7 +90,6 @@ def is_planned(reason: StopReason) -> bool:
         case (
             StopReason.SCALE_DOWN
             | StopReason.UPDATE
-            | StopReason.ROLLOUT
             | StopReason.DRAIN
             | StopReason.REBALANCE
             | StopReason.PREEMPTED

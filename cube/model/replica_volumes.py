@@ -15,7 +15,6 @@ from cube.model.checkouts import Checkout
 from cube.model.cluster import ClusterState
 from cube.model.data_names import written_name
 from cube.model.job import GroupSpec, JobSpec, MountType
-from cube.model.levels import SINCE
 from cube.model.spelling import COMPOSE, Spelling
 from cube.model.standby_rules import is_database_path
 from cube.model.storage.anonymous import clean_path, keeps_volume_at
@@ -23,8 +22,6 @@ from cube.model.storage.copies import FILE_VOLUME_SUFFIX, copied_volumes
 from cube.model.storage.volumes import Volume, retired_id, shared_by, volumes_of
 from cube.model.units import listed
 from cube.model.volume_claims import NAMES_SHOWN_MAX
-
-SHARING_LEVEL = SINCE["GroupSpec.shares_volumes"]
 
 
 def with_sharing(
@@ -43,8 +40,8 @@ def with_sharing(
             return False
         return bool(_data_volumes(state, spec, name, checkout))
 
-    # The unchanged file of an older job must not make a new version.
-    if state.level < SHARING_LEVEL or (known and known.spec == spec):
+    # An unchanged file must not make a new version.
+    if known and known.spec == spec:
         return spec
     changed = {
         name: replace(group, shares_volumes=not group.shares_volumes)
@@ -125,8 +122,6 @@ def warnings(
         why = _conflict(spec, group)
         if not why and len(homes := _homes(state, spec, name)) > 1:
             why = f"they already have volumes on {listed(homes, NAMES_SHOWN_MAX)}"
-        elif not why and state.level < SHARING_LEVEL:
-            why = "the cluster's upgrade is not complete"
         if why and (volumes := _data_volumes(state, spec, name, checkout)):
             names = listed([written_name(spelling, one) for one in volumes], NAMES_SHOWN_MAX)
             yield (

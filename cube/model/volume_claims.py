@@ -21,7 +21,7 @@ from cube.model.storage.operations import (
 )
 from cube.model.storage.standbys import Standby
 from cube.model.storage.state import Storage
-from cube.model.storage.volumes import Volume, retired_id, volumes_of
+from cube.model.storage.volumes import Volume, volumes_of
 from cube.model.units import listed
 
 NAMES_SHOWN_MAX = 5
@@ -226,17 +226,6 @@ def _records_by_name(volumes: Mapping[JobId, Mapping[str, Volume]]) -> dict[str,
         for volume in job_volumes.values():
             by_name.setdefault(volume.name, []).append(volume)
     return by_name
-
-
-def volume_names_of(state: ClusterState, job_name: str) -> set[str]:
-    """Return the names of all volumes that belong to any current or former job with this name."""
-    job = state.job_named(job_name)
-    ids = [retired_id(job_name), *([] if job is None else [job.id])]
-    names = {
-        volume.name for id_ in ids if id_ in state.volumes for volume in state.volumes[id_].values()
-    }
-    groups = () if job is None else job.spec.groups.values()
-    return names.union(*map(volumes_of, groups))
 
 
 def lost_volume_warnings(volumes: Mapping[JobId, Mapping[str, Volume]]) -> list[WarningText]:

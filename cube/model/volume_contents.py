@@ -6,9 +6,6 @@ and the backups are kept, and the event is reported, unless it has become a rout
 
 A volume is *missing*, and no task starts with it, if it was deleted, was replaced by an empty one, or
 was emptied while no task could write to it. So is an emptied database with a streaming standby.
-
-Below EMPTIED_LEVEL, an emptied volume is missing until its tasks fill it again, last for EMPTY_RUN_MS
-or end in a way that `may_have_emptied` accepts.
 """
 
 from __future__ import annotations
@@ -24,8 +21,7 @@ from cube.model.dropped_volumes import dropped_volumes_of
 from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.job import DriverName, GroupSpec, JobType
 from cube.model.launch import LaunchCopy
-from cube.model.levels import SINCE
-from cube.model.lifecycle import PARTITIONED, Desired, Health, TaskState
+from cube.model.lifecycle import PARTITIONED, TaskState
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.reasons import StopReason
 from cube.model.storage.anonymous import keeps_volume_at
@@ -34,9 +30,7 @@ from cube.model.storage.volumes import Volume, volumes_of, written_by
 from cube.model.task import Task
 from cube.model.volume_claims import records_named
 
-EMPTIED_LEVEL = SINCE["VolumeData.emptied_at_ms"]
 ROUTINE_MS = 8 * 86_400_000  # a spool holds its files for less, even if it is emptied only weekly
-EMPTY_RUN_MS = 90_000  # PostgreSQL runs on for up to a minute without its files
 _STOPPED = (0, 137, 143)  # the exit codes of a clean stop, SIGKILL and SIGTERM
 
 
@@ -186,8 +180,6 @@ def after_seeing(
 ) -> VolumeData:
     """Return a volume's record, updated with what its node has found in it."""
     is_missing = seen.contents < expected_contents(state, data.node_id, data.name)
-    if state.level < EMPTIED_LEVEL:
-        return _after_seeing_at_level_5(state, data, seen, now_ms, is_missing)
     data = msgspec.structs.replace(data, is_unchanged=seen.is_unchanged)
     contents = max(data.contents, seen.contents)
     if is_missing:
@@ -220,7 +212,7 @@ def may_be_emptying(state: ClusterState, data: VolumeData, started: Container[Ta
     A node looks before it reports the end of a task, but cannot do so for one that is lost.
     `started` holds the tasks whose start the state may not show yet.
     """
-    if state.level < EMPTIED_LEVEL or data.is_replicated:
+    if data.is_replicated:
         return False
 
     def has_run(task: Task) -> bool:
@@ -236,25 +228,6 @@ def may_be_emptying(state: ClusterState, data: VolumeData, started: Container[Ta
     newest = {(task.job_id, task.group, task.slot): task for task in writers}
     is_lost = any(task.state is TaskState.LOST for task in newest.values())
     return is_lost or not all(task.ended for task in writers)
-
-
-def _after_seeing_at_level_5(
-    state: ClusterState, data: VolumeData, seen: SeenVolume, now_ms: int, is_missing: bool
-) -> VolumeData:
-    since_ms = data.missing_since_ms
-    may_be_empty = data.may_be_empty
-    if seen.contents is not Contents.ABSENT and data.contents > Contents.EMPTY:
-        is_outlived = since_ms and (not is_missing or now_ms >= since_ms + EMPTY_RUN_MS)
-        if (is_missing and seen.is_left_by_task) or (is_outlived and _carries_on(state, data)):
-            is_missing = False
-            may_be_empty = True
-    return msgspec.structs.replace(
-        data,
-        contents=Contents.EMPTY if may_be_empty else max(data.contents, seen.contents),
-        missing_since_ms=(since_ms or now_ms) if is_missing else 0,
-        may_be_empty=may_be_empty,
-        is_unchanged=seen.is_unchanged,
-    )
 
 
 class Ending(msgspec.Struct, frozen=True):
@@ -283,33 +256,6 @@ def _has_copy(state: ClusterState, data: VolumeData) -> bool:
     copy = None if standby is None else standby.copy
     has_standby = copy is not None and copy.size_bytes > 0 and data.name in copy.names
     return has_standby or data.backup is not None
-
-
-def _carries_on(state: ClusterState, data: VolumeData) -> bool:
-    """Return True if the volume's tasks have been running ever since it was found empty."""
-    return not _has_casualty(state, data, data.missing_since_ms) and any(
-        _has_run_since(task, data.missing_since_ms) and _writes_to(state, task, data.name)
-        for task in state.tasks_of_node(data.node_id)
-    )
-
-
-def _has_casualty(state: ClusterState, data: VolumeData, since_ms: int) -> bool:
-    """Return True if a service that mounts the volume has failed or restarted since that time."""
-    tasks = sorted(state.tasks_of_node(data.node_id), key=lambda task: task.fence)
-    newest = {(task.job_id, task.group, task.slot): task for task in tasks}
-    return any(
-        task.desired is Desired.RUN
-        and (task.started_at_ms or task.attempt > 1 or task.ended)
-        and not _has_run_since(task, since_ms)
-        and data.name in mounted_by(state, task)
-        and not _runs_to_completion(state, task)
-        for task in newest.values()
-    )
-
-
-def _has_run_since(task: Task, since_ms: int) -> bool:
-    is_well = task.state is TaskState.RUNNING and task.health is not Health.UNHEALTHY
-    return is_well and task.started_at_ms <= since_ms
 
 
 def _writes_to(state: ClusterState, task: Task, name: str) -> bool:

@@ -18,7 +18,7 @@ class LeaseEnforcer(Protocol):
 
         `from_ms` is the start of the node's lease. None marks a running task that needs no lease,
         and tasks that are not listed keep their terms. This covers what Launch.lease cannot:
-        attempts that an earlier release started, and terms that were changed without a restart.
+        terms that were changed without a restart.
         """
         ...
 

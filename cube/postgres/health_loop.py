@@ -14,7 +14,7 @@ from cube.cluster.state_feed import States
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.model.standby_tasks import database_task
-from cube.model.storage.streams import FAULTS_LEVEL, RecordStream, ServerFault, StreamStep
+from cube.model.storage.streams import RecordStream, ServerFault, StreamStep
 from cube.model.task import Task
 from cube.ports.clock import Clock
 from cube.postgres.core.health import Outage, Reading, expected_task, reading_of_task
@@ -68,7 +68,7 @@ class HealthLoop:
         return reading is not None and reading.fault is not None
 
     def _wanted(self, state: ClusterState) -> dict[str, object]:
-        standbys = state.storage.standbys if state.level >= FAULTS_LEVEL else ()
+        standbys = state.storage.standbys
         return {one.id: None for one in standbys if one.stream and one.source == self.node_id}
 
     async def _keep_probing(self, id_: str) -> None:

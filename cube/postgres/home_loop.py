@@ -18,7 +18,6 @@ from cube.model.cluster import ClusterState
 from cube.model.errors import VolumeFailed
 from cube.model.failovers import is_gone
 from cube.model.ids import NodeId
-from cube.model.levels import BESIDE_LEVEL
 from cube.model.lifecycle import NodeStatus
 from cube.model.projects import asks_for_stream, streamed_volume
 from cube.model.standby_tasks import database_task, mount_point, standby_task
@@ -293,7 +292,7 @@ class _Watch:
             owner=server.owner,
             port=server.number("port"),
             version=self._version,
-            beside=server.beside if self._loop.states.state.level >= BESIDE_LEVEL else "",
+            beside=server.beside,
         )
         if stream.refusal or (stream.database, stream.checked_version) != (database, self._version):
             await self._propose(

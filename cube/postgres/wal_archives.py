@@ -11,7 +11,6 @@ from msgspec.structs import replace
 from cube.model.cluster import ClusterState, Job
 from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId
-from cube.model.levels import PROJECT_BACKUPS_LEVEL, SINCE
 from cube.model.projects import asks_for_stream
 from cube.model.sessions import one_line
 from cube.model.storage.operations import (
@@ -63,8 +62,8 @@ done
 require "$1"
 """
 _UPLOAD = f'cd {_WAL} 2>&1 && exec restic "$@" -- * 2>&1'
-# Release 0.4.0 uploaded whatever the task had put there, including what its links led to. Each piece
-# therefore gets an empty directory, and only the regular files at its top are kept.
+# A snapshot could hold anything, including links. Each piece therefore gets an empty directory, and
+# only the regular files at its top are kept.
 _DOWNLOAD = f"""
 exec 2>&1
 restic "$@" && find {_WAL}/new -maxdepth 1 -type f -exec mv -f -t {_WAL} {{}} + && rm -r {_WAL}/new
@@ -103,7 +102,7 @@ class NodeArchives:
             names=(name,),
             source=node_id,
             target=node_id,
-            is_scheduled=self.databases.states.state.level >= PROJECT_BACKUPS_LEVEL,
+            is_scheduled=True,
         )
         return await is_accepted(self.databases.propose, node_id, request)
 
@@ -186,7 +185,7 @@ class NodeArchives:
             ask = Tool(purpose=Purpose.ASK_VERSION, argv=argv, image=image)
             if (major := whole_number(await self._run(ask))) in majors:
                 return image
-            if major and majors and state.level >= SINCE["FailureCode.OTHER_MAJOR"]:
+            if major and majors:
                 failure = VolumeFailed(FailureCode.OTHER_MAJOR, str(max(majors)))
         raise failure
 

@@ -93,19 +93,6 @@ def format_condition(condition: Constraint | Affinity) -> str:
     return f"{condition.attribute} {condition.operator.value} {value}".rstrip()
 
 
-def unsatisfiable_reason(condition: Constraint | Affinity) -> str:
-    """Return a sentence fragment that explains why the condition can never match.
-
-    Return "" if the condition can match. Jobs submitted under an older release may contain patterns
-    that are now rejected.
-    """
-    return (
-        patterns.pattern_error(_as_string(condition.value))
-        if condition.operator is Operator.MATCHES
-        else ""
-    )
-
-
 def _as_string(value: str | tuple[str, ...]) -> str:
     return value if isinstance(value, str) else ", ".join(value)
 

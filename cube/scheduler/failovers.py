@@ -32,7 +32,6 @@ from cube.model.storage.operations import (
 )
 from cube.model.storage.standbys import (
     FAILOVER_ATTEMPTS_MAX,
-    UNATTENDED_LEVEL,
     FenceFailover,
     Standby,
 )
@@ -69,7 +68,6 @@ class Blocker(enum.StrEnum):
     NODE_REMOVED = "node_removed"  # nothing is known about its tasks any more
     NOT_NEEDED = "not_needed"  # the set's jobs are stopped or scaled down
     NO_LEASE = "no_lease"  # the name of the task that could still be running
-    UNACKNOWLEDGED = "unacknowledged"  # the id of the earlier failover; see UNATTENDED_LEVEL
     TOO_OFTEN = "too_often"  # the time until which LOSSES_MAX applies
     TOO_OLD = "too_old"  # the copy is more than max_loss behind
     SHUT_DOWN = "shut_down"  # the host shut down in order, but could not send a last copy
@@ -161,8 +159,6 @@ def _after_earlier_losses(
 ) -> Outlook | None:
     """Return the outlook if the set's unacknowledged failovers rule out another for now."""
     earlier = unacknowledged_failovers(state, volume_set)
-    if state.level < UNATTENDED_LEVEL:
-        return Outlook(Blocker.UNACKNOWLEDGED, earlier[0].id) if earlier else None
     losses = [one for one in earlier if one.is_automatic and not one.had_last_copy]
     # After a shutdown, the set fails over only to a last copy, which loses nothing.
     if len(losses) < LOSSES_MAX or state.nodes[volume_set.node_id].shutdown:

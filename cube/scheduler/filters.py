@@ -34,7 +34,7 @@ from cube.model.security.privileges import (
 )
 from cube.model.task import Task
 from cube.model.units import format_cores, format_duration, format_size
-from cube.scheduler.attributes import attribute, format_condition, satisfies, unsatisfiable_reason
+from cube.scheduler.attributes import attribute, format_condition, satisfies
 from cube.scheduler.ports import awaited_port
 from cube.scheduler.work import PlacementRequest
 
@@ -161,11 +161,9 @@ def _unmet(node: Node, conditions: Iterable[Constraint]) -> Reason | None:
     for constraint in conditions:
         if not satisfies(node, constraint):
             have = attribute(node, constraint.attribute)
-            never = unsatisfiable_reason(constraint)
             return Reason(
                 Obstacle.CONSTRAINT,
-                f"constraint {format_condition(constraint)} "
-                + (f"is never met: its value {never}" if never else "is not met"),
+                f"constraint {format_condition(constraint)} is not met",
                 format_condition(constraint),
                 "not set" if have is None else have,
             )

@@ -175,7 +175,6 @@ class PlanDraft:
                 tuple(picks.ports),
                 request.replaces[: len(picks.slots)],
                 request.reason,
-                counts_on=True,
             )
         )
 

@@ -18,7 +18,6 @@ from cube.model.launch import Launch
 from cube.model.logins import Users, users_of
 from cube.model.middlewares import login_secrets
 from cube.model.network.ingress import INGRESS_JOB
-from cube.model.proxy_trust import is_trusted
 from cube.model.site_clients import trusted_proxies
 from cube.model.storage.stored_values import CERT, Stored
 from cube.ports.clock import Clock
@@ -192,8 +191,8 @@ class SiteLoop:
         if launch.job != INGRESS_JOB:
             return launch
         state = self._states.state
-        if not _is_trusted_task(state, launch.task_id):
-            reason = f"this version of {INGRESS_JOB} or its image did not come from an operator"
+        if not _is_proxy_task(state, launch.task_id):
+            reason = f"this task does not belong to the current job {INGRESS_JOB}"
             raise DriverFailed("no_directory", reason, transient=False)
         self._announce(state, has_proxy=True)
         try:
@@ -205,10 +204,7 @@ class SiteLoop:
         return msgspec.structs.replace(launch, own_mounts=mounts, user=user, env=env)
 
 
-def _is_trusted_task(state: ClusterState, task_id: TaskId) -> bool:
+def _is_proxy_task(state: ClusterState, task_id: TaskId) -> bool:
     task = state.tasks.get(task_id)
     job = state.job_named(INGRESS_JOB)
-    if task is None or job is None or task.job_id != job.id:
-        return False
-    version = job.entry_of(task.version)
-    return version is not None and is_trusted(state, job, version)
+    return task is not None and job is not None and task.job_id == job.id

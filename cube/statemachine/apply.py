@@ -47,6 +47,7 @@ from cube.model.storage.streams import (
 )
 from cube.model.storage.volumes import RelocateVolume
 from cube.model.units import format_size
+from cube.statemachine import specs
 from cube.statemachine.actors import announce, announce_leader
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import (
@@ -128,7 +129,7 @@ def apply(state: ClusterState, entry: c.Entry) -> Step:
     outcome = apps.admit(draft, body) or proxy_job.refusal(draft, body) or _dispatch(draft, body)
     if not isinstance(outcome, Rejected) and not isinstance(body, c.ApplyPlan):
         refused = apps.check_job(draft, body) or _check_specs_size(draft)
-        outcome = refused or proxy_job.approve(draft, body) or outcome
+        outcome = refused or proxy_job.image_refusal(draft, body) or outcome
     if isinstance(outcome, Rejected):
         outcome = _shortened(outcome)
         events: tuple[Event, ...] = ()
@@ -240,14 +241,14 @@ def _dispatch(draft: Draft, body: c.Body) -> Outcome:
             return backup_repository.change(draft, body)
         case c.InitTrust():
             return trust.init(draft, body)
-        case c.RotateJoinToken() | c.CreateJoinToken() | c.UseJoinToken() | c.RemoveJoinToken():
+        case c.CreateJoinToken() | c.UseJoinToken() | c.RemoveJoinToken():
             return join_tokens.change(draft, body)
         case c.CreateToken():
             return trust.create_token(draft, body)
         case ChangeApp():
             return apps.change(draft, body)
-        case c.KeepTokenKey() | c.NoteTokenUse():
-            return trust.update_tokens(draft, body)
+        case c.NoteTokenUse():
+            return trust.note_token_use(draft, body)
         case c.RemoveToken() | RevokeTokens():
             return trust.remove_tokens(draft, body)
         case c.InstallGossipKey() | c.UseGossipKey() | c.RemoveGossipKey():
@@ -316,8 +317,8 @@ def _check_specs_size(draft: Draft) -> Rejected | None:
     The leader's plans are exempt, because a rollback must not fail for this reason.
     """
     current_bytes = draft.base.specs_bytes
-    limit = draft.specs_bytes_max
-    if not limit or draft.specs_bytes <= max(limit, current_bytes + COUNT_BYTES_MAX):
+    limit = specs.BYTES_MAX
+    if draft.specs_bytes <= max(limit, current_bytes + COUNT_BYTES_MAX):
         return None
     return Rejected(
         RejectReason.LIMIT,

@@ -55,7 +55,6 @@ class Draft:
         self.dns_names = state.dns_names
         self.address_lease = state.address_lease
         self.specs_bytes = state.specs_bytes
-        self.specs_bytes_max = state.specs_bytes_max
         self._nodes = MapDraft(state.nodes)
         self._node_names = MapDraft(state.node_names)
         self._jobs = MapDraft(state.jobs)
@@ -525,7 +524,6 @@ class Draft:
             dns_names=self.dns_names,
             address_lease=self.address_lease,
             specs_bytes=self.specs_bytes,
-            specs_bytes_max=self.specs_bytes_max,
             index=self.index,
             term=self.term,
             now_ms=self.now_ms,

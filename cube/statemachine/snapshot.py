@@ -66,7 +66,6 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     notifications: Notifications = NO_NOTIFICATIONS
     dns_names: dict[str, DnsName] = {}
     address_lease: AddressLease = NO_LEASE
-    specs_bytes_max: int = 0
     index: int
     term: int
     now_ms: int
@@ -123,7 +122,6 @@ def dump_slices(
         "notifications": state.notifications,
         "dns_names": state.dns_names,
         "address_lease": state.address_lease,
-        "specs_bytes_max": state.specs_bytes_max,
         "index": state.index,
         "term": state.term,
         "now_ms": state.now_ms,
@@ -214,7 +212,6 @@ def load(data: bytes) -> ClusterState:
         notifications=snapshot.notifications,
         dns_names=snapshot.dns_names,
         address_lease=snapshot.address_lease,
-        specs_bytes_max=snapshot.specs_bytes_max,
         specs_bytes=sum(growth((), job.versions) for job in snapshot.jobs),
         index=snapshot.index,
         term=snapshot.term,

@@ -6,8 +6,7 @@ are left out, so that all releases compute the same size.
 
 When the limit is reached, a new job version evicts the job's oldest unused versions, and a new cron
 run evicts earlier finished runs. A command that still increases the total is rejected, unless it is
-a leader's plan. The limit is passed in SubmitJob and stored in the state, so logs from older
-releases are replayed without a limit.
+a leader's plan.
 """
 
 from __future__ import annotations
@@ -19,6 +18,8 @@ from cube.model.cluster import JobVersion
 from cube.model.derived import once_per_object
 from cube.model.encoding.content import encode_content
 from cube.model.job import JobSpec
+
+BYTES_MAX = 64 << 20
 
 
 # cached because changing a secret gives up to JOBS_MAX_EACH jobs a new version with an unchanged

@@ -127,7 +127,7 @@ class Admission:
         return EnrolRefusal(RefusalCode.NOT_READY, outcome.message)
 
     def _find(self, secret: bytes) -> JoinTokenRecord | None:
-        tokens = self._cluster.state().trust.all_join_tokens()
+        tokens = self._cluster.state().trust.join_tokens
         return next((token for token in tokens if secret_matches(secret, token.hash)), None)
 
 

@@ -16,7 +16,7 @@ from cube.model.cluster import ClusterState
 from cube.model.commands import TaskReport
 from cube.model.commands.storage import MountedVolumes, ReportVolumes, SeenVolume, WrittenVolume
 from cube.model.diagnostics.refusals import VOLUME_MISSING
-from cube.model.dropped_volumes import DROPS_LEVEL, after_mounting
+from cube.model.dropped_volumes import after_mounting
 from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId, TaskId
 from cube.model.job import ANONYMOUS_VOLUMES_MAX, DriverName
@@ -27,7 +27,6 @@ from cube.model.storage.anonymous import is_scratch
 from cube.model.storage.operations import Contents, VolumeData
 from cube.model.task import Task
 from cube.model.volume_contents import (
-    EMPTIED_LEVEL,
     Ending,
     after_seeing,
     anonymous_volumes_of,
@@ -100,7 +99,7 @@ class VolumeWatch:
 
         This needs no leader. May raise DriverFailed.
         """
-        if self._driver is None or self._states.state.level < EMPTIED_LEVEL:
+        if self._driver is None:
             return launch
         copies = dict(launch.volume_copies)
         filled = {name: copy for name, copy in copies.items() if copy.expected > Contents.EMPTY}
@@ -239,8 +238,6 @@ class VolumeWatch:
     async def _mounted(self, driver: VolumeInspector) -> tuple[MountedVolumes, ...]:
         """Return the running tasks that use other anonymous volumes than the state assumes."""
         state = self._states.state
-        if state.level < DROPS_LEVEL:
-            return ()
         by_attempt = {
             (task.id, task.attempt): records
             for task in state.tasks_of_node(self._node_id)
@@ -298,8 +295,6 @@ class VolumeWatch:
             may_be_emptying(state, data, self._started)
             or any(may_have_emptied(state, data, ending) for ending in endings)
         )
-        if state.level < EMPTIED_LEVEL:
-            return SeenVolume(data.name, name, found.contents, is_left)
         latest = SeenVolume(
             data.name,
             name,

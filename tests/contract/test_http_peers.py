@@ -358,7 +358,6 @@ async def test_heartbeat_sends_local_time_and_receives_clock_offset(
     peers = HttpPeers(clock=Own())
     server.respond_with(200, {"noted": True, "index": 1, "clock_off_ms": -7})
     assert await peers.heartbeat(server.address, NodeId("n"), 7) is None
-    # This is the response that an older release sends.
     server.respond_with(200, {"noted": True, "index": 1})
     await peers.heartbeat(server.address, NodeId("n"), 7)
     await peers.close()

@@ -419,9 +419,8 @@ class TestCluster(AgentCluster[Node]):
 
     def _default_environment(self, node: Node) -> dict[str, str]:
         environment = {"CUBE_BIND_PORT_RANGE": task_port_range()}
-        if self.program == ROOT:  # older releases reject the key
-            # These nodes share one host, so killing an agent stands in for the death of its host.
-            environment["CUBE_CLUSTER_AGENT_GRACE"] = "0s"
+        # These nodes share one host, so killing an agent stands in for the death of its host.
+        environment["CUBE_CLUSTER_AGENT_GRACE"] = "0s"
         if self.is_secure:
             environment["CUBE_DRIVERS_PROCESS_ENABLED"] = "on"
         return environment

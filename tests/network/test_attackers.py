@@ -315,7 +315,7 @@ def test_process_task_cannot_disguise_tunnel_packets_as_replies(lab: Lab) -> Non
     # Masquerading keeps this source port only for the port's owner.
     lab.cluster.host_ports[2] = (HostPort(Protocol.UDP, INBOUND_PORT, Endpoint(DB2, PORT)),)
     lab.apply()
-    # Node 1 acts like release 0.2.0, which lets a client keep this port at the gateway's address.
+    # Node 1 is changed to let a client keep this port at the gateway's address.
     table = f"inet {lab.names(1).gateway}"
     lab.run(
         1, "nft", f"flush set {table} reserved; insert rule {table} as_gateway snat ip to {GATE1}"
@@ -480,7 +480,7 @@ def test_private_host_port_accepts_connections_from_cluster_nodes_outside_the_ov
 def test_iptables_docker_user_chain_still_applies_if_the_agent_starts_after_docker(
     lab: Lab,
 ) -> None:
-    """Initially, Cube's rule comes before the jump to DOCKER-USER, as it did in older releases."""
+    """Initially, Cube's rule comes before the jump to DOCKER-USER."""
     lab.run(1, "iptables", "-N", "DOCKER-USER")
     lab.run(1, "iptables", "-A", "FORWARD", "-j", "DOCKER-USER")
     lab.run(1, "iptables", "-A", "DOCKER-USER", "-s", CLIENT, "-j", "DROP")

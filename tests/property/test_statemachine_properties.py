@@ -142,7 +142,6 @@ def test_reusing_an_idempotency_key_with_a_different_body_is_rejected() -> None:
 DIGEST_PROGRAM = """
 from tests.support.builders import Machine, job, group, facts
 from cube.model import commands as c
-from cube.model.levels import OLDEST_LEVEL, SINCE, features_used, usable
 from cube.model.lifecycle import NodeStatus
 from cube.statemachine.content import content_digest
 from cube.statemachine.snapshot import digest

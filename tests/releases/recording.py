@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import lzma
 import re
@@ -20,6 +21,7 @@ from cube.statemachine.snapshot import dump
 from tests.property.histories import histories
 
 HISTORIES = 1_000  # number of histories to generate; about a tenth of them are kept
+SAMPLE_HISTORIES = 100
 
 
 class History(msgspec.Struct):
@@ -46,10 +48,19 @@ def read(path: Path) -> list[History]:
 
 
 def record(path: Path, count: int = HISTORIES) -> None:
-    """Generate command logs deterministically and save a selection of them to `path`.
+    path.write_bytes(lzma.compress(msgspec.json.encode(generate(count))))
 
-    A log is saved only if it contains a kind of command outcome that does not appear in any log
-    saved so far.
+
+@functools.cache
+def sample() -> list[History]:
+    """Return logs of this version, for tests that need many kinds of commands and outcomes."""
+    return generate(SAMPLE_HISTORIES)
+
+
+def generate(count: int) -> list[History]:
+    """Generate command logs deterministically, and return a selection of them.
+
+    A log is kept only if it contains a kind of command outcome that no earlier log has.
     """
     recorded: list[History] = []
     known: set[tuple[str, ...]] = set()
@@ -78,7 +89,7 @@ def record(path: Path, count: int = HISTORIES) -> None:
         recorded.append(History(encoded, dump(state).hex(), content_digest(state)))
 
     run()
-    path.write_bytes(lzma.compress(msgspec.json.encode(recorded)))
+    return recorded
 
 
 def _outcome_signature(body: c.Body, step: Step) -> tuple[str, ...]:

@@ -32,8 +32,6 @@ ROOTS = (
     blob_parts.BlobSize, blob_parts.BlobSource,
     ExecOrder, ToCommand, FromCommand,
 )  # fmt: skip
-# The names that renamed classes have in the releases' schemas. The formats hold no class names.
-FORMER_NAMES = {"FindingRecord": "Finding"}
 
 
 class Struct(msgspec.Struct, frozen=True):
@@ -105,7 +103,7 @@ def _unique_name(cls: type, classes: dict[str, type]) -> str:
     The name must be unique, because feature levels refer to types by name.
     """
     assert classes.setdefault(cls.__name__, cls) is cls, f"two are called {cls.__name__}"
-    return FORMER_NAMES.get(cls.__name__, cls.__name__)
+    return cls.__name__
 
 
 def _default(field: inspect.Field) -> str:

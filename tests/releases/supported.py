@@ -33,3 +33,8 @@ class Release(msgspec.Struct, frozen=True):
 
 
 RELEASES = msgspec.json.decode((HERE / "releases.json").read_bytes(), type=tuple[Release, ...])
+
+
+def name_of(release: Release | None) -> str:
+    """Return a test id for the release. None stands for the working tree."""
+    return release.version if release else "unreleased"

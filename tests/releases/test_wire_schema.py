@@ -22,21 +22,20 @@ from cube.raft.storage.snapshots import SnapshotHeader
 from cube.trust.adapters.gossip_seal import ReplayState
 from cube.trust.joining.record import NodeRecord
 from tests.releases.schema import IN_LOG, Schema, Struct, changes, describe
-from tests.releases.supported import RELEASES, Release
+from tests.releases.supported import RELEASES, Release, name_of
 
 
-@pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.version)
-def test_wire_schema_stays_compatible_with_every_earlier_release(release: Release) -> None:
-    old = release.schema()
+@pytest.mark.parametrize("release", [*RELEASES, None], ids=name_of)
+def test_wire_schema_stays_compatible_with_every_earlier_release(release: Release | None) -> None:
+    old = release.schema() if release else describe(LEVEL)
+    version = name_of(release)
     now = describe(LEVEL)
     added, broken = changes(old, now)
     assert not broken, (
-        f"nodes of {release.version} read these otherwise: keep them, and add others: {broken}"
+        f"nodes of {version} read these otherwise: keep them, and add others: {broken}"
     )
     needed = [name for name, is_optional in added.items() if not is_optional]
-    assert not needed, (
-        f"nodes of {release.version} do not write these: give them a default: {needed}"
-    )
+    assert not needed, f"nodes of {version} do not write these: give them a default: {needed}"
     # Older nodes ignore unknown fields in messages.
     ignorable = now.structs.keys() - describe(LEVEL, IN_LOG).structs.keys() | {"AuditNote"}
     unnamed = {
@@ -45,7 +44,7 @@ def test_wire_schema_stays_compatible_with_every_earlier_release(release: Releas
         if SINCE.get(name, 1) <= old.level and name.partition(".")[0] not in ignorable
     }
     assert not unnamed, (
-        f"nodes of {release.version} do not know these: set LEVEL to {old.level + 1} in "
+        f"nodes of {version} do not know these: set LEVEL to {old.level + 1} in "
         f"cube/model/levels.py, and add to SINCE: {unnamed}"
     )
 

@@ -296,7 +296,7 @@ def _is_justified(state: ClusterState, job: Job, task: Task, reason: StopReason)
     group = job.spec.groups.get(task.group)
     node = state.nodes.get(task.node_id)
     match reason:
-        case StopReason.UPDATE | StopReason.ROLLOUT:
+        case StopReason.UPDATE:
             return task.version != job.version
         case StopReason.GROUP_REMOVED:
             return group is None

@@ -153,7 +153,7 @@ class Machine:
 
     def submit(self, spec: JobSpec, format_: str = "") -> Outcome:
         new_id = JobId(f"job-{spec.name}-{self.state.index}")
-        return self.do(c.SubmitJob(spec, new_id, format=format_, may_restore_groups=True))
+        return self.do(c.SubmitJob(spec, new_id, format=format_))
 
     def place(
         self,

@@ -34,11 +34,11 @@ def service(image: str, *volumes: str, **more: Any) -> Tree:
 
 
 class ComposeCluster(Cluster):
-    """A cluster that converts a file as an agent does, or as release 0.4.0 did if it `is_old`."""
+    """A cluster that converts a file as an agent does. Replicas share volumes if `may_share`."""
 
     def __init__(self, nodes: str = "abc") -> None:
         super().__init__(*nodes)
-        self.is_old = False
+        self.may_share = True
 
     @property
     def shop(self) -> Job:
@@ -53,7 +53,7 @@ class ComposeCluster(Cluster):
             if value.ref.key not in self.state.stored:
                 self.do(c.StoreVersion(value.ref.kind, value.ref.name, value.data, len(value.data)))
         checkout = replace(project.checkout, untracked=UNTRACKED)
-        spec = with_sharing(self.state, project.spec, "" if self.is_old else "compose", checkout)
+        spec = with_sharing(self.state, project.spec, "compose" if self.may_share else "", checkout)
         return c.SubmitJob(spec, JobId(f"j{self.state.index}"), format="compose", checkout=checkout)
 
     def deploy(self, services: Tree, **top: Any) -> JobAccepted:

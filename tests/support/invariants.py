@@ -456,11 +456,9 @@ def _trust(state: ClusterState) -> list[str]:
     for key, token in trust.tokens.items():
         if key != token.id or len(token.hash) != HASH_BYTES:
             problems.append(f"token {key} is not what it should be")
-    if len(trust.join_token_hash) not in (0, HASH_BYTES):
-        problems.append("the join token's hash is none")
     if len(trust.join_tokens) > JOIN_TOKENS_MAX:
         problems.append(f"{len(trust.join_tokens)} join tokens")
-    if len({token.id for token in trust.all_join_tokens()}) != len(trust.all_join_tokens()):
+    if len({token.id for token in trust.join_tokens}) != len(trust.join_tokens):
         problems.append("two join tokens have the same id")
     for join_token in trust.join_tokens:
         used = len(join_token.used_by)

@@ -24,11 +24,10 @@ from cube.host.file_disk import FileDisk, sync_path, write_atomically
 from cube.host.system_clock import SystemClock
 from cube.model.cluster import ClusterState
 from cube.model.commands import Body, CreateToken
-from cube.model.commands.cluster import ChangeSettings, RaiseLevel
+from cube.model.commands.cluster import ChangeSettings
 from cube.model.encoding.saved_state import SavedHeader, check_signature
 from cube.model.errors import BadPacket, TooOld
 from cube.model.ids import ClusterId, NodeId
-from cube.model.levels import COPY_LEVEL
 from cube.model.paths import OPERATOR_TOKEN_FILE
 from cube.model.security.rotation import RotationPhase
 from cube.model.security.trust import (
@@ -284,11 +283,8 @@ def _stop_backups(state: ClusterState) -> tuple[Body, ...]:
     """Pause the backups and the notifications, since this may be only a drill."""
     if not state.settings.volumes.repository:
         return ()
-    volumes = msgspec.structs.replace(state.settings.volumes, is_read_only=True)
-    if state.level < COPY_LEVEL and state.settings.hold_level:
-        return (ChangeSettings(volumes=volumes),)
-    volumes = msgspec.structs.replace(volumes, is_copy=True)
-    return (RaiseLevel(COPY_LEVEL), ChangeSettings(volumes=volumes))
+    volumes = msgspec.structs.replace(state.settings.volumes, is_read_only=True, is_copy=True)
+    return (ChangeSettings(volumes=volumes),)
 
 
 def _stop_attracting_visitors(state: ClusterState) -> tuple[Body, ...]:

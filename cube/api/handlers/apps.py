@@ -16,7 +16,6 @@ from cube.model.diagnostics.forecast import is_pulled_from_cluster
 from cube.model.errors import DriverFailed
 from cube.model.handover import plan_handover, unsupported_mount
 from cube.model.job import GroupSpec
-from cube.model.levels import PIPELINES_LEVEL, level_refusal
 from cube.model.lifecycle import NodeStatus
 from cube.model.parsing.addresses import with_host
 from cube.model.security.apps import (
@@ -85,8 +84,6 @@ async def plan_pipeline(call: Call) -> Reply[PipelineView]:
     owner = owner_of(state.apps, NameKind.JOB.of(job.name))
     app = owner or job.name
     _check_app_name(app)
-    if state.level < PIPELINES_LEVEL:
-        raise Problem("refused", level_refusal(state, PIPELINES_LEVEL))
     if not owner and (why := unsupported_mount(job)):
         raise Problem(
             "refused",

@@ -21,7 +21,7 @@ from cube.jobfile.one_task import BOOK_ID, BOOK_STATES, book_state, book_task
 from cube.model import commands
 from cube.model.cluster import ClusterState, Job
 from cube.model.ids import JobId
-from cube.model.job import SPECS_BYTES_MAX, CheckType
+from cube.model.job import CheckType
 from cube.model.origin import API
 from cube.model.parsing.tree_text import json_tree
 from cube.model.task import Task
@@ -43,7 +43,7 @@ async def add_book_task(call: Call) -> Reply[Json]:
     await call.catch_up()
     _reject_foreign_name(call.state, spec.name, spec.meta.get(BOOK_ID, ""))
     new_id = JobId(call.api.new_id())
-    command = commands.SubmitJob(spec, new_id, specs_bytes_max=SPECS_BYTES_MAX, origin=API)
+    command = commands.SubmitJob(spec, new_id, origin=API)
     await call.propose(command, data)
     job = call.state.job_named(spec.name)
     if job is None:  # another request deleted the job in the meantime

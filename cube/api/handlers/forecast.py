@@ -62,7 +62,6 @@ LARGE_WAIT_S = 0.3
 DEPLOY_TASKS_MAX = 2_000
 DEPLOY_COUNT_MAX = 50
 NAMES_SHOWN_MAX = 3
-REGISTRIES_LEVEL = 6  # older nodes ask no registries, and refuse the parameter `fresh`
 
 
 async def show_forecast(call: Call) -> Reply[ForecastView]:
@@ -337,7 +336,7 @@ async def show_absent(call: Call) -> Reply[AbsentView]:
 async def _absent_there(call: Call, node: Node, is_fresh: bool) -> AbsentView:
     path = f"/v1/nodes/{node.id}/absent"
     limit_s = ASK_TIMEOUT_S + registry_wait_s(is_fresh)
-    parameters = {"fresh": "1"} if is_fresh and node.facts.level >= REGISTRIES_LEVEL else None
+    parameters = {"fresh": "1"} if is_fresh else None
     return await read_from(call, node, path, AbsentView, limit_s, parameters)
 
 

@@ -8,8 +8,7 @@ users, a compromised node could impersonate any user.
 A ticket is valid for `TICKET_LIFETIME_MS`, the maximum allowed clock skew. Only the node that
 created a ticket can use it, so a shorter lifetime would gain nothing. The path is signed but the
 body is not, because a node that has the token could sign another body anyway. Signing takes 0.1 ms
-and verifying takes 0.15 ms. For a token from an older release, the verification key is stored on
-first use, which requires a quorum.
+and verifying takes 0.15 ms.
 
 Tickets do not protect against an attacker with root access to a node, who has the cluster key and
 can create a token. Such an attack leaves a trace in the log, and ends when the CA is replaced.

@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 
 from cube.cli.context import Settings
-from cube.cli.exits import FAILED, CommandError, clean
+from cube.cli.exits import clean
 from cube.cli.output import age, note, out
 from cube.client.errors import ApiProblem, NoAgent
 from cube.model.paths import NODE_RECORD_FILE
@@ -29,7 +29,7 @@ _NO_RESPONSE = (
 
 @contextlib.contextmanager
 def explaining_failure() -> Iterator[None]:
-    """Say what to do if a request that reports a theft gets no response, or its agent is too old."""
+    """Say what to do if a request that reports a theft gets no response."""
     try:
         yield
     except (NoAgent, KeyboardInterrupt):
@@ -38,15 +38,7 @@ def explaining_failure() -> Iterator[None]:
     except ApiProblem as problem:
         if problem.code == "outcome_unknown":
             note(_NO_RESPONSE)
-        pointers = [error.pointer for error in problem.errors]
-        if problem.code != "unknown_parameter" and pointers != ["/revoke_tokens"]:
-            raise
-        raise CommandError(
-            FAILED,
-            "nothing was changed",
-            "the node that got this request runs an older version of Cube",
-            "the same command on that node, or with --addr set to an upgraded node",
-        ) from None
+        raise
 
 
 def hand_over_token(settings: Settings, theft: TheftView, stolen_node_id: str = "") -> TheftView:

@@ -21,14 +21,12 @@ from cube.model.checkouts import NAMES_SHOWN_MAX, ROOTS_MAX, Checkout, Roots, ex
 from cube.model.errors import BadConfig
 from cube.model.images.manifests import OCI_IMAGE, parse_manifest
 from cube.model.job import JobSpec, MountType
-from cube.model.levels import CHECKOUT_LEVEL, LEVEL
 from cube.model.storage import bundles, copies
 from cube.model.storage.bundles import EntryKind, Listing
 from cube.model.storage.surveys import parents_of, roots_of
 from cube.model.units import listed, plural
 
 NO_REPOSITORY = "without a Git repository, Cube cannot tell whether they are data"
-OLD_NODES = "nodes with an older version of Cube delete them even if they are data"
 
 Entries = dict[str, bool]  # maps each name in a volume to True if it is a directory
 
@@ -55,7 +53,6 @@ def describe_checkout(
     untracked = dict(_untracked(wanted, composed, directory))
     old, before = _deployed(client, composed.spec.name) if wanted else (None, Checkout())
     had = _copied(old, lambda source: listings.get(source) or _listing(client, source))
-    is_understood = is_supported(client)
     deleted: Roots = {}
     kept: Roots = {}
     questions: list[str] = []
@@ -65,7 +62,7 @@ def describe_checkout(
         gone = {name for name in entries if place.entries.get(name) != entries[name]}
         if not gone:
             continue
-        if is_understood and (volume in untracked or volume in before.untracked):
+        if volume in untracked or volume in before.untracked:
             untracked_roots = before.untracked.get(volume, ("",))
             staying = {name for name in gone if is_below(name, untracked_roots)}
             if staying:
@@ -81,11 +78,11 @@ def describe_checkout(
         else:
             doubtful = gone
             deleted[volume] = tuple(roots_of(exact_roots(gone, entries.keys() - gone), ROOTS_MAX))
-            why = NO_REPOSITORY if is_understood else OLD_NODES
+            why = NO_REPOSITORY
         if files := _file_names(doubtful, entries):
             questions.append(f"volume {volume} would lose {files} that this checkout lacks; {why}")
     checkout = replace(composed.checkout, untracked=untracked, deleted=deleted, kept=kept)
-    return checkout if is_understood else None, questions
+    return checkout, questions
 
 
 def _in_the_way(names: set[str], wanted: Entries) -> set[str]:
@@ -103,11 +100,6 @@ def _note_kept(job: str, volume: str, place: _Copied, files: str) -> None:
             f"deletes only what Git tracked; to delete a file, run {command}"
         )
     )
-
-
-def is_supported(client: Client) -> bool:
-    """Return True if every node understands checkouts, and keeps the owners of copied files."""
-    return min((node.level for node in client.nodes()), default=LEVEL) >= CHECKOUT_LEVEL
 
 
 def _file_names(names: set[str], entries: Entries) -> str:

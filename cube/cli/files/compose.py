@@ -37,6 +37,7 @@ def read_compose(
     Paths in all files are relative to the first file's directory. With `client`, the job is adapted
     to the application that owns it. Raise CommandError if the files are invalid.
     """
+    from cube.cli.files.mounted_files import files_at
     from cube.compose.assemble import ComposeFile
     from cube.compose.project import FILES_MAX, PROJECT_VARIABLE, Composed
     from cube.compose.surroundings import ProjectInputs
@@ -82,7 +83,7 @@ def read_compose(
                 files[path], modes[path] = _read(gate, directory, path)
             for path in parsed.mounted:
                 gate.check(directory / path)
-                mounted[path] = _mounted_files(directory / path, client)
+                mounted[path] = files_at(directory / path)
     except BadConfig as bad:
         problems = "\n".join(str(error) for error in bad.errors)
         names = ", ".join(str(file) for file, _ in named)
@@ -90,17 +91,6 @@ def read_compose(
         pages = {X_CUBE_HINT if "x-cube" in error.path else HINT for error in bad.errors}
         raise CommandError(USAGE, what, problems, "\n".join(sorted(pages))) from None
     raise AssertionError(f"{first} includes files endlessly")
-
-
-def _mounted_files(path: Path, client: Client | None) -> LocalFiles | None:
-    """Read a mounted path, without its owners if a node is too old to keep them."""
-    from cube.cli.files.checkouts import is_supported
-    from cube.cli.files.mounted_files import files_at
-
-    found = files_at(path)
-    if found and found.kept_owners and client and not is_supported(client):
-        return replace(found, kept_owners={}, odd_directories=())
-    return found
 
 
 def _print_notes(composed: Composed, *, is_complete: bool) -> None:
@@ -200,16 +190,6 @@ def _is_within(path: Path, directory: Path) -> bool:
     return real_path(path).is_relative_to(real_path(directory))
 
 
-def with_existing_volumes(client: Client, composed: Composed) -> Composed:
-    """Return the job, keeping the legacy names of volumes that already exist under those names."""
-    if not composed.former_volumes:
-        return composed
-    from cube.cli.files.volumes import volume_names
-    from cube.compose.project import keep_volume_names
-
-    return keep_volume_names(composed, volume_names(client, composed.spec.name))
-
-
 def with_free_sites(client: Client, composed: Composed) -> Composed:
     """Return the job without the converted routes that the cluster would reject."""
     if not composed.routed:
@@ -217,9 +197,7 @@ def with_free_sites(client: Client, composed: Composed) -> Composed:
     from cube.compose.project import yield_taken_sites
     from cube.jobfile.render import render
 
-    # Older agents support neither `format` nor a job's `max_loss`.
-    format_ = "compose" if composed.spec.max_loss_ms else ""
-    prepared = client.prepare_job(json.dumps(render(composed.spec)).encode(), format_=format_)
+    prepared = client.prepare_job(json.dumps(render(composed.spec)).encode(), format_="compose")
     composed, warnings = yield_taken_sites(composed, prepared.refused_sites)
     for warning in warnings:
         note(f"warning: {warning}")

@@ -189,18 +189,13 @@ class ReadJob(NamedTuple):
 def read_job(files: JobFiles, client: Client | None = None) -> ReadJob:
     """Read a job from its files, converting compose files to JSON.
 
-    If `client` is given, volumes that exist in its cluster under a legacy name keep that name.
     Raise CommandError if the files are invalid.
     """
     found, format_ = _read(files)
     if format_ != "compose":
         return ReadJob(found[0][1], FORMATS[format_])
     from cube.cli.files.checkouts import describe_checkout
-    from cube.cli.files.compose import (
-        read_compose,
-        with_existing_volumes,
-        with_free_sites,
-    )
+    from cube.cli.files.compose import read_compose, with_free_sites
     from cube.jobfile.render import render
     from cube.model.checkouts import CHECKOUT_KEY
     from cube.model.job import DriverName
@@ -209,7 +204,7 @@ def read_job(files: JobFiles, client: Client | None = None) -> ReadJob:
     checkout = None
     deletions: list[str] = []
     if client is not None:
-        composed = with_free_sites(client, with_existing_volumes(client, composed))
+        composed = with_free_sites(client, composed)
         checkout, deletions = describe_checkout(client, composed, directory_of(files.names[0]))
     added = {CHECKOUT_KEY: msgspec.to_builtins(checkout)} if checkout else {}
     data = json.dumps(render(composed.spec) | added).encode()
@@ -260,10 +255,6 @@ def read_spec(files: JobFiles, *, show_all_notes: bool = False) -> JobSpec:
         from cube.cli.files.stored_values import print_store_commands
 
         composed = read_compose(found, files.profiles, files.project, show_all_notes=show_all_notes)
-        for name, former in composed.former_volumes.items():
-            note(
-                f"note: Cube 0.2.0 called volume {name} {former}; cube run keeps that name if it exists"
-            )
         spec = composed.spec
         print_store_commands(composed.to_store, files.words())
         for item in composed.to_send:

@@ -28,23 +28,6 @@ CONFLICTS_SHOWN_MAX = 40
 Copies = dict[str, PendingValue]
 
 
-def volume_names(client: Client, job: str) -> set[str]:
-    """Return the names of the job's volumes and of any unclaimed volumes on the nodes' disks."""
-    names = {volume.name for volume in client.volumes() if volume.job == job}
-    names.update(_retired_volumes(client, job))
-    # No volume records are kept for task groups that run on every node.
-    with contextlib.suppress(ApiProblem):
-        groups = client.job(job).spec.get("groups")
-        for group in groups.values() if isinstance(groups, dict) else ():
-            names.update(str(mount.get("source")) for mount in group.get("mounts", ()))
-    for node in client.nodes():
-        if node.status == "ready":
-            with contextlib.suppress(ApiProblem):
-                items = client.node_volumes(node.name).items
-                names.update(item.name for item in items if not item.claims)
-    return names
-
-
 def with_volumes(client: Client, inputs: ProjectInputs) -> ProjectInputs:
     """Add the names of the cluster's volumes, including those that no job has mounted yet."""
     names: set[tuple[str, str]] = set()  # each with its name in the engine

@@ -57,8 +57,7 @@ def check_allowed(launch: Launch, allow: tuple[str, ...]) -> None:
 def check_paths(*paths: str) -> None:
     """Raise DriverFailed if any of the paths is in /proc or is a /dev entry that links there.
 
-    New jobs are already checked on submission. This check also covers paths set by images, and jobs
-    submitted under older releases.
+    Jobs are already checked on submission. This check also covers paths set by images.
     """
     for path in paths:
         if allowed.is_proc_path(path):

@@ -69,7 +69,6 @@ def _suspended_since_ms(before_ms: int) -> int:
 def write_lease(path: str, sent_ms: int, suspensions: Suspensions | None = None) -> None:
     """Write the time of the last acknowledged heartbeat. Raise OSError on failure."""
     before_ms = (suspensions or Suspensions()).before_ms(sent_ms)
-    # Supervisors of release 0.2.0 read only the first line.
     text = f"{boot_id()} {sent_ms:0{_DIGITS}d}\n{before_ms:0{_DIGITS}d}\n"
     write_file(path, text.encode(), os.O_CREAT)
 

@@ -106,8 +106,7 @@ def prepare_attempt(
 def _make_owner(work: Path, user: User) -> None:
     """Transfer ownership of the working directory and its contents to `user`.
 
-    An earlier attempt may have used another account, under an older agent or a different node
-    configuration.
+    An earlier attempt may have used another account, under a different node configuration.
     """
     if os.lstat(work).st_uid == user.uid:
         return

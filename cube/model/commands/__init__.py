@@ -78,14 +78,12 @@ from cube.model.commands.trust import (
     EndRotationPhase,
     InitTrust,
     InstallGossipKey,
-    KeepTokenKey,
     LockOut,
     NoteTokenUse,
     RemoveGossipKey,
     RemoveJoinToken,
     RemoveToken,
     ResealSecrets,
-    RotateJoinToken,
     UseGossipKey,
     UseJoinToken,
 )
@@ -139,7 +137,6 @@ __all__ = [
     "InitCluster",
     "InitTrust",
     "InstallGossipKey",
-    "KeepTokenKey",
     "LockOut",
     "NewMajor",
     "Noop",
@@ -170,7 +167,6 @@ __all__ = [
     "RestartJob",
     "RestartTask",
     "RollBackJob",
-    "RotateJoinToken",
     "RunEnd",
     "RunStep",
     "ScaleJob",
@@ -251,12 +247,10 @@ Body = (
     | ReportTasks
     | ReportImage
     | InitTrust
-    | RotateJoinToken
     | CreateJoinToken
     | UseJoinToken
     | RemoveJoinToken
     | CreateToken
-    | KeepTokenKey
     | NoteTokenUse
     | RemoveToken
     | RevokeTokens

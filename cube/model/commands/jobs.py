@@ -15,7 +15,7 @@ from cube.model.job import JobSpec
 class NewMajor(enum.StrEnum):
     """The ways to treat an image that has another major version of PostgreSQL than its data."""
 
-    IGNORE = "ignore"  # for dry runs and older releases
+    IGNORE = "ignore"  # for dry runs
     REFUSE = "refuse"
     UPGRADE = "upgrade"
 
@@ -25,24 +25,18 @@ class SubmitJob(msgspec.Struct, frozen=True, tag="submit"):
 
     - `new_id`: the job's id if it is created.
     - `expected_version`: the required current version; 0 for a new job, None for any.
-    - `specs_bytes_max`: the new ClusterState limit; 0 in commands from older releases.
     - `format`, `origin`, `edits`, `checkout`: see JobVersion.
-    - `may_restore_groups`: restore removed groups if this version fails; False in older releases.
     - `same_images`: images that keep their current digests even if their tags have moved.
     - `tags`: current registry digests of the newest version's images, if they were looked up.
     - `platforms`: the platforms of the spec's external images, if they were looked up.
-
-    The defaults ensure that replaying a log from an older release produces the same state.
     """
 
     spec: JobSpec
     new_id: JobId
     expected_version: int | None = None
-    specs_bytes_max: int = 0
     format: str = ""
     origin: str = ""
     edits: tuple[str, ...] = ()
-    may_restore_groups: bool = False
     same_images: tuple[str, ...] = ()
     tags: dict[str, str] = {}
     platforms: dict[str, tuple[str, ...]] = {}
@@ -64,15 +58,12 @@ class ScaleJob(msgspec.Struct, frozen=True, tag="scale"):
 class RestartJob(msgspec.Struct, frozen=True, tag="restart_job"):
     """A command to replace a job's containers without changing its spec, or to rerun a batch job.
 
-    If `asks_anew` is True, image tags are resolved again. The field is False in commands from older
-    releases, which kept the digests of images in the cluster's own registry.
-
-    If `group` is set, only that group's containers are replaced, and they keep their image.
+    Image tags are resolved again. If `group` is set, only that group's containers are replaced, and
+    they keep their image.
     """
 
     job: str
     expected_version: int | None = None
-    asks_anew: bool = False
     group: str = ""
 
 

@@ -20,9 +20,7 @@ class GroupPlacement(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     `slots[i]` is placed on `plan.nodes[node_at[i]]` with the host ports `ports[i]`, which are
     ordered by port name. If `replaces` is given, the new task takes over from the live task
-    `replaces[i]` (start-first). Otherwise the slot must be empty. If `counts_on` is True and the
-    slot's previous task was rejected by its node, the new task inherits that task's count of
-    consecutive failures (Task.reschedules) unchanged.
+    `replaces[i]` (start-first). Otherwise the slot must be empty.
     """
 
     job_id: JobId
@@ -33,7 +31,6 @@ class GroupPlacement(msgspec.Struct, frozen=True, array_like=True, gc=False):
     ports: tuple[tuple[int, ...], ...] = ()
     replaces: tuple[str, ...] = ()
     reason: str = ""
-    counts_on: bool = False
 
 
 class PlannedStop(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -13,8 +13,7 @@ from cube.model.security.trust import GossipKey, RevokeTokens, TokenRecord, Toke
 class InitTrust(msgspec.Struct, frozen=True, tag="init_trust"):
     """A command that sets the cluster's CA, first gossip key and first token.
 
-    It is rejected if a CA exists. If `join_token_lifetime_ms` is None, the join token is permanent.
-    `join_token_sealed` appears only in older logs.
+    It is rejected if a CA exists.
     """
 
     ca_certificate_pem: str
@@ -22,18 +21,6 @@ class InitTrust(msgspec.Struct, frozen=True, tag="init_trust"):
     join_token_hash: bytes
     gossip_key: GossipKey
     operator: TokenRecord | None = None
-    join_token_sealed: bytes = b""
-    join_token_lifetime_ms: int | None = None
-
-
-class RotateJoinToken(msgspec.Struct, frozen=True, tag="join_token"):
-    """A legacy command that replaces the permanent join token and revokes all other join tokens.
-
-    An empty hash disables joining by token.
-    """
-
-    hash: bytes
-    sealed: bytes = b""
 
 
 class CreateJoinToken(msgspec.Struct, frozen=True, tag="join_token_create"):
@@ -76,17 +63,6 @@ class CreateToken(msgspec.Struct, frozen=True, tag="token_create"):
     description: str = ""
     key: bytes = b""
     app: str = ""
-
-
-class KeepTokenKey(msgspec.Struct, frozen=True, tag="token_keep_key"):
-    """A command to add a ticket verification key (TokenRecord.key) to an older API token.
-
-    Tokens created by older releases have no such key. The command is sent when the key is first
-    needed.
-    """
-
-    id: str
-    key: bytes
 
 
 class NoteTokenUse(msgspec.Struct, frozen=True, tag="token_use"):

@@ -24,7 +24,6 @@ _CLUSTER = {
     "join_token_used": "join token {name} was used",
     "join_token_removed": "join token {name} was removed",
     "token_created": "token {name} was created",
-    "token_key_kept": "token {name} was upgraded to the current format",
     "token_removed": "token {name} was removed",
     "gossip_key_installed": "gossip key {name} was installed",
     "gossip_key_used": "gossip key {name} is now in use",

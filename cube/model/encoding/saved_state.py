@@ -78,7 +78,7 @@ def signed(header: SavedHeader, cluster_key: bytes) -> SavedHeader:
 def check_signature(header: SavedHeader, *cluster_keys: bytes) -> None:
     """Raise BadPacket unless the header was signed with one of the keys."""
     if not header.mac:
-        raise BadPacket("it is not signed: it was modified, or it is from before Cube 0.3.0")
+        raise BadPacket("it is not signed, so it was modified")
     expected = (signed(header, key).mac.encode() for key in cluster_keys)
     if not any(hmac.compare_digest(header.mac.encode(), mac) for mac in expected):
         raise BadPacket(

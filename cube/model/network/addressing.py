@@ -108,7 +108,7 @@ class Mesh(msgspec.Struct, frozen=True):
 class NetworkSettings(msgspec.Struct, frozen=True):
     """The settings of the task network, chosen when the cluster is created.
 
-    `range` is empty if there is no task network, as in older clusters. Once set, it never changes.
+    `range` is empty if there is no task network. Once set, it never changes.
     """
 
     enabled: bool = False

@@ -22,9 +22,6 @@ JOIN_LIFETIME_MS = 3_600_000  # default token lifetime; long enough to set up th
 
 ARRIVAL_MS = 300_000  # a node normally registers within seconds of its enrolment
 
-# description of a permanent token
-PERMANENT = "from [cluster] secret_file, or created by an older version"
-
 
 class Enrolled(msgspec.Struct, frozen=True):
     """A host that has received the cluster's keys, but has not registered as a node."""

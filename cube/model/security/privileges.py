@@ -243,8 +243,7 @@ def allowed_process_privileges(
 def missing_privileges(requested: Collection[str], allowed: str | None) -> tuple[str, ...]:
     """Return the requested privileges that are missing from a driver's ALLOW attribute.
 
-    `allowed` is None if the agent runs an older release. In that case, no privileges are reported
-    as missing.
+    Nothing is missing if `allowed` is None, which means that the driver has not reported it.
     """
     if allowed is None or not requested:
         return ()

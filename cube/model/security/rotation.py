@@ -16,7 +16,7 @@ import msgspec
 from cube.model.prose import Prose
 
 CA_ID_CHARS = 16
-ENVELOPE_VERSION = 2  # version 1 has no key id; see sealed_with()
+ENVELOPE_VERSION = 2
 KEY_ID_BYTES = 4
 
 
@@ -101,7 +101,7 @@ def ca_id(certificate_pem: str) -> str:
 
 
 def sealed_with(envelope: bytes) -> str:
-    """Return the id of the cluster key that sealed the envelope, or "" for a version 1 envelope."""
+    """Return the id of the cluster key that sealed the envelope, or "" if it is malformed."""
     if envelope[:1] != bytes((ENVELOPE_VERSION,)):
         return ""
     return envelope[1 : 1 + KEY_ID_BYTES].hex()

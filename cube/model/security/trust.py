@@ -15,7 +15,7 @@ import re
 import msgspec
 
 from cube.model.ids import ClusterId, NodeId
-from cube.model.security.join_tokens import PERMANENT, JoinTokenRecord
+from cube.model.security.join_tokens import JoinTokenRecord
 from cube.model.security.rotation import CaRotation, RotationPhase
 
 KEY_BYTES = 32  # size of an AES-256 key, and also of an API token's secret
@@ -71,7 +71,7 @@ class TokenRecord(msgspec.Struct, frozen=True, kw_only=True):
     """An API token without its secret.
 
     `expires_at_ms` uses the leader's clock and is None if the token never expires. `key` verifies
-    tickets signed with the secret, and is empty for tokens from older versions.
+    tickets signed with the secret.
     """
 
     id: str
@@ -114,10 +114,6 @@ class TrustState(msgspec.Struct, frozen=True, kw_only=True):
 
     ca_certificate_pem: str = ""
     ca_key_sealed: bytes = b""
-    # Hash of the permanent join token, which comes from [cluster] secret_file or an older version.
-    # Empty if there is no such token. Raising the feature level turns it into one that expires.
-    join_token_hash: bytes = b""
-    join_token_sealed: bytes = b""  # written by older versions and no longer read
     gossip_keys: tuple[GossipKey, ...] = ()
     gossip_in_use: str = ""
     gossip_changed_index: int = 0  # index of the log entry that last changed the keys
@@ -171,15 +167,6 @@ class TrustState(msgspec.Struct, frozen=True, kw_only=True):
 
     def is_removed(self, node_id: NodeId) -> bool:
         return node_id in self.removed_nodes
-
-    def all_join_tokens(self) -> tuple[JoinTokenRecord, ...]:
-        """Return all join tokens, starting with the permanent token if there is one."""
-        if not self.join_token_hash:
-            return self.join_tokens
-        return (
-            JoinTokenRecord(hash=self.join_token_hash, description=PERMANENT),
-            *self.join_tokens,
-        )
 
 
 NO_TRUST = TrustState()

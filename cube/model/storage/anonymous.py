@@ -51,21 +51,6 @@ def is_scratch(group: GroupSpec, target: str) -> bool:
     return is_within(target, SCRATCH_PATHS) and not is_within(target, declared)
 
 
-def anonymous_target(spec: JobSpec, group: str, volume: str) -> str:
-    """Return the path in `docker.volumes` for which `volume` is the name, or "".
-
-    Release 0.3.0 turned a compose file's anonymous volumes into mounts with such names. A job keeps
-    those mounts until it is next deployed, however often the cluster has been upgraded since.
-    """
-    found = spec.groups.get(group)
-    if found is None or any(mount.source == volume for mount in found.mounts):
-        return ""
-    for path in found.docker.volumes:
-        if is_same_name(volume, f"{spec.name}_{group}{path}"):
-            return clean_path(path)
-    return ""
-
-
 def is_same_name(one: str, other: str) -> bool:
     """Compare names without regard to case and separators, in which Compose and Cube differ."""
     return re.findall(r"[a-z0-9]+", one.lower()) == re.findall(r"[a-z0-9]+", other.lower())

@@ -307,10 +307,7 @@ class SetAsideCopy(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def reason(self) -> SetAsideReason:
-        """Return why the copy was set aside.
-
-        The reason is not stored, because the records of 0.4.0 lack it and may be kept forever.
-        """
+        """Return why the copy was set aside."""
         if self.lost:
             return SetAsideReason.MISSING
         if self.is_kept and self.replaced_by is OperationKind.RESTORE:

@@ -21,10 +21,8 @@ OWNER_STANDBYS_MAX = 200  # of one application, or of a job without one
 DISCARDED_MAX = 10_000  # beyond this, the oldest records are dropped, but their data stays on disk
 ACKNOWLEDGED_FAILOVERS_MAX = 50
 FAILOVERS_MAX = 2_000  # beyond this, the set with the most records loses its oldest
-UNATTENDED_LEVEL = 6  # from this feature level, old failover records do not block a failover
-# Automatic failovers leave most of ACTIVE_OPERATIONS_MAX and SET_ASIDE_MAX to other applications.
+# Automatic failovers leave most of ACTIVE_OPERATIONS_MAX to other applications.
 OWNER_ACTIVE_FAILOVERS_MAX = 20
-APP_SET_ASIDE_MAX = 1_000  # only before UNATTENDED_LEVEL
 FAILOVER_ATTEMPTS_MAX = 5  # automatic ones; a successful round resets the count
 INTERVAL_MS_MIN = 10_000
 MISSED_ROUNDS_MAX = 3  # a standby that has missed this many rounds is reported as late

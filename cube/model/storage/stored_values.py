@@ -124,8 +124,7 @@ class StoredVersion(msgspec.Struct, frozen=True, kw_only=True):
     and is kept while some nodes may still use that key.
 
     `is_ordered` means that Cube created the version and may replace it; Cube never replaces a
-    user's value. `origin` is `MANUAL` or FROM_FILES, or empty for a version stored by an older
-    release.
+    user's value. `origin` is `MANUAL` or FROM_FILES, or empty if Cube created the version.
     """
 
     version: int

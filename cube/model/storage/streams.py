@@ -14,7 +14,6 @@ from cube.model.ids import NodeId, TaskId
 from cube.model.storage.operations import VolumeFailure
 
 STREAM_REPLACE_AFTER_MS = 180_000  # how long its node may be away or failing; enough for a reboot
-FAULTS_LEVEL = 6  # from this feature level on, a database can fail over while its node is up
 RUN_DIRECTORY = "/run/cube-standby"  # a tmpfs in the standby's task
 LOG_PIPE = f"{RUN_DIRECTORY}/log"  # the task prints whatever is written to this
 LAST_ERROR = f"{RUN_DIRECTORY}/error"  # the last line of that log that may explain a crash

@@ -20,7 +20,6 @@ import msgspec
 
 from cube.model.ids import JobId, NodeId
 from cube.model.job import DriverName, GroupSpec, JobSpec, MountSpec, MountType
-from cube.model.storage.anonymous import anonymous_target
 from cube.model.storage.filesystems import location_options
 
 
@@ -180,11 +179,6 @@ def storage_changes(old: JobSpec, new: JobSpec, unchanged: Container[str] = ()) 
                 if plain_path(m.target) == plain_path(before.target) and not m.copy_to
             ]
             after = same_target[0] if same_target else None
-            if (
-                anonymous_target(new, name, before.source) == plain_path(before.target)
-                and not after
-            ):
-                continue
             if before.source in unchanged and after and not _holds_data(after):
                 continue
             if _loses_data(before, after, mounts):

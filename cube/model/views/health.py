@@ -2,8 +2,6 @@
 
 The findings alone cannot tell, because they leave out planned work: a node that is restarting, a
 voter that is catching up, or a task that is starting. The next host must wait for those too.
-
-The rule reads only API views, so that a client can apply it to an agent of release 0.4.0.
 """
 
 from __future__ import annotations

@@ -57,7 +57,6 @@ from cube.network.core.values import (
 
 # Ranks for the tasks in one slot. The task with the lowest value gets the slot's DNS name.
 _HEALTHY, _WANTED, _LEAVING = range(3)
-SHORT_ID_CHARS = 12  # the engine's default host name is this much of the container's id
 
 
 class MeshNode(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -344,12 +343,10 @@ class _JobPartBuilder:
         """Return what `hostname` and `hostname -f` print in the task's container."""
         spec = self._job.spec_of(task.version)
         group = group if spec is None else spec.groups.get(task.group, group)
-        hosts = [hostname_of(task, group, place.name, self._job.spec.type)]
-        if not group.docker.hostname:  # an older release may have created the container
-            hosts.append(task.handle[:SHORT_ID_CHARS])
+        host = hostname_of(task, group, place.name, self._job.spec.type)
         domain = group.docker.domainname
         suffixes = ("", f".{domain}") if domain else ("",)
-        return tuple([f"{host}{suffix}".lower() for host in hosts if host for suffix in suffixes])
+        return tuple([f"{host}{suffix}".lower() for suffix in suffixes]) if host else ()
 
     def _own_openings(self, task: Task) -> list[Opening]:
         """Return the openings of the task's own version."""
@@ -549,10 +546,9 @@ class _JobPartBuilder:
 def _served_at(address: str) -> str:
     """Return the IPv4 address at which the rules serve a port that is limited to `address`.
 
-    Tasks have no IPv6, so a port at ::1 is served at 127.0.0.1. Release 0.2.0 accepted addresses
-    with a trailing bracket, which would be a syntax error in the rules.
+    Tasks have no IPv6, so a port at ::1 is served at 127.0.0.1.
     """
-    return "127.0.0.1" if ":" in address else address.removesuffix("]")
+    return "127.0.0.1" if ":" in address else address
 
 
 def _backends_with_port(backends: list[_Backend], name: str) -> list[tuple[_Backend, TaskPort]]:

@@ -276,7 +276,7 @@ fetch() {{
 # WAL does not carry these files, so the promoted server would otherwise lose later changes.
 copy_settings() {{
     log_in
-    # A home of release 0.4.0 does not let the role read beside the data directory.
+    # The role may be unable to read beside the data directory.
     files=$([ $depth = 0 ] || ask "{_FILES_BESIDE}" 2>/dev/null || true; ask "{_FILES}")
     printf '%s\\n' "$files" | while read -r hash code file; do
         [ "$(hash_of "$file")" = "$hash" ] ||

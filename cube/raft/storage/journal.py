@@ -446,12 +446,6 @@ class FileJournal:
             os.fsync(self._fd)
             sync_path(self._directory)
         self._is_closed = False
-        if not head.is_appendable:
-            # A full disk must not prevent startup, so let sync() create the new segment. sync()
-            # never raises.
-            self._needs_segment = True
-            self._buffer.append(self._hard_state_record())
-            self.sync()
 
 
 def find_segments(directory: Path) -> list[tuple[int, Path]]:

@@ -12,8 +12,6 @@ damage:
 A marker contains its own offset and the segment's random salt, so data from a command or an older
 file cannot be mistaken for a marker. When the log is idle, an empty batch is written to confirm the
 last records.
-
-This is format version 3. Version 2, which uses CRC-32 instead of CRC-32C, is still readable.
 """
 
 from __future__ import annotations
@@ -23,10 +21,9 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
-from cube.raft.storage.files import Checksum, crc32, crc32c
+from cube.raft.storage.files import crc32c
 
 MAGIC = b"CUBELOG3"
-_CHECKSUMS: dict[bytes, Checksum] = {MAGIC: crc32c, b"CUBELOG2": crc32}
 # segment header: magic, checksum of the rest, segment number, salt, valid length of the previous
 # segment
 _SEGMENT = struct.Struct("<8sIQQQ")
@@ -56,13 +53,12 @@ class SegmentHead(msgspec.Struct, frozen=True):
     """The header of a segment file.
 
     `previous_bytes` is the valid length of the previous segment; any bytes beyond it failed to
-    sync. `is_appendable` is False for segments in an older format.
+    sync.
     """
 
     number: int
     salt: int
     previous_bytes: int
-    is_appendable: bool = True
 
 
 class Damage(Exception):
@@ -92,12 +88,12 @@ def encode_head(head: SegmentHead) -> bytes:
 
 def decode_head(data: bytes) -> SegmentHead:
     """Decode a segment header. Raise Damage if it is invalid."""
-    if len(data) < _SEGMENT.size or data[: len(MAGIC)] not in _CHECKSUMS:
-        raise Damage(0, "not a log segment in the current or previous format")
-    magic, checksum, number, salt, previous_bytes = _SEGMENT.unpack_from(data)
-    if _CHECKSUMS[magic](0, data[len(MAGIC) + 4 : _SEGMENT.size]) != checksum:
+    if len(data) < _SEGMENT.size or not data.startswith(MAGIC):
+        raise Damage(0, "not a log segment")
+    _, checksum, number, salt, previous_bytes = _SEGMENT.unpack_from(data)
+    if crc32c(0, data[len(MAGIC) + 4 : _SEGMENT.size]) != checksum:
         raise Damage(0, "its header has an invalid checksum")
-    return SegmentHead(number, salt, previous_bytes, magic == MAGIC)
+    return SegmentHead(number, salt, previous_bytes)
 
 
 def encode_record(kind: int, index: int, term: int, data: bytes) -> bytes:
@@ -119,15 +115,14 @@ def read_records(data: bytes, salt: int, limit: int | None) -> Iterator[Record |
     the next segment, if any. Raise Damage unless everything up to `limit` is intact. A batch is
     read either entirely or not at all.
     """
-    checksum = _CHECKSUMS[data[: len(MAGIC)]]
     offset = SEGMENT_HEAD_BYTES
     last_batch = 0
     bad = offset  # first byte after the intact records
     size = len(data) if limit is None else limit
     if size > len(data):
         raise Damage(len(data), f"the file is truncated, expected {size} bytes")
-    while offset < size and (length := _mark_at(data, offset, salt, checksum)) is not None:
-        batch, bad_offset = _batch_at(data, offset + _MARK.size, length, size, checksum)
+    while offset < size and (length := _mark_at(data, offset, salt)) is not None:
+        batch, bad_offset = _batch_at(data, offset + _MARK.size, length, size)
         if bad_offset is not None:
             bad = bad_offset
             break
@@ -135,7 +130,7 @@ def read_records(data: bytes, salt: int, limit: int | None) -> Iterator[Record |
         last_batch, offset = offset, offset + _MARK.size + length
         bad = offset
     if limit is None:
-        _expect_torn(data, salt, bad, checksum)
+        _expect_torn(data, salt, bad)
     elif bad != limit:
         raise Damage(bad, f"the next segment shows that it was intact up to {limit}")
     if last_batch == 0:
@@ -144,14 +139,12 @@ def read_records(data: bytes, salt: int, limit: int | None) -> Iterator[Record |
     yield Tail(offset, last_batch, 0 if limit is not None else len(data[offset:].rstrip(b"\0")))
 
 
-def _batch_at(
-    data: bytes, offset: int, length: int, size: int, checksum: Checksum
-) -> tuple[list[Record], int | None]:
+def _batch_at(data: bytes, offset: int, length: int, size: int) -> tuple[list[Record], int | None]:
     """Return the records of a batch and the offset of the first damaged record, if any."""
     batch: list[Record] = []
     end = offset + length
     while offset < end:
-        record, following = _record_at(data, offset, min(end, size), checksum)
+        record, following = _record_at(data, offset, min(end, size))
         if record is None:
             return batch, offset
         batch.append(record)
@@ -159,16 +152,16 @@ def _batch_at(
     return batch, None
 
 
-def _expect_torn(data: bytes, salt: int, end: int, checksum: Checksum) -> None:
+def _expect_torn(data: bytes, salt: int, end: int) -> None:
     """Raise Damage if a later batch marker shows that the bytes at `end` had been synced."""
     later = data.find(_MARK_MAGIC, end)
     while later >= 0:
-        if _mark_at(data, later, salt, checksum) is not None:
+        if _mark_at(data, later, salt) is not None:
             raise Damage(end, f"the marker at byte {later} shows that this data had been synced")
         later = data.find(_MARK_MAGIC, later + 1)
 
 
-def _mark_at(data: bytes, offset: int, salt: int, checksum: Checksum) -> int | None:
+def _mark_at(data: bytes, offset: int, salt: int) -> int | None:
     """Return the length of the records after the batch marker at `offset`.
 
     Return None if the marker is invalid.
@@ -178,11 +171,11 @@ def _mark_at(data: bytes, offset: int, salt: int, checksum: Checksum) -> int | N
     _, expected, found_salt, found_offset, length = _MARK.unpack_from(data, offset)
     if (found_salt, found_offset) != (salt, offset):
         return None
-    is_intact = checksum(0, data[offset + 8 : offset + _MARK.size]) == expected
+    is_intact = crc32c(0, data[offset + 8 : offset + _MARK.size]) == expected
     return int(length) if is_intact else None
 
 
-def _record_at(data: bytes, offset: int, end: int, checksum: Checksum) -> tuple[Record | None, int]:
+def _record_at(data: bytes, offset: int, end: int) -> tuple[Record | None, int]:
     """Return the record at `offset` (None if it is damaged) and the offset of its end."""
     if end - offset < _RECORD.size:
         return None, offset
@@ -193,6 +186,6 @@ def _record_at(data: bytes, offset: int, end: int, checksum: Checksum) -> tuple[
         return None, offset
     content_at = start + _FIXED.size
     content = data[content_at:following]
-    if checksum(checksum(0, data[start:content_at]), content) != expected:
+    if crc32c(crc32c(0, data[start:content_at]), content) != expected:
         return None, offset
     return (kind, index, term, content), following

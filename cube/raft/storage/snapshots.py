@@ -24,13 +24,11 @@ import msgspec
 from cube.host.file_disk import sync_path
 from cube.model.errors import BadPacket
 from cube.raft.library import monotonic
-from cube.raft.storage.files import Checksum, crc32, crc32c
+from cube.raft.storage.files import crc32c
 
 logger = logging.getLogger(__name__)
 
 MAGIC = b"CUBESNP2"
-# Format version 1 is still readable.
-_CHECKSUMS: dict[bytes, Checksum] = {MAGIC: crc32c, b"CUBESNP1": crc32}
 _HEAD = struct.Struct("<II")  # checksum of the rest of the file, header length
 WRITE_BYTES = READ_BYTES = 256 << 10
 # Sync the snapshot in increments, because one large sync at the end would delay the journal's
@@ -343,8 +341,8 @@ class SnapshotPieces:
 def _read_header(fd: int, path: Path) -> SnapshotHeader:
     """Read a snapshot's header. Verifying the checksum is left to the receiver."""
     raw = os.pread(fd, len(MAGIC) + _HEAD.size, 0)
-    if len(raw) < len(MAGIC) + _HEAD.size or raw[: len(MAGIC)] not in _CHECKSUMS:
-        raise BadPacket(f"{path} is not a snapshot in the current or previous format")
+    if len(raw) < len(MAGIC) + _HEAD.size or not raw.startswith(MAGIC):
+        raise BadPacket(f"{path} is not a snapshot")
     _, head_bytes = _HEAD.unpack_from(raw, len(MAGIC))
     try:
         return msgspec.msgpack.decode(os.pread(fd, head_bytes, len(raw)), type=SnapshotHeader)
@@ -394,14 +392,13 @@ def check_snapshot(path: Path) -> SnapshotHeader:
     """Verify a snapshot file and return its header. May raise BadPacket or OSError."""
     with path.open("rb") as file:
         start = file.read(len(MAGIC) + _HEAD.size)
-        if len(start) < len(MAGIC) + _HEAD.size or start[: len(MAGIC)] not in _CHECKSUMS:
-            raise BadPacket(f"{path} is not a snapshot in the current or previous format")
-        checksum_of = _CHECKSUMS[start[: len(MAGIC)]]
+        if len(start) < len(MAGIC) + _HEAD.size or not start.startswith(MAGIC):
+            raise BadPacket(f"{path} is not a snapshot")
         expected, head_bytes = _HEAD.unpack_from(start, len(MAGIC))
         first = file.read(max(READ_BYTES, head_bytes))
-        checksum = checksum_of(0, first)
+        checksum = crc32c(0, first)
         while data := file.read(READ_BYTES):
-            checksum = checksum_of(checksum, data)
+            checksum = crc32c(checksum, data)
     if checksum != expected:
         raise BadPacket(f"{path} is damaged")
     try:

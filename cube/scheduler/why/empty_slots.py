@@ -436,7 +436,7 @@ def stopping(view: GroupView) -> Iterator[Explanation]:
 
 def _describe_stop_reason(reason: StopReason, text: str) -> str:
     match reason:
-        case StopReason.UPDATE | StopReason.ROLLOUT:
+        case StopReason.UPDATE:
             return "update"
         case StopReason.DRAIN | StopReason.DRAIN_DEADLINE:
             return "drain"

@@ -34,7 +34,6 @@ _BLOCKERS = {
     Blocker.NODE_REMOVED: "the node was removed, so its tasks may still be running",
     Blocker.NOT_NEEDED: "no task needs the volume",
     Blocker.NO_LEASE: "{detail} has no lease, and may still be running",
-    Blocker.UNACKNOWLEDGED: "an earlier failover has not been acknowledged (cube volume ack {name})",
     Blocker.TOO_OFTEN: (
         f"{LOSSES_MAX} failovers have lost writes within an hour; "
         "it waits until {detail}, or for cube volume ack {name}"

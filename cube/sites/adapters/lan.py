@@ -73,9 +73,7 @@ class LinuxLan:
         except PermissionError:
             return AddressReport(address, Hindrance.NOT_ROOT)
         except OSError as error:
-            is_confined = error.errno == errno.EAFNOSUPPORT  # by the unit of an earlier release
-            hint = " (run cube agent install again)" if is_confined else ""
-            return AddressReport(address, Hindrance.FAILED, f"ARP failed: {error.strerror}{hint}")
+            return AddressReport(address, Hindrance.FAILED, f"ARP failed: {error.strerror}")
         return AddressReport(address, Hindrance.IN_USE if mac else None, mac)
 
     async def add(self, address: str, until_ms: int, *, announces: bool) -> None:

@@ -34,7 +34,6 @@ from cube.model.network.ingress import (
     SOCKET,
     SiteName,
     covering_site,
-    has_valid_punycode,
     is_wildcard,
     site_name,
     sites_of,
@@ -197,8 +196,6 @@ def _sites(
             if (site := covering_site(wanted, place)) and wanted[site][0].id == job_id:
                 places[place] = site
     for place in sorted(places, key=_match_order):
-        if not has_valid_punycode(place.host):  # earlier releases accepted such names
-            continue
         job, group = wanted[places[place]]
         excluded = _excluded_hosts(state, wanted, job, places[place].host)
         if place.host in excluded:

@@ -10,7 +10,7 @@ from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
 from cube.model.ids import JobId
 from cube.model.images.platforms import mismatch
 from cube.model.images.references import canonical
-from cube.model.job import SPECS_BYTES_MAX, JobSpec, JobType, Protocol
+from cube.model.job import JobSpec, Protocol
 from cube.model.levels import NAMES_SHOWN_MAX
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.network.certificates import OFF
@@ -25,7 +25,6 @@ from cube.model.network.ingress import (
     uses_image_port,
 )
 from cube.model.parsing.addresses import is_loopback
-from cube.model.proxy_trust import is_trusted
 from cube.model.spelling import Spelling
 from cube.model.units import listed
 from cube.sites.core.certificates import users_secret
@@ -42,47 +41,29 @@ def next_step(state: ClusterState, idle_ms: int, new_id: JobId) -> SubmitJob | D
     """Return the command that the leader should propose for the proxy job, if any.
 
     `idle_ms` is the time since the last site was removed. Changes that an operator made to the job
-    are kept, even when the last site is removed. Changes that a deployer made before feature level
-    4 are overwritten. An unmodified job uses the image in the cluster settings and is deleted after
-    the last site is removed.
+    are kept, even when the last site is removed. An unmodified job uses the image in the cluster
+    settings and is deleted after the last site is removed.
     """
     job = state.job_named(INGRESS_JOB)
     image = state.settings.ingress.source
-    if job is not None and not is_trusted(state, job, job.versions[-1]):
-        return _replacement(job, ingress_job(image), new_id)
     if not owners(state.jobs) and not state.settings.ingress.dashboard_site:
         is_over = job is not None and is_unmodified(job) and idle_ms >= IDLE_MS
         return DeleteJob(INGRESS_JOB) if is_over else None
     if job is None and _is_unreachable(state):
         return None
     if job is None:
-        return SubmitJob(ingress_job(image), new_id, 0, SPECS_BYTES_MAX)
+        return SubmitJob(ingress_job(image), new_id, 0)
     if job.stopped or not is_unmodified(job):
         return None
     group = job.spec.groups[INGRESS_GROUP]
-    # Compare canonical image names, because earlier releases stored a shorter form.
+    # Compare canonical image names, so that another spelling does not restart the proxies.
     image = group.image if canonical(group.image) == canonical(image) else image
     checks = ingress_job(image).groups[INGRESS_GROUP].checks  # these change in place
     if (image, checks) == (group.image, group.checks):
         return None
     group = msgspec.structs.replace(group, image=image, checks=checks)
     spec = msgspec.structs.replace(job.spec, groups={INGRESS_GROUP: group})
-    return SubmitJob(spec, new_id, job.version, SPECS_BYTES_MAX)
-
-
-def _replacement(job: Job, standard: JobSpec, new_id: JobId) -> SubmitJob | DeleteJob | None:
-    """Return the command that replaces an untrusted proxy job.
-
-    Nodes do not give the sites' private keys to such a job.
-    """
-    if job.spec.type is not JobType.SYSTEM:
-        # delete the job first, because a job's type cannot be changed
-        return DeleteJob(INGRESS_JOB)
-    if job.stopped or job.spec == standard:
-        # If the untrusted job already has the standard spec, a deployer must have pushed its image.
-        # Resubmitting would not help, so an operator must intervene.
-        return None
-    return SubmitJob(standard, new_id, job.version, SPECS_BYTES_MAX)
+    return SubmitJob(spec, new_id, job.version)
 
 
 def is_unmodified(job: Job) -> bool:

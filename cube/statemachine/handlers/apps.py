@@ -22,7 +22,6 @@ from cube.model.cluster import ClusterState
 from cube.model.deployment import DeploymentAction
 from cube.model.images.references import digest_in
 from cube.model.job import JobSpec
-from cube.model.levels import NAMES_LEVEL, PIPELINES_LEVEL, level_refusal
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.security.app_names import image_aliases, names_in
 from cube.model.security.apps import (
@@ -374,9 +373,7 @@ def may_name_volume(draft: Draft, job: str, volume: str) -> bool:
     app = owner_of(draft.apps, NameKind.JOB.of(job))
     if owner := owner_of(draft.apps, name):
         return owner == app
-    return draft.level < NAMES_LEVEL or bool(
-        free_names(draft.base, app, [name], job, is_derived=True)
-    )
+    return bool(free_names(draft.base, app, [name], job, is_derived=True))
 
 
 def own_volume(draft: Draft, job: str, volume: str, *, is_assigned: bool) -> None:
@@ -460,8 +457,6 @@ def change(draft: Draft, body: ChangeApp) -> Outcome:
     for name in body.names:
         if error := name_error(name, body.action):
             return Rejected(RejectReason.INVALID, f"{name[:80]!r}: {error}")
-        if split_name(name)[0] is NameKind.PREVIEWS and draft.level < PIPELINES_LEVEL:
-            return Rejected(RejectReason.INVALID, level_refusal(draft.base, PIPELINES_LEVEL))
         owner = owner_of(draft.apps, name)
         if body.action is AppAction.ASSIGN and owner not in ("", body.app):
             return Rejected(
@@ -480,7 +475,7 @@ def change(draft: Draft, body: ChangeApp) -> Outcome:
     names = tuple(sorted(present | given if is_adding else present - given))
     after = _released(before, given) if field == "owned" else before
     after = msgspec.structs.replace(after, **{field: names})
-    if body.action is AppAction.ASSIGN and draft.level >= PIPELINES_LEVEL:
+    if body.action is AppAction.ASSIGN:
         inherited = {*before.inherited, *_inherited(draft.base, given - present)}
         after = msgspec.structs.replace(after, inherited=tuple(sorted(inherited)))
     if after == before:

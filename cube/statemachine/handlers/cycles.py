@@ -61,15 +61,13 @@ def _is_external(spec: JobSpec, dependency: str) -> bool:
 class _Walk:
     """A depth-first search over the dependencies of a job's groups.
 
-    `is_too_long` is set if the search hit its limit. The limit does not apply to commands from
-    older releases (see ClusterState.specs_bytes_max), because replaying their logs must produce the
-    same state as before.
+    `is_too_long` is set if the search hit its limit.
     """
 
     def __init__(self, draft: Draft, spec: JobSpec) -> None:
         self._draft = draft
         self._spec = spec
-        self._remaining = DEPENDENCIES_MAX if draft.specs_bytes_max else None
+        self._remaining = DEPENDENCIES_MAX
         self.is_too_long = False
 
     def find_cycle(self, start: _GroupRef, done: set[_GroupRef]) -> list[_GroupRef]:
@@ -103,7 +101,6 @@ class _Walk:
         for dependency in () if group is None else reversed(group.depends_on):
             other, _, name = dependency.rpartition("/")
             dependencies.append((other or job_name, name))
-        if self._remaining is not None:
-            self._remaining -= len(dependencies)
-            self.is_too_long = self._remaining < 0
+        self._remaining -= len(dependencies)
+        self.is_too_long = self._remaining < 0
         return dependencies

@@ -24,13 +24,10 @@ from cube.model.deployment import (
 )
 from cube.model.ids import JobId
 from cube.model.job import VERSIONS_MAX, JobType
-from cube.model.levels import SINCE
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.statemachine import specs
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import apps, autoscaling, images, network, volumes
-
-_ROLLBACK_LEVEL = SINCE["JobVersion.is_rollback"]
 
 
 def add_version(
@@ -73,7 +70,7 @@ def add_version(
         version=job.version + 1,
         created_at_ms=draft.now_ms,
         stable=False,
-        is_rollback=is_rollback and wanted.stable and draft.level >= _ROLLBACK_LEVEL,
+        is_rollback=is_rollback and wanted.stable,
         looked_up=images.looked_up(draft, pins),
     )
     after = msgspec.structs.replace(job, versions=(*kept, entry), stopped=False)
@@ -89,9 +86,7 @@ def _trim_to_size_limit(
 
     apply() checks afterwards whether that was enough.
     """
-    if not draft.specs_bytes_max:
-        return kept
-    excess_bytes = draft.specs_bytes + specs.size_of(wanted.spec) - draft.specs_bytes_max
+    excess_bytes = draft.specs_bytes + specs.size_of(wanted.spec) - specs.BYTES_MAX
     if excess_bytes <= 0:
         return kept
     excess_bytes += specs.growth(job.versions, kept)

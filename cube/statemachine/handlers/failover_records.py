@@ -17,7 +17,6 @@ from cube.model.storage.operations import (
 from cube.model.storage.standbys import (
     ACKNOWLEDGED_FAILOVERS_MAX,
     FAILOVERS_MAX,
-    UNATTENDED_LEVEL,
     Failover,
 )
 from cube.statemachine.actors import announce
@@ -26,7 +25,7 @@ from cube.statemachine.draft import Draft
 
 def add_failover(draft: Draft, failover: Failover) -> None:
     earlier = list(draft.storage.failovers)
-    if len(earlier) >= FAILOVERS_MAX and draft.level >= UNATTENDED_LEVEL:
+    if len(earlier) >= FAILOVERS_MAX:
         counts = Counter(one.names for one in earlier)
         earlier.remove(max(earlier, key=lambda one: counts[one.names]))
     draft.storage = msgspec.structs.replace(draft.storage, failovers=(*earlier, failover))
@@ -50,7 +49,7 @@ def acknowledge(draft: Draft, failover: Failover) -> None:
 
 def abandonment(draft: Draft, operation: VolumeOperation, old: VolumeData) -> Abandonment | None:
     """Return a record for the copy that the operation sets aside, if a failover abandons it."""
-    if operation.request.kind is not OperationKind.FAILOVER or draft.level < UNATTENDED_LEVEL:
+    if operation.request.kind is not OperationKind.FAILOVER:
         return None
     failover = draft.storage.failovers[-1]
     if failover.is_lossless or old.lost:
@@ -69,7 +68,7 @@ def set_abandoned(draft: Draft, copy: SetAsideCopy, abandoned: Abandonment | Non
 def follow_series(draft: Draft, before: VolumeData) -> None:
     """Let a volume keep its failovers and abandoned copies when it begins a new series of backups."""
     series = draft.storage.data_of(before.node_id, before.name).series
-    if series == before.series or draft.level < UNATTENDED_LEVEL:
+    if series == before.series:
         return
     volume = before.name, before.series
     copies = tuple(

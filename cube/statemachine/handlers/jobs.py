@@ -34,7 +34,6 @@ from cube.statemachine.handlers.volumes import follow_spec, mark_external, retir
 
 def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
     """Create or update the job with the given spec, and start the job if it was stopped."""
-    draft.specs_bytes_max = body.specs_bytes_max or draft.specs_bytes_max
     job = draft.job_named(body.spec.name)
     refusal = _version_refusal(body.spec.name, job, body.expected_version)
     if refusal is not None:
@@ -109,12 +108,7 @@ def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
             f"remove the job first: cube rm {job.name}",
         )
     return _new_version(
-        draft,
-        job,
-        wanted,
-        "submitted",
-        may_restore_groups=body.may_restore_groups,
-        new_major=body.new_major,
+        draft, job, wanted, "submitted", may_restore_groups=True, new_major=body.new_major
     )
 
 
@@ -228,12 +222,7 @@ def restart(draft: Draft, body: c.RestartJob) -> Outcome:
     if body.group:
         return _restart_group(draft, job, body.group)
     newest = job.versions[-1]
-    if body.asks_anew:
-        pins = images.pins_for_restart(draft, newest)
-    # Resolve the tags that have no digest yet, because the image may have been pushed in the
-    # meantime.
-    else:
-        pins = images.pins(draft, newest.spec, newest, newest.digests)
+    pins = images.pins_for_restart(draft, newest)
     generation = max(entry.generation for entry in job.versions) + 1
     wanted = msgspec.structs.replace(images.with_pins(newest, pins), generation=generation)
     return _new_version(draft, job, wanted, "restarted")

@@ -11,30 +11,21 @@ from cube.model import commands as c
 from cube.model.ids import NodeId
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.security.join_tokens import (
-    JOIN_LIFETIME_MS,
     JOIN_TOKENS_MAX,
     JOIN_USES_MAX,
-    PERMANENT,
     Enrolled,
     JoinTokenRecord,
     join_token_id,
 )
-from cube.model.security.trust import DESCRIPTION_CHARS_MAX, HASH_BYTES, SEALED_BYTES_MAX
+from cube.model.security.trust import DESCRIPTION_CHARS_MAX, HASH_BYTES
 from cube.statemachine.actors import change_trust
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers.trust import LIFETIME_MS_MAX
 
-_NO_PERMANENT = {"join_token_hash": b"", "join_token_sealed": b""}
 
-
-def change(
-    draft: Draft,
-    body: c.RotateJoinToken | c.CreateJoinToken | c.UseJoinToken | c.RemoveJoinToken,
-) -> Outcome:
+def change(draft: Draft, body: c.CreateJoinToken | c.UseJoinToken | c.RemoveJoinToken) -> Outcome:
     """Dispatch a join token command to its handler."""
     match body:
-        case c.RotateJoinToken():
-            return rotate(draft, body)
         case c.CreateJoinToken():
             return create(draft, body)
         case c.UseJoinToken():
@@ -55,7 +46,7 @@ def create(draft: Draft, body: c.CreateJoinToken) -> Outcome:
             f"the cluster has reached the limit of {JOIN_TOKENS_MAX} join tokens",
         )
     id_ = join_token_id(body.hash)
-    if any(token.id == id_ for token in draft.trust.all_join_tokens()):
+    if any(token.id == id_ for token in draft.trust.join_tokens):
         return Rejected(RejectReason.REFUSED, f"join token {id_} already exists")
     token = JoinTokenRecord(
         hash=body.hash,
@@ -66,8 +57,7 @@ def create(draft: Draft, body: c.CreateJoinToken) -> Outcome:
         description=body.description,
     )
     kind = "join_token_rotated" if body.ends_others else "join_token_created"
-    ended = _NO_PERMANENT if body.ends_others else {}
-    change_trust(draft, kind, id_, join_tokens=(*others, token), **ended)
+    change_trust(draft, kind, id_, join_tokens=(*others, token))
     return Done()
 
 
@@ -75,7 +65,7 @@ def use(draft: Draft, body: c.UseJoinToken) -> Outcome:
     """Record that a node used the join token and is therefore entitled to a certificate."""
     trust = draft.trust
     token = next(
-        (candidate for candidate in trust.all_join_tokens() if candidate.hash == body.hash), None
+        (candidate for candidate in trust.join_tokens if candidate.hash == body.hash), None
     )
     if token is None:
         return Rejected(RejectReason.NOT_FOUND, "this join token was removed")
@@ -87,7 +77,6 @@ def use(draft: Draft, body: c.UseJoinToken) -> Outcome:
     used_by = (*token.used_by, body.node_id)[-JOIN_USES_MAX:]
     awaited = (*token.awaited, Enrolled(body.node_id, draft.now_ms))[:JOIN_USES_MAX]
     used = msgspec.structs.replace(token, used_by=used_by, awaited=awaited)
-    # The permanent token is not in this list, so its uses are not counted.
     tokens = tuple(
         used if candidate.hash == body.hash else candidate for candidate in trust.join_tokens
     )
@@ -108,49 +97,13 @@ def note_arrival(draft: Draft, node_id: NodeId) -> None:
         draft.trust = msgspec.structs.replace(draft.trust, join_tokens=tokens)
 
 
-def limit_permanent_token(draft: Draft) -> None:
-    """Give the permanent token of a cluster that an older release created one more hour."""
-    trust = draft.trust
-    if trust.join_token_hash:
-        limited = JoinTokenRecord(
-            hash=trust.join_token_hash,
-            created_at_ms=draft.now_ms,
-            expires_at_ms=draft.now_ms + JOIN_LIFETIME_MS,
-            description=PERMANENT,
-        )
-        tokens = (limited, *trust.join_tokens)[-JOIN_TOKENS_MAX:]
-        draft.trust = msgspec.structs.replace(
-            trust, join_tokens=tokens, join_token_hash=b"", join_token_sealed=b""
-        )
-
-
 def remove(draft: Draft, body: c.RemoveJoinToken) -> Outcome:
     """Remove a join token. Nodes that already joined with it stay in the cluster."""
     trust = draft.trust
-    if all(token.id != body.id for token in trust.all_join_tokens()):
+    if all(token.id != body.id for token in trust.join_tokens):
         return Rejected(RejectReason.NOT_FOUND, "there is no such join token")
     remaining = tuple(token for token in trust.join_tokens if token.id != body.id)
-    ended = _NO_PERMANENT if len(remaining) == len(trust.join_tokens) else {}
-    change_trust(draft, "join_token_removed", body.id, join_tokens=remaining, **ended)
-    return Done()
-
-
-def rotate(draft: Draft, body: c.RotateJoinToken) -> Outcome:
-    """Replace the permanent join token. This command comes from older Cube releases."""
-    trust = draft.trust
-    if body.hash and len(body.hash) != HASH_BYTES:
-        return Rejected(RejectReason.INVALID, f"a hash must have {HASH_BYTES} bytes")
-    if len(body.sealed) > SEALED_BYTES_MAX:
-        return Rejected(RejectReason.INVALID, "missing or invalid sealed join token")
-    if body.hash == trust.join_token_hash and not trust.join_tokens:
-        return Done(changed=False)
-    change_trust(
-        draft,
-        "join_token_rotated",
-        join_token_hash=body.hash,
-        join_token_sealed=body.sealed,
-        join_tokens=(),
-    )
+    change_trust(draft, "join_token_removed", body.id, join_tokens=remaining)
     return Done()
 
 

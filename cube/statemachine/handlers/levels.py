@@ -9,7 +9,6 @@ from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.units import listed
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
-from cube.statemachine.handlers.join_tokens import limit_permanent_token
 
 
 def raise_level(draft: Draft, body: c.RaiseLevel) -> Outcome:
@@ -29,7 +28,6 @@ def raise_level(draft: Draft, body: c.RaiseLevel) -> Outcome:
             f"level {body.level} is not supported by {listed(sorted(older), NAMES_SHOWN_MAX)}",
         )
     draft.level = body.level
-    limit_permanent_token(draft)
     announce(draft, "level", what=f"feature level {body.level}")
     return Done()
 

@@ -9,7 +9,6 @@ from cube.model.cluster import Job, JobVersion
 from cube.model.ids import JobId, TaskId
 from cube.model.lifecycle import NodeStatus
 from cube.model.major_upgrades import (
-    UPGRADE_LEVEL,
     database_volumes,
     image_changes,
     mounted_at,
@@ -70,7 +69,7 @@ def supersede(draft: Draft, job: Job) -> Rejected | None:
 
 def begin(draft: Draft, job: Job, wanted: JobVersion, *, may_upgrade: bool) -> Outcome | None:
     """Make the version wait for a check of its database. Return None if it need not wait."""
-    changes = image_changes(draft.base, job, wanted) if draft.level >= UPGRADE_LEVEL else []
+    changes = image_changes(draft.base, job, wanted)
     if not changes:
         return None
     record = changes[0].volume

@@ -9,7 +9,6 @@ from cube.model.cluster import Job, Node, in_mesh, port_key
 from cube.model.exposure import loopback_ports, newest_group
 from cube.model.ids import NodeId, TaskId, TaskIds
 from cube.model.job import GroupSpec
-from cube.model.levels import SINCE
 from cube.model.lifecycle import PARTITIONED, Desired, Health, TaskState
 from cube.model.outcome import (
     REFUSED_MAX,
@@ -142,8 +141,7 @@ def _update(draft: Draft, id_: TaskId, version: int) -> None:
         health = Health.NONE if old_group.checks else health
     elif health is Health.NONE:
         health = Health.UNKNOWN
-    is_rechecked = new_group.changes_checks_of(old_group) and draft.level >= SINCE["ClosedPort"]
-    if is_rechecked or old_group.checks != new_group.checks:
+    if new_group.changes_checks_of(old_group):
         health_at_ms = draft.now_ms
     after = msgspec.structs.replace(task, version=version, health=health, health_at_ms=health_at_ms)
     if old_group.resources != new_group.resources and not task.released:
@@ -287,7 +285,7 @@ class _GroupPlacer:
             address=node.facts.advertise,
             ports=ports,
             number=number,
-            reschedules=_reschedules(before, placement.counts_on) if before else 0,
+            reschedules=_reschedules(before) if before else 0,
             replaces=TaskId(replaced),
         )
         draft.hold(task, reserved)
@@ -304,10 +302,10 @@ class _GroupPlacer:
         return None
 
 
-def _reschedules(before: list[Task], counts_on: bool) -> int:
+def _reschedules(before: list[Task]) -> int:
     """Return the number of consecutive failures among the slot's most recent tasks.
 
-    If `counts_on` is True, a rejected task neither counts as a failure nor resets the count.
+    A rejected task neither counts as a failure nor resets the count.
     """
     if not before:
         return 0
@@ -317,7 +315,7 @@ def _reschedules(before: list[Task], counts_on: bool) -> int:
     newest = max(ended, key=lambda task: (task.created_at_ms, task.id))
     if newest.stop_reason in DATA_REPLACED:
         return 0
-    if counts_on and newest.state is TaskState.REJECTED:
+    if newest.state is TaskState.REJECTED:
         return newest.reschedules
     has_failed = newest.state is TaskState.FAILED and newest.reason != PARTITIONED
     return newest.reschedules + 1 if has_failed else 0

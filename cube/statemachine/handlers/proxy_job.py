@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import msgspec
-
 from cube.model import commands as c
 from cube.model.cluster import Job
 from cube.model.images.repository import split_own
 from cube.model.network.certificates import ACCOUNT, ORDER
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.outcome import Rejected, RejectReason
-from cube.model.proxy_trust import RESERVED, is_operator, is_trusted, untrusted_image
+from cube.model.proxy_trust import RESERVED, is_operator, untrusted_image
 from cube.model.storage.stored_values import CERT, StoredRef
 from cube.statemachine.draft import Draft
 
@@ -58,10 +56,10 @@ def _images(draft: Draft, job: Job | None) -> set[str]:
     return used | {draft.settings.ingress.source}
 
 
-def approve(draft: Draft, body: c.Body) -> Rejected | None:
-    """Approve the new version of the proxy job, or reject the version if its image is untrusted.
+def image_refusal(draft: Draft, body: c.Body) -> Rejected | None:
+    """Reject a new version of the proxy job if its image is untrusted.
 
-    The approval keeps the version trusted even if the token that submitted it is later removed.
+    An earlier version's image stays trusted even if the token that pushed it has been removed.
     """
     if not isinstance(body, c.SubmitJob | c.RestartJob | c.RollBackJob):
         return None
@@ -72,9 +70,7 @@ def approve(draft: Draft, body: c.Body) -> Rejected | None:
         return None
     newest = job.versions[-1]
     is_known = before is not None and any(
-        (old.spec, old.digests) == (newest.spec, newest.digests)
-        and is_trusted(draft.base, before, old)
-        for old in before.versions
+        (old.spec, old.digests) == (newest.spec, newest.digests) for old in before.versions
     )
     if not is_known and (image := untrusted_image(draft.base, newest)):
         return Rejected(
@@ -82,7 +78,4 @@ def approve(draft: Draft, body: c.Body) -> Rejected | None:
             f"{INGRESS_JOB} holds the keys of all sites, so its image {image} must come from an "
             "operator; push it under a new name with an operator's token",
         )
-    if not newest.approved:
-        versions = (*job.versions[:-1], msgspec.structs.replace(newest, approved=True))
-        draft.put_job(msgspec.structs.replace(job, versions=versions), "")
     return None

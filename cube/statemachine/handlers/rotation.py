@@ -37,7 +37,6 @@ from cube.statemachine.draft import Draft
 from cube.statemachine.handlers.backup_repository import expose_repository
 
 OLD_SEAL = "the cluster key has just been replaced, so nothing was changed; try again"
-_NO_JOIN_TOKENS = {"join_token_hash": b"", "join_token_sealed": b"", "join_tokens": ()}
 _NEXT_PHASE = {
     RotationPhase.SPREAD: RotationPhase.RESEAL,
     RotationPhase.RESEAL: RotationPhase.CERTIFY,
@@ -207,7 +206,7 @@ def _start(draft: Draft, body: c.BeginCaRotation) -> Outcome:
         "ca_rotation_begun",
         rotation=rotation,
         is_rotation_due=False,
-        **_NO_JOIN_TOKENS,
+        join_tokens=(),
     )
     return Done()
 
@@ -219,7 +218,7 @@ def record_theft(draft: Draft) -> None:
     """
     expose_repository(draft)
     if draft.trust.rotation is not None:
-        change_trust(draft, "ca_rotation_due", is_rotation_due=True, **_NO_JOIN_TOKENS)
+        change_trust(draft, "ca_rotation_due", is_rotation_due=True, join_tokens=())
 
 
 def _validation_error(trust: TrustState, body: c.BeginCaRotation) -> str:

@@ -11,7 +11,6 @@ from cube.model.storage.operations import (
     StartVolumeOperation,
     VolumeOperation,
 )
-from cube.model.storage.streams import FAULTS_LEVEL
 from cube.model.volume_sets import VolumeSet, active_backups, owners_of_set
 
 _URGENT = (OperationKind.FAILOVER, OperationKind.UPGRADE, OperationKind.UNDO)
@@ -48,7 +47,7 @@ def backup_limit(state: ClusterState, request: StartVolumeOperation, volume_set:
 
 def displaced_backups(state: ClusterState, request: StartVolumeOperation) -> list[VolumeOperation]:
     """Return the running backups to cancel so that the requested operation can start."""
-    is_urgent = request.for_drain or (request.kind in _URGENT and state.level >= FAULTS_LEVEL)
+    is_urgent = request.for_drain or request.kind in _URGENT
     return [
         other
         for other in state.storage.active()

@@ -138,8 +138,8 @@ def _prune_for_next_run(draft: Draft, job: Job, cron: CronState) -> CronState:
 
 def _size_limit_refusal(draft: Draft, job: Job) -> str:
     """Return why another run would exceed the total spec size limit, or an empty string."""
-    limit = draft.specs_bytes_max
-    if not limit or draft.specs_bytes + specs.size_of(job.spec) <= limit:
+    limit = specs.BYTES_MAX
+    if draft.specs_bytes + specs.size_of(job.spec) <= limit:
         return ""
     return f"the total size of all job specs has reached the limit of {format_size(limit)}"
 

@@ -5,18 +5,15 @@ from __future__ import annotations
 from cube.model.cluster import ClusterState, Job
 from cube.model.job import JobSpec
 from cube.model.lifecycle import NodeStatus
-from cube.model.major_upgrades import UPGRADE_LEVEL
 from cube.model.outcome import Rejected, RejectReason
 from cube.model.spelling import Spelling
 from cube.model.standby_rules import (
     FAILOVER_NODES_MIN,
     groups_needing_lease,
     has_two_hosts,
-    postgres_major,
     standby_sets,
     unmet_max_loss,
 )
-from cube.model.storage.volumes import volumes_of
 from cube.model.units import exact_duration
 from cube.statemachine.draft import Draft
 
@@ -62,35 +59,7 @@ def job_refusal(
         return Rejected(
             RejectReason.REFUSED, f"{spelling.volume(min(added), 'standby')}: {_ONE_HOST}"
         )
-    if job is None or draft.level >= UPGRADE_LEVEL:
-        return None
-    return _upgrade_refusal(draft, job, spec, spelling)
-
-
-def _upgrade_refusal(draft: Draft, job: Job, spec: JobSpec, spelling: Spelling) -> Rejected | None:
-    """Reject an image whose tag names another major version than a protected database has.
-
-    If a tag names none, the update is rolled back once its server has been checked.
-    """
-    for standby in draft.storage.standbys:
-        name = standby.names[0]
-        database = standby.stream and standby.stream.database
-        if not database or standby.copy is None or name not in _databases(spec):
-            continue
-        old, new = (_major_of(one, name) for one in (job.spec_of(database.version), spec))
-        if old and new and old != new:
-            return Rejected(
-                RejectReason.REFUSED,
-                f"{spelling.volume(name, 'standby')}: the database was created by PostgreSQL {old}, and "
-                f"version {new} cannot read its files; Cube can upgrade the database once all "
-                "nodes run this release and new features are enabled",
-            )
     return None
-
-
-def _major_of(spec: JobSpec | None, volume: str) -> str:
-    groups = () if spec is None else spec.groups.values()
-    return next((postgres_major(one.image) for one in groups if volume in volumes_of(one)), "")
 
 
 def setting_refusal(state: ClusterState, standby_ms: int) -> Rejected | None:

@@ -14,7 +14,6 @@ from cube.model.cluster import TIME_OFF_MS
 from cube.model.freeze_budget import after_round, has_budget
 from cube.model.ids import NodeId
 from cube.model.images.references import REFERENCE_CHARS_MAX
-from cube.model.levels import EXTEND_LEVEL, FREEZES_LEVEL
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.standby_tasks import reusable_copies
@@ -90,7 +89,7 @@ def _assign(draft: Draft, body: AssignStandby) -> Outcome:
     volume_set = set_of(draft.base, body.source, body.names[0])
     if volume_set is not None and options_of_set(draft.base, volume_set).is_postgres:
         standby = _streaming(draft, standby, draft.storage.standby_of(body.source, body.names[0]))
-    elif draft.level >= EXTEND_LEVEL:
+    else:
         standby = _extending(draft, standby)
     _store(draft, [*filter(None, others), standby])
     _announce(draft, standby, "assigned", f"on {draft.base.name_of_node(body.target)}")
@@ -309,11 +308,10 @@ def _record(draft: Draft, standby: Standby, body: RecordStandbyRound) -> Outcome
         after = msgspec.structs.replace(
             after, copy=copy, failure=None, failures=0, failed_failovers=0, salvage_id=""
         )
-        if draft.level >= FREEZES_LEVEL:
-            volume_set = set_or_alone(draft.base, standby.source, standby.names[0])
-            is_budgeted = has_budget(draft.base, volume_set)
-            freezes = after_round(standby, copy, body.age_ms, is_budgeted=is_budgeted)
-            after = msgspec.structs.replace(after, freezes=freezes)
+        volume_set = set_or_alone(draft.base, standby.source, standby.names[0])
+        is_budgeted = has_budget(draft.base, volume_set)
+        freezes = after_round(standby, copy, body.age_ms, is_budgeted=is_budgeted)
+        after = msgspec.structs.replace(after, freezes=freezes)
         if standby.failure is not None or not standby.has_own_copy:
             _announce(draft, standby, "ready", f"on {draft.base.name_of_node(standby.target)}")
     standbys = tuple(after if one is standby else one for one in draft.storage.standbys)
@@ -356,8 +354,7 @@ def count_failed_failover(
     draft: Draft, request: StartVolumeOperation, failure: VolumeFailure
 ) -> None:
     """Count a failed attempt to fail over. Some failures rule out further automatic attempts."""
-    names = request.names if draft.level >= EXTEND_LEVEL else request.names[:1]
-    standby = draft.storage.standby_of_any(request.source, names)
+    standby = draft.storage.standby_of_any(request.source, request.names)
     if standby is None:
         return
     count = standby.failed_failovers + request.is_automatic

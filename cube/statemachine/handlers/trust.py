@@ -10,7 +10,7 @@ import msgspec
 from cube.model import commands as c
 from cube.model.ids import NodeId
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
-from cube.model.security.join_tokens import JoinTokenRecord
+from cube.model.security.join_tokens import JOIN_LIFETIME_MS, JoinTokenRecord
 from cube.model.security.trust import (
     BACKDATE_MS,
     DESCRIPTION_CHARS_MAX,
@@ -46,10 +46,6 @@ def init(draft: Draft, body: c.InitTrust) -> Outcome:
         return _invalid("missing or invalid certificate")
     if not 0 < len(body.ca_key_sealed) <= SEALED_BYTES_MAX:
         return _invalid("missing or invalid sealed key")
-    if len(body.join_token_sealed) > SEALED_BYTES_MAX:
-        return _invalid("missing or invalid sealed join token")
-    if not 0 < (body.join_token_lifetime_ms or 1) <= LIFETIME_MS_MAX:
-        return _invalid("a join token's lifetime must be positive and at most ten years")
     error = _hash_error(body.join_token_hash) or _gossip_key_error(body.gossip_key)
     if error:
         return _invalid(error)
@@ -64,15 +60,12 @@ def init(draft: Draft, body: c.InitTrust) -> Outcome:
             return _invalid(error)
         operator = msgspec.structs.replace(body.operator, created_at_ms=draft.now_ms)
         tokens[operator.id] = operator
-    is_permanent = body.join_token_lifetime_ms is None
     change_trust(
         draft,
         "trust_created",
         ca_certificate_pem=body.ca_certificate_pem,
         ca_key_sealed=body.ca_key_sealed,
-        join_token_hash=body.join_token_hash if is_permanent else b"",
-        join_token_sealed=body.join_token_sealed,
-        join_tokens=() if is_permanent else (_first_join_token(body, draft.now_ms),),
+        join_tokens=(_first_join_token(body, draft.now_ms),),
         gossip_keys=draft.trust.gossip_keys or (body.gossip_key,),
         gossip_in_use=draft.trust.gossip_in_use or body.gossip_key.id,
         gossip_changed_index=draft.trust.gossip_changed_index or draft.index,
@@ -83,11 +76,10 @@ def init(draft: Draft, body: c.InitTrust) -> Outcome:
 
 def _first_join_token(body: c.InitTrust, now_ms: int) -> JoinTokenRecord:
     """Return the cluster's first join token, which any number of nodes may use."""
-    assert body.join_token_lifetime_ms is not None, "else it is the permanent one"
     return JoinTokenRecord(
         hash=body.join_token_hash,
         created_at_ms=now_ms,
-        expires_at_ms=now_ms + body.join_token_lifetime_ms,
+        expires_at_ms=now_ms + JOIN_LIFETIME_MS,
         description="made with the cluster",
     )
 
@@ -134,10 +126,8 @@ def _pruned(draft: Draft) -> dict[str, TokenRecord]:
     return {id_: token for id_, token in tokens.items() if id_ not in deleted}
 
 
-def update_tokens(draft: Draft, body: c.KeepTokenKey | c.NoteTokenUse) -> Outcome:
-    """Store a token's key, or the time at which tokens were used."""
-    if isinstance(body, c.KeepTokenKey):
-        return _keep_token_key(draft, body)
+def note_token_use(draft: Draft, body: c.NoteTokenUse) -> Outcome:
+    """Store the time at which tokens were used."""
     tokens = draft.trust.tokens
     used = {
         id_: msgspec.structs.replace(tokens[id_], used_at_ms=draft.now_ms)
@@ -146,24 +136,6 @@ def update_tokens(draft: Draft, body: c.KeepTokenKey | c.NoteTokenUse) -> Outcom
     }
     draft.trust = msgspec.structs.replace(draft.trust, tokens=tokens | used)
     return Done(changed=bool(used))
-
-
-def _keep_token_key(draft: Draft, body: c.KeepTokenKey) -> Outcome:
-    token = draft.trust.tokens.get(body.id)
-    if token is None:
-        return Rejected(RejectReason.NOT_FOUND, "there is no such token")
-    if len(body.key) != TOKEN_KEY_BYTES:
-        return _invalid(f"the key of a token must have {TOKEN_KEY_BYTES} bytes")
-    if token.key:
-        same = token.key == body.key
-        return (
-            Done(changed=False)
-            if same
-            else Rejected(RejectReason.REFUSED, "the token already has a different key")
-        )
-    kept = msgspec.structs.replace(token, key=body.key)
-    change_trust(draft, "token_key_kept", body.id, tokens={**draft.trust.tokens, token.id: kept})
-    return Done()
 
 
 def remove_tokens(draft: Draft, body: c.RemoveToken | RevokeTokens) -> Outcome:
@@ -177,13 +149,11 @@ def remove_tokens(draft: Draft, body: c.RemoveToken | RevokeTokens) -> Outcome:
     keep = set(body.keep)
     for id_ in sorted(before.tokens.keys() - keep):
         announce(draft, "token_removed", id_)
-    for join_token in before.all_join_tokens():
+    for join_token in before.join_tokens:
         announce(draft, "join_token_removed", join_token.id)
     draft.trust = msgspec.structs.replace(
         before,
         tokens={id_: token for id_, token in before.tokens.items() if id_ in keep},
-        join_token_hash=b"",
-        join_token_sealed=b"",
         join_tokens=(),
     )
     has_stopped = one_offs.stop_for_tokens(draft, lambda id_: id_ not in keep)

@@ -15,10 +15,9 @@ from cube.model.commands.storage import (
     SeenVolume,
     WrittenVolume,
 )
-from cube.model.dropped_volumes import DROPS_LEVEL, after_mounting
+from cube.model.dropped_volumes import after_mounting
 from cube.model.ids import NodeId
 from cube.model.job import ANONYMOUS_VOLUMES_MAX, GroupSpec
-from cube.model.levels import NAMES_LEVEL
 from cube.model.lifecycle import Desired, TaskState
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.projects import asks_for_stream
@@ -212,7 +211,7 @@ def _keep(draft: Draft, task: Task, written: WrittenVolume) -> None:
     is_known = draft.storage.is_adopted(written.engine_name, task.node_id)
     if is_known or not _is_valid(written) or not keeps_volume_at(group, written.target):
         return
-    if draft.level >= DROPS_LEVEL and is_scratch(group, written.target):
+    if is_scratch(group, written.target):
         return
     records = [one for one in draft.volumes_under(job.id) if one.group == task.group]
     slot = task.slot
@@ -320,8 +319,7 @@ def _put(draft: Draft, record: Volume, engine_name: str) -> None:
     put_data(draft, _adopted(draft, record.node_id, record.name, engine_name))
     # Another node may have an unrecorded volume of this name, which an assignment would open.
     is_new = not owner_of(draft.apps, NameKind.VOLUME.of(record.name))
-    is_claim = is_new and draft.level >= NAMES_LEVEL
-    apps.own_volume(draft, record.job, record.name, is_assigned=not is_claim)
+    apps.own_volume(draft, record.job, record.name, is_assigned=not is_new)
 
 
 def _set_aside(draft: Draft, data: VolumeData) -> None:

@@ -21,7 +21,6 @@ from cube.model.storage.operations import (
     VolumeData,
     data_key,
 )
-from cube.model.storage.standbys import UNATTENDED_LEVEL
 from cube.model.volume_claims import everywhere_claims
 from cube.statemachine.draft import Draft
 
@@ -57,7 +56,7 @@ def set_aside(draft: Draft, copy: SetAsideCopy) -> None:
         others = (one for one in copies if one.replaced_by is not OperationKind.FAILOVER)
         if oldest := next(others, None):
             copies.remove(oldest)
-        elif draft.level >= UNATTENDED_LEVEL:
+        else:
             # The record of an original keeps tasks from mounting it under its plain name.
             counts = Counter(one.name for one in copies)
             copies.remove(max(copies, key=lambda one: (bool(one.copy_id), counts[one.name])))

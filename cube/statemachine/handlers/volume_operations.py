@@ -45,7 +45,6 @@ from cube.model.storage.operations import (
     written_names,
 )
 from cube.model.storage.standbys import Failover
-from cube.model.storage.streams import FAULTS_LEVEL
 from cube.model.storage.volumes import volumes_of
 from cube.model.volume_claims import node_name, records_named, unassigned_copies
 from cube.model.volume_sets import (
@@ -504,7 +503,7 @@ def _has_stopped_badly(state: ClusterState, volume_set: VolumeSet) -> bool:
     """Return True if a swap's database has failed or does not stop, before any fault is recorded."""
     task = newest_task(state, volume_set)
     has_failed = task is not None and task.state is TaskState.FAILED and task.desired is Desired.RUN
-    return state.level >= FAULTS_LEVEL and (has_failed or not have_stopped(state, volume_set))
+    return has_failed or not have_stopped(state, volume_set)
 
 
 def _abandon_tasks(draft: Draft, volume_set: VolumeSet) -> None:
@@ -645,7 +644,7 @@ def fail_operations_of(draft: Draft, node: Node) -> None:
 
 def fail_failovers_from(draft: Draft, node: Node) -> None:
     """Abandon the failovers away from a node that has returned, so that no writes are lost."""
-    if node.status is NodeStatus.READY and draft.level >= FAULTS_LEVEL:
+    if node.status is NodeStatus.READY:
         return  # it was not away, and is only now falling silent
     for operation in draft.storage.active():
         if (operation.request.kind, operation.request.source) == (OperationKind.FAILOVER, node.id):

@@ -13,15 +13,14 @@ import msgspec
 
 from cube.model.belongings import external_volumes
 from cube.model.cluster import Job, Node
-from cube.model.dropped_volumes import DROPS_LEVEL, is_due_back, is_due_to_drop, replaced_volumes
+from cube.model.dropped_volumes import is_due_back, is_due_to_drop, replaced_volumes
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, JobSpec
-from cube.model.levels import NAMES_LEVEL
 from cube.model.lifecycle import Desired, TaskState
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.reasons import StopReason
-from cube.model.security.apps import App, NameKind, owner_of
-from cube.model.storage.anonymous import anonymous_target, is_scratch, keeps_volume_at
+from cube.model.security.apps import App, NameKind
+from cube.model.storage.anonymous import is_scratch, keeps_volume_at
 from cube.model.storage.operations import OperationKind, SetAsideCopy, data_key
 from cube.model.storage.state import NO_STORAGE
 from cube.model.storage.volumes import (
@@ -159,8 +158,7 @@ def _inherit(draft: Draft, job: Job) -> None:
     }
     if not mounted:
         return
-    if draft.level >= DROPS_LEVEL:
-        _leave_stranded_files(draft, job, mounted)
+    _leave_stranded_files(draft, job, mounted)
     own, retired = draft.volumes_under(job.id), draft.volumes_under(retired_id(job.name))
     # The records of a group that was renamed, or that handed its volume to another group.
     orphans = [record for record in own if (record.group, record.name) not in mounted]
@@ -211,28 +209,18 @@ def _inherit_anonymous(draft: Draft, job: Job) -> None:
     taken = {(record.group, record.slot, record.target) for record in own}
     # If two volumes claim one place, the newer one was taken over from Docker Compose on request.
     for record in (*own, *sorted(retired, key=lambda one: -one.created_at_ms)):
-        target = record.target or anonymous_target(job.spec, record.group, record.name)
-        place = record.group, record.slot, target
-        inherited = msgspec.structs.replace(
-            record, job_id=job.id, target=target, unmounted_in=0, is_dropped=False
-        )
-        if place in taken or not _mounts_anonymous(job.spec, inherited):
+        place = record.group, record.slot, record.target
+        if place in taken or not _mounts_anonymous(job.spec, record):
             continue
-        if draft.level >= DROPS_LEVEL and is_scratch(job.spec.groups[record.group], target):
-            continue
-        if not record.target and not _may_become_anonymous(draft, job, record):
+        if is_scratch(job.spec.groups[record.group], record.target):
             continue
         if not record.is_dropped or is_due_back(draft.base, job, record):
+            inherited = msgspec.structs.replace(
+                record, job_id=job.id, unmounted_in=0, is_dropped=False
+            )
             taken.add(place)
             draft.drop_volume(record)
             draft.put_volume(inherited)
-
-
-def _may_become_anonymous(draft: Draft, job: Job, record: Volume) -> bool:
-    """Return False if the job has only borrowed the volume, because a grant can be revoked."""
-    app = owner_of(draft.apps, NameKind.JOB.of(job.name))
-    owner = owner_of(draft.apps, NameKind.VOLUME.of(record.name))
-    return draft.level < NAMES_LEVEL or app in ("", owner)
 
 
 def drop_unmounted(draft: Draft, job: Job) -> None:
@@ -246,8 +234,6 @@ def drop_unmounted(draft: Draft, job: Job) -> None:
 
 def retire_replaced(draft: Draft, job: Job) -> None:
     """Retire the named volumes that the job's newest version, now stable, has replaced."""
-    if draft.level < DROPS_LEVEL:
-        return
     replaced = replaced_volumes(job, draft.volumes_under(job.id))
     retire(draft, replaced)
     for record in replaced:

@@ -14,10 +14,6 @@ from cube.model.errors import BadPacket
 from cube.model.security.rotation import ENVELOPE_VERSION, KEY_ID_BYTES
 from cube.model.security.trust import key_id
 
-_KNOWN_VERSIONS = (
-    b"\x01",
-    bytes((ENVELOPE_VERSION,)),
-)  # Version 1 predates key rotation and has no key id.
 NONCE_BYTES = 12
 TAG_BYTES = 16
 
@@ -34,8 +30,8 @@ def seal_envelope(cluster_key: bytes, purpose: str, secret: bytes) -> bytes:
 
 def open_envelope(cluster_key: bytes, purpose: str, envelope: bytes) -> bytes:
     """Decrypt a secret. Raise BadPacket unless it was sealed with this key for this purpose."""
-    head_bytes = 1 + KEY_ID_BYTES if envelope[:1] == bytes((ENVELOPE_VERSION,)) else 1
-    if envelope[:1] not in _KNOWN_VERSIONS or len(envelope) < head_bytes + NONCE_BYTES + TAG_BYTES:
+    head_bytes = 1 + KEY_ID_BYTES
+    if len(envelope) < head_bytes + NONCE_BYTES + TAG_BYTES or envelope[0] != ENVELOPE_VERSION:
         raise BadPacket("invalid encrypted envelope")
     head = envelope[:head_bytes]
     nonce_end = head_bytes + NONCE_BYTES

@@ -28,7 +28,7 @@ from cube.model.ids import ClusterId, NodeId
 from cube.model.security.trust import KEY_BYTES, key_id
 from cube.ports.disk import Disk
 
-SEALED_VERSION = 2  # packet format version; version 1 did not use keys
+SEALED_VERSION = 2  # packet format version
 # name of the file in the data directory that holds the replay protection state
 REPLAY_STATE_FILE = "gossip-heard"
 NONCE_BYTES = 12

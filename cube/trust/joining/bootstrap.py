@@ -14,7 +14,6 @@ from cube.model.commands import InitTrust
 from cube.model.errors import BadPacket
 from cube.model.ids import ClusterId, NodeId
 from cube.model.paths import OPERATOR_TOKEN_FILE
-from cube.model.security.join_tokens import JOIN_LIFETIME_MS
 from cube.model.security.trust import (
     JOIN_SECRET_BYTES,
     KEY_BYTES,
@@ -169,7 +168,6 @@ def make_trust(
         ca_certificate_pem=ca_pem,
         ca_key_sealed=seal_envelope(keys.cluster_key, CA_KEY_PURPOSE, ca_key.encode()),
         join_token_hash=secret_hash(join_token.secret),
-        join_token_lifetime_ms=JOIN_LIFETIME_MS,
         gossip_key=first_gossip_key(keys, seal_envelope),
         operator=None
         if operator is None

@@ -6,7 +6,6 @@ from collections.abc import Sequence
 
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
-from cube.model.levels import PROJECT_BACKUPS_LEVEL
 from cube.model.lifecycle import NodeStatus
 from cube.model.project_backups import backups_of, scheduled_with
 from cube.model.storage.operations import StartProjectOperation, StartVolumeOperation, id_from_seed
@@ -82,7 +81,7 @@ def command_for(
     )
     if sets and failures < PROJECT_ATTEMPTS_MAX and refusal(state, whole) is None:
         return whole
-    return backups_of([due], id_, is_scheduled=state.level >= PROJECT_BACKUPS_LEVEL)[0]
+    return backups_of([due], id_, is_scheduled=True)[0]
 
 
 def is_check_due(state: ClusterState, node_id: NodeId, now_ms: int) -> bool:

@@ -117,7 +117,6 @@ def adopt(
     if is_over or local.end is not None:
         _adopt_ended(local, task, found)
         return
-    local.is_deaf = task.state is TaskState.RUNNING and task.health is Health.NONE
     runs = [observation for observation in found if observation.state is RunState.RUNNING]
     subject = max(runs or found, key=lambda observation: observation.attempt, default=None)
     local.leftovers = [observation.attempt for observation in runs if observation is not subject]
@@ -227,7 +226,7 @@ def compare(local: LocalTask, found: Sequence[Observation]) -> None:
     if local.phase is Phase.RUNNING:
         local.is_hinted |= not any(observation.state is RunState.RUNNING for observation in current)
         local.is_hinted |= any(observation.oom_kills > local.kills.seen for observation in current)
-        if uses_image_check(local.group, local.job_type) and not local.is_deaf:
+        if uses_image_check(local.group, local.job_type):
             known_health = (Health.UNKNOWN, local.view.health)
             local.is_hinted |= any(
                 observation.health not in known_health for observation in current

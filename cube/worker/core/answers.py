@@ -67,7 +67,6 @@ def on_done(
             on_prepared(local)
         case Phase.STARTING:
             assert observation is not None
-            local.is_deaf = False
             local.started_ms = step.now_ms
             local.view = msgspec.structs.replace(local.view, listening=())
             on_running(local, observation, fresh_checks(local.group, step.now_ms))
@@ -146,7 +145,7 @@ def apply_observation(local: LocalTask, observation: Observation, step: StepCont
         local.kills.record(observation.oom_kills, step.now_ms)
         if observation.handle != local.view.handle:
             local.amend_status(handle=observation.handle)
-        if uses_image_check(local.group, local.job_type) and not local.is_deaf:
+        if uses_image_check(local.group, local.job_type):
             _apply_image_health(local, observation, step.now_ms)
         return
     local.may_run = False

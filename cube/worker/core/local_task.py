@@ -127,9 +127,6 @@ class LocalTask:
     quick_restarts: int = 0  # restarts since the last good run; they determine the next delay
     started_ms: int | None = None  # when the attempt started; None if it has not
     checks: dict[str, CheckState] = field(default_factory=dict)
-    # Whether to ignore the image's built-in health check. This is set for attempts started by an
-    # older release, which kept tasks in service regardless of that check's result.
-    is_deaf: bool = False
     kills: OomKills = field(default_factory=OomKills)  # OOM kills in the running attempt
     armed_ms: int | None = None  # due time of the task's earliest timer
     # times of the reports sent in the last minute

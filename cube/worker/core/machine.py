@@ -332,7 +332,6 @@ class Worker:
                 # Inspect the task, because the image's built-in health check applies if the task no
                 # longer has any checks of its own.
                 local.is_hinted = True
-                local.is_deaf = False
                 report_health(local)
         self._touch(local.id)
 

@@ -8,7 +8,6 @@ from cube.model.closed_ports import ClosedPort
 from cube.model.cluster import ClusterState, in_mesh
 from cube.model.diagnostics.checks import target_of
 from cube.model.job import GroupSpec, JobType
-from cube.model.levels import SINCE
 from cube.model.network.addressing import task_address
 from cube.model.network.ingress import site_port, uses_image_port
 from cube.model.parsing.addresses import is_loopback
@@ -20,7 +19,7 @@ from cube.worker.core.local_task import LocalTask
 def site_address(state: ClusterState, task: Task, group: GroupSpec, job_type: JobType) -> str:
     """Return the address at which the proxy reaches the task, or "" if it serves no site."""
     is_service = job_type in (JobType.SERVICE, JobType.SYSTEM) and not group.one_shot
-    if not (group.ingress and is_service) or task.one_off or state.level < SINCE["ClosedPort"]:
+    if not (group.ingress and is_service) or task.one_off:
         return ""
     node = state.nodes.get(task.node_id)
     if node is None:

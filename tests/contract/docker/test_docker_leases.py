@@ -181,7 +181,7 @@ async def test_unprivileged_guard_kills_container_when_the_engine_is_back(
     await wait(rig, lambda: is_dead(pid))
 
 
-async def test_container_of_an_earlier_release_gets_a_guard(rig: DockerRig) -> None:
+async def test_container_started_without_a_lease_gets_a_guard(rig: DockerRig) -> None:
     launch = msgspec.structs.replace(leased(rig, OBEYS, 0), lease=None)
     await expiring(rig, launch, lambda _: guards_of(launch.task_id) and pytest.fail("a guard"))
     await assert_lease_stop(rig, launch, 7)

@@ -74,21 +74,6 @@ async def test_dns_name_of_task_group_resolves_to_addresses_of_all_its_tasks(
         assert joined["IPAddress"] in found.output.decode()
 
 
-async def test_container_from_older_release_joins_job_network_only_when_task_restarts(
-    rig: DockerRig,
-) -> None:
-    named = serving(rig, "x", "x")
-    older = msgspec.structs.replace(named, network=None)
-    await run(rig, older)
-    driver = await rig.restart()
-    assert [entry.state for entry in await driver.recover()] == [RunState.RUNNING]
-    assert list(rig.inspected(older.task_id)["NetworkSettings"]["Networks"]) == ["bridge"]
-    await driver.stop(older.task_id, 1, "SIGKILL", 0)
-    await run(rig, msgspec.structs.replace(named, attempt=2))
-    joined = rig.inspected(older.task_id, 2)["NetworkSettings"]["Networks"]
-    assert tuple(joined) == network_names(named)
-
-
 async def test_task_names_resolve_only_for_tasks_on_a_shared_network(rig: DockerRig) -> None:
     ours, theirs = serving(rig, "ours", "db"), serving(rig, "theirs", "db", on=("blog",))
     client, both = serving(rig, "", "web"), serving(rig, "", "proxy", on=("blog", "front"))

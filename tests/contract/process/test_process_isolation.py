@@ -104,13 +104,10 @@ async def test_task_keeps_uid_and_files_across_attempts_and_agent_restarts(rig: 
     assert again == [*first, first[0], "2"]
 
 
-async def test_files_of_task_created_by_older_agent_get_new_owner_on_next_attempt(
+async def test_files_of_another_account_get_new_owner_on_next_attempt(
     rig: ProcessRig, public_dir: Path
 ) -> None:
-    """Older releases ran tasks under the agent's own user.
-
-    Files that are also linked from outside the task's directory must keep their owner.
-    """
+    """Files that are also linked from outside the task's directory must keep their owner."""
     elsewhere = public_dir / "elsewhere"
     elsewhere.write_text("root's")
     elsewhere.chmod(0o600)

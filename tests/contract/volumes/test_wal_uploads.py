@@ -84,7 +84,7 @@ async def test_upload_fails_when_the_server_has_removed_a_file(
         await upload(node, restic, volume, ["00", "01"])
 
 
-async def test_download_keeps_only_the_regular_files_of_an_older_releases_piece(
+async def test_download_keeps_only_the_regular_files_of_a_piece(
     node: BackupRig, restic: Restic
 ) -> None:
     source, target = await node.new_volume(STAGING_PREFIX), await node.new_volume(STAGING_PREFIX)

@@ -42,7 +42,7 @@ def test_process_driver_is_enabled_only_explicitly_or_in_insecure_mode(
 async def test_default_config_keeps_existing_process_tasks_but_rejects_new_process_tasks(
     tmp_path: Path,
 ) -> None:
-    """Earlier releases enabled the process driver by default, so process tasks may still exist."""
+    """An earlier configuration may have enabled the process driver."""
     (tmp_path / "tasks/t/attempts/1").mkdir(parents=True)
     for enabled, is_healthy in (("auto", False), ("on", True)):
         agent_config = config(tmp_path, enabled, insecure=False)

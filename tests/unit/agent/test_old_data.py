@@ -34,7 +34,7 @@ def test_old_log_or_snapshot_is_refused_and_left_unchanged(
     before = files_in(directory)
     with pytest.raises(Ended) as refusal:
         refuse_old_data(directory)
-    assert "run Cube 0.4.0" in refusal.value.hint
+    assert "run Cube 0.6.0" in refusal.value.hint
     assert files_in(directory) == before
     with pytest.raises(DataTooOld):
         Recovery(directory)

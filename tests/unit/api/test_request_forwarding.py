@@ -23,12 +23,11 @@ from cube.api.security.tickets import (
     write_ticket,
 )
 from cube.model import commands as c
-from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
 from cube.model.security.trust import TokenRole, secret_hash
 from cube.model.sessions import ExecCaller
-from cube.trust.adapters.tickets import Ed25519Tickets, token_key
+from cube.trust.adapters.tickets import Ed25519Tickets
 from tests.fakes.served import Served, served
 from tests.support.builders import TERM, World, job_spec
 from tests.support.waiting import until
@@ -162,26 +161,6 @@ async def test_forwarded_request_is_rejected_without_a_valid_node_certificate() 
         first.world.do(c.SetNodeStatus(TERM, first.cluster.id, NodeStatus.DOWN))
         first.world.do(c.RemoveNode(first.cluster.id))
         await second.problem("POST", path, 403, data=b'{"signal":"HUP"}', headers=headers)
-
-
-async def test_forwarding_a_request_stores_the_missing_signing_key_of_an_older_api_token() -> None:
-    async with two_guarded() as (first, second, _):
-        [task] = first.world.running(job_spec(), "n2")
-        old = c.CreateToken("0000000f", secret_hash(SECRET), TokenRole.OPERATOR)
-        first.world.do(old)
-        path, body = f"/v1/tasks/{task.id}/signal", {"signal": "HUP"}
-        for _ in range(2):
-            async with first.client.post(path, json=body, headers=bearer("0000000f")) as response:
-                assert response.status == 200, await response.text()
-        key_commands = [body for body in first.cluster.proposed if isinstance(body, c.KeepTokenKey)]
-        assert key_commands == [c.KeepTokenKey("0000000f", token_key(SECRET))]
-        assert first.world.state.trust.tokens["0000000f"].key == token_key(SECRET)
-        assert len(second.local_tasks.signals) == 2
-        first.world.do(c.CreateToken("0000001f", secret_hash(SECRET), TokenRole.OPERATOR))
-        first.cluster.injected_error = Unavailable("no leader")
-        sent = {"json": body, "headers": bearer("0000001f")}
-        found = await first.problem("POST", path, 503, **sent)
-        assert found["code"] == "unavailable"
 
 
 async def test_node_that_lacks_the_key_to_verify_a_forwarded_request_returns_retryable_503() -> (

@@ -20,7 +20,6 @@ from tests.fakes.served import served
 from tests.support.builders import Machine, World, node_facts
 from tests.support.command_line import cube
 from tests.support.compose_cluster import FILES, LINE, service
-from tests.support.failovers import StandbyCluster
 from tests.support.volume_operations import (
     assign_standby,
     finish_failover,
@@ -78,14 +77,6 @@ def test_emptied_volume_keeps_its_abandoned_files(is_left_by_task: bool) -> None
     assert finding(world, FindingCode.FILES_ABANDONED)
     world.do(AcknowledgeFailover("first1"))
     assert finding(world, FindingCode.FILES_ABANDONED) is None
-
-
-def test_failover_at_level_5_records_nothing_new() -> None:
-    cluster = StandbyCluster()
-    cluster.state = replace(cluster.state, level=5)
-    cluster.down("a")
-    cluster.fail_over()
-    assert [copy.abandoned for copy in cluster.state.storage.set_aside] == [None]
 
 
 def failed_over_through(*homes: str) -> World:

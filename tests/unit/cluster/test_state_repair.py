@@ -102,7 +102,7 @@ class World:
     The `voters` argument says how many of the nodes, starting from n1, are voters.
     """
 
-    def __init__(self, nodes: int, voters: int, level: int = LEVEL) -> None:
+    def __init__(self, nodes: int, voters: int) -> None:
         names = [f"n{number}" for number in range(1, nodes + 1)]
         self.voters = names[:voters]
         self.clock = FakeClock()
@@ -111,7 +111,7 @@ class World:
         self.leader = self.nodes[0]
         for node in self.nodes:
             self.remote.states[node.address] = lambda node=node: saved(node.feed.state)  # type: ignore[misc]
-        self.write(c.InitCluster(ClusterId("cluster"), "test", level=level))
+        self.write(c.InitCluster(ClusterId("cluster"), "test", level=LEVEL))
         for name in names:
             self.write(c.RegisterNode(facts(name)))
 
@@ -160,19 +160,6 @@ async def test_node_whose_state_diverged_replaces_it_with_the_state_of_the_leade
     world.clock.advance(REPLACE_INTERVAL_MS)
     await world.tick()
     assert diverged.registered == ["replaced 20", ""]
-
-
-async def test_digests_are_compared_only_once_no_node_can_run_0_4_0() -> None:
-    world = World(3, 3, level=5)
-    world.nodes[2].plant()
-    world.work()
-    await world.tick()
-    assert [node.keeper.digests.own_digest() for node in world.nodes] == [None, None, None]
-    assert world.reported_state == ["", "", ""]
-    world.write(c.RaiseLevel(6))
-    world.work()
-    await world.tick()
-    assert world.reported_state == ["", "", "replaced 20"]
 
 
 async def test_diverged_state_is_replaced_at_most_once_a_day() -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from cube.compose.project import keep_volume_names
 from cube.model.errors import BadConfig
 from cube.model.job import VolumeOptions
 from tests.unit.compose.composing import composed
@@ -25,7 +24,6 @@ def test_options_apply_to_the_volumes_full_name() -> None:
     found = composed(FILE % "{ backup: off, keep: { daily: 3 }, before: [sync] }")
     options = VolumeOptions(backup_ms=0, keep_daily=3, before=("sync",))
     assert found.spec.volumes == {"my_shop_data": options}
-    assert keep_volume_names(found, {"my-shop_data"}).spec.volumes == {"my-shop_data": options}
     assert "no active service mounts the volume" in str(found.notes)
 
 

@@ -230,39 +230,12 @@ def test_unknown_empty_sections_are_accepted_after_a_downgrade() -> None:
     assert build({"later": {}, "node": {"later": {}}, "drivers": {"later": {}}}, {}, {}) == DEFAULT
 
 
-@pytest.mark.parametrize("value", [True, False])
-def test_obsolete_key_in_config_file_is_ignored_and_reported(value: bool) -> None:
-    config = build({"images": {"share": value, "port": 7000}}, {}, {})
-    assert (config.ignored_keys, config.images.port) == (("images.share",), 7000)
-
-
-def test_obsolete_environment_variable_is_ignored_and_reported() -> None:
-    assert build({}, {"CUBE_IMAGES_SHARE": "true"}, {}).ignored_keys == ("CUBE_IMAGES_SHARE",)
-
-
 def test_misspelt_obsolete_key_is_rejected_without_suggesting_the_obsolete_key() -> None:
     with pytest.raises(BadConfig) as raised:
         build({"images": {"shared": True}}, {"CUBE_IMAGES_SHARED": "true"}, {})
     errors = raised.value.errors
     assert {error.path for error in errors} == {"images.shared", "CUBE_IMAGES_SHARED"}
     assert not any("share" in error.hint.lower() for error in errors)
-
-
-@pytest.mark.parametrize(
-    ("tree", "env", "place"),
-    [
-        ({"backup": {"directory": "/b", "keep": 3}}, {}, "backup.directory"),
-        ({}, {"CUBE_BACKUP_DIRECTORY": "/b", "CUBE_BACKUP_KEEP": "3"}, "CUBE_BACKUP_DIRECTORY"),
-    ],
-)
-def test_backup_directory_is_refused_with_its_replacements(
-    tree: object, env: dict[str, str], place: str
-) -> None:
-    with pytest.raises(BadConfig) as raised:
-        build(tree, env, {})
-    [error] = raised.value.errors
-    assert error.path == place
-    assert "volume_repository" in error.hint and "cube raft snapshot save" in error.hint
 
 
 def test_backup_section_copied_from_the_old_example_is_ignored() -> None:

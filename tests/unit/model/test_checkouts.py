@@ -52,7 +52,7 @@ def test_exact_roots_contain_only_the_names_and_widened_roots_lose_none(
         (TRACKED, ALL_TRACKED, True),
         (TRACKED, Checkout(), True),
         (TRACKED, Checkout(kept={"v": ("dir",)}), False),  # after `git rm --cached`
-        ("", ALL_TRACKED, False),  # also what 0.4.0 has copied
+        ("", ALL_TRACKED, False),
         ("", Checkout(), False),
         ("", Checkout(deleted={"v": ("dir",)}), True),
         ("", Checkout(deleted={"other": ("",)}), False),

@@ -20,7 +20,6 @@ from cube.model.network.floating import LeaseAddress
 from cube.model.storage.operations import OperationKind, OperationStep
 from cube.statemachine.apply import apply
 from tests.releases import recording
-from tests.releases.supported import RELEASES
 
 # The functions that emit events: their topic, and the position of the kind among their arguments.
 EMITTERS = {
@@ -82,9 +81,9 @@ def kinds_in_source() -> Iterator[tuple[str, str]]:
 
 
 def recorded_events() -> list[dict[str, Any]]:
-    """Return one event of each kind, obtained by replaying a release's recorded logs."""
+    """Return one event of each kind, obtained by replaying generated logs."""
     found: dict[tuple[str, ...], dict[str, Any]] = {}
-    for history in recording.read(RELEASES[-1].log):
+    for history in recording.sample():
         state = ClusterState()
         for index, term, at_ms, data in history.entries:
             command = codec.decode_command(bytes.fromhex(data))

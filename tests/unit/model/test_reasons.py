@@ -9,7 +9,6 @@ from cube.model.encoding import codec
 from cube.model.ids import CommandId, JobId, NodeId, TaskId
 from cube.model.lifecycle import Desired, TaskState
 from cube.model.reasons import (
-    NodeReason,
     StopReason,
     TaskReason,
     stop_reason_of,
@@ -20,9 +19,9 @@ from cube.statemachine.snapshot import dump, load
 from tests.fakes.scheduler_cluster import Cluster, one
 from tests.support.builders import job
 
-# These are the spellings found in logs and snapshots of earlier releases.
+# These are the spellings found in logs and snapshots.
 STOP_REASONS = (
-    "update", "rollout", "scale_down", "drain", "drain_deadline", "rebalance", "duplicate", "replaced",
+    "update", "scale_down", "drain", "drain_deadline", "rebalance", "duplicate", "replaced",
     "lost", "failed", "rejected", "partner_moved", "not_eligible", "group_removed", "task_stopped",
     "job_stopped", "job_deleted", "run_replaced", "run_over",
 )  # fmt: skip
@@ -91,12 +90,3 @@ def test_stop_reason_in_the_state_is_saved_and_restored_as_a_string() -> None:
     restored = load(saved)
     assert type(restored.tasks[task.id].desired_reason) is str
     assert (restored.tasks[task.id], dump(restored)) == (task, saved)
-
-
-def test_node_reasons_keep_the_spelling_that_earlier_releases_store() -> None:
-    assert {reason.value for reason in NodeReason} >= {
-        "its agent is silent, but its tasks still answer",
-        "it was down, and its tasks run",
-        "left behind when the cluster was recovered",
-        "looks down, and so do too many others at once: its tasks are not replaced",
-    }

@@ -43,7 +43,7 @@ def test_private_port_of_a_container_does_not_keep_its_number_from_being_publish
 
 @pytest.mark.parametrize("state", ["scheduled", "running"])
 @pytest.mark.parametrize("make_group", [group, container])
-def test_port_published_before_level_4_stays_with_the_task_that_had_it(
+def test_port_published_despite_a_conflict_stays_with_the_task_that_had_it(
     make_group: MakeGroup, state: str
 ) -> None:
     cluster = MeshCluster("n1", "n2")

@@ -234,15 +234,11 @@ def test_loopback_port_is_forwarded_only_if_no_other_program_uses_it() -> None:
 
 @pytest.mark.parametrize(
     ("asked", "held"),
-    [("127.0.0.53", "127.0.0.53"), ("::1", "127.0.0.1"), ("127.0.0.1]", "127.0.0.1")],
+    [("127.0.0.53", "127.0.0.53"), ("::1", "127.0.0.1")],
 )
 def test_loopback_port_is_reserved_on_the_address_used_in_its_nft_rule(
     asked: str, held: str
 ) -> None:
-    """Release 0.2.0 accepted a stray bracket in a port's loopback address. Such a bracket makes nft
-    reject every rule.
-    """
-
     async def main() -> None:
         machine = networked("a")
         machine.submit(job("dns", {"dns": container(ports={"p": PortSpec(53, 53, address=asked)})}))

@@ -1,4 +1,4 @@
-"""Tests that findings are stored as release 0.4.0 reads and writes them."""
+"""Tests for the form in which findings are stored."""
 
 from __future__ import annotations
 
@@ -7,10 +7,11 @@ import pytest
 
 from cube.model import findings as f
 from cube.model.finding_records import FindingCode, FindingRecord
+from cube.model.levels import LEVEL, SINCE
 from cube.model.notifications import NO_NOTIFICATIONS, Notifications
 from cube.notify.core.damping import CLEAR_MS_MAX, Damper
 
-# Each finding with the key, name and number that 0.4.0 has for it.
+# Each finding with the key, name and number of its record.
 CASES = [
     (f.NodeDown("n1", "shop"), "node/n1", "shop", 0),
     (f.EngineDown("n1", "shop", detail="why"), "engine_down/n1", "shop", 0),
@@ -55,15 +56,12 @@ def assert_stays_open(record: FindingRecord, finding: f.Finding) -> None:
         assert damper.step(known, [finding], now_ms, now_ms, {}) is None
 
 
-def test_warning_announced_as_one_sentence_is_neither_repeated_nor_resolved() -> None:
-    record = FindingRecord(FindingCode.WARNING, "network", "", 1, "n2 is cut off; open a port")
-    warning = f.ClusterWarning("network", "n2 is cut off", 1, detail="open a port", is_outage=True)
-    assert_stays_open(record, warning)
-
-
-def test_new_code_is_announced_as_a_warning_during_an_upgrade_and_not_again_afterwards() -> None:
+def test_new_code_is_announced_as_a_warning_during_an_upgrade_and_not_again_afterwards(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setitem(SINCE, "FindingCode.ROLLOUT_PAUSED", LEVEL + 1)
     paused = f.RolloutPaused("shop", 3, detail="it is slow")
-    change = Damper().step(NO_NOTIFICATIONS, [paused], 0, 0, {}, level=5)
+    change = Damper().step(NO_NOTIFICATIONS, [paused], 0, 0, {}, level=LEVEL)
     assert change is not None
     [record] = change.opened
     assert record.code is FindingCode.WARNING

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import msgspec
 import pytest
 
 from cube.jobfile.read import parse_toml, parse_tree
@@ -16,7 +15,6 @@ from tests.fakes.scheduler_cluster import Cluster
 from tests.support.failovers import database
 from tests.support.postgres import POSTGRES
 from tests.unit.jobfile.test_standby_options import DATA, HOST_DIRECTORY, LOGS, other, parsed
-from tests.unit.postgres.test_streams import Streaming
 
 OPTION = 'standby = "postgres"'
 
@@ -80,26 +78,3 @@ def test_job_with_the_option_can_be_updated_after_a_node_has_left() -> None:
     assert not isinstance(cluster.submit(database(options=POSTGRES)), Rejected)
     cluster.down("c", NodeStatus.LEFT)
     assert not isinstance(cluster.submit(database(options=POSTGRES, image="db:2")), Rejected)
-
-
-@pytest.mark.parametrize(
-    ("old", "new", "is_refused"),
-    [
-        ("postgres:15", "postgres:17", True),
-        ("postgres:17.2-alpine", "docker.io/library/postgres:16@sha256:" + "0" * 64, True),
-        ("postgis/postgis:16-3.4", "postgis/postgis:17-3.4", True),
-        ("pgvector/pgvector:pg16", "timescale/timescaledb:2.17.0-pg17", True),
-        ("postgres:15.4", "postgres:15.10-bookworm", False),
-        ("postgres:16", "pgvector/pgvector:0.8.0-pg16", False),
-        ("postgres:15", "postgres:latest", False),
-        ("own/postgres:20260101", "own/postgres:21000101", False),
-    ],
-)
-def test_tag_of_another_major_version_is_refused_at_level_5(
-    old: str, new: str, is_refused: bool
-) -> None:
-    cluster = Streaming(image=old)
-    cluster.state = msgspec.structs.replace(cluster.state, level=5)
-    outcome = cluster.submit(database(options=POSTGRES, image=new))
-    assert isinstance(outcome, Rejected) == is_refused
-    assert not isinstance(cluster.submit(database(options=POSTGRES, image=old)), Rejected)

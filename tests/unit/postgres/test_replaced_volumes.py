@@ -67,15 +67,11 @@ def test_renamed_volume_leaves_the_set_and_comes_back_with_a_rollback() -> None:
     assert [one.is_retired for one in cluster.volume_set().records] == [False]
 
 
-@pytest.mark.parametrize(("level", "kept"), [(5, ()), (6, ("logs",))])
-def test_volume_stays_at_an_old_level_or_if_a_rollback_needs_it_beside_another(
-    level: int, kept: tuple[str, ...]
-) -> None:
-    cluster = StandbyCluster(database("data", *kept, options=MANUAL))
-    cluster.state = replace(cluster.state, level=level)
-    begin(cluster, database("new", *kept, options=MANUAL))
+def test_volume_stays_if_a_rollback_needs_it_beside_another() -> None:
+    cluster = StandbyCluster(database("data", "logs", options=MANUAL))
+    begin(cluster, database("new", "logs", options=MANUAL))
     finish(cluster)
-    assert cluster.volume_set().names == ("data", *kept, "new")
+    assert cluster.volume_set().names == ("data", "logs", "new")
 
 
 def test_database_is_protected_again_once_its_image_has_no_anonymous_volume() -> None:

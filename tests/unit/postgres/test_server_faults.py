@@ -8,7 +8,6 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from msgspec.structs import replace
 
 from cube.model import commands as c
 from cube.model.errors import VolumeFailed
@@ -231,11 +230,10 @@ def test_failover_cancels_a_backup_and_outlasts_the_homes_silence() -> None:
     assert [operation.id for operation in cluster.state.storage.active()] == ["first1"]
 
 
-def test_healthy_database_fails_over_only_on_request_and_in_sync_and_at_level_6() -> None:
+def test_healthy_database_fails_over_only_on_request_and_in_sync() -> None:
     cluster = Streaming()
     volume = cluster.node("a"), ["data"]
     assert may_fail_over(cluster.state, *volume, is_automatic=False)
     assert not may_fail_over(cluster.state, *volume, is_automatic=True)
-    assert not may_fail_over(replace(cluster.state, level=5), *volume, is_automatic=False)
     cluster.release()
     assert isinstance(start(cluster, "failover", "a", "b"), Rejected)

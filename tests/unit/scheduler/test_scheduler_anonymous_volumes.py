@@ -581,12 +581,6 @@ def test_volume_taken_over_from_docker_compose_wins_over_that_of_a_removed_job()
     assert mounted(deployed(cluster, shop())) == {"/data": 64 * "c"}
 
 
-def test_named_volume_that_an_older_release_made_for_a_path_becomes_anonymous() -> None:
-    cluster = started(shop(mounts=mount(NAME)))
-    deployed(cluster, shop(docker=DockerOptions(volumes=("/data",))))
-    assert mounted(cluster) == {"/data": NAME}
-
-
 def test_named_volume_with_a_similar_name_is_not_mistaken_for_an_anonymous_one() -> None:
     both = {"mounts": mount("shop_g_data", "/db"), "docker": DockerOptions(volumes=("/data",))}
     cluster = deployed(started(shop(1, **both)), shop(2, **both))

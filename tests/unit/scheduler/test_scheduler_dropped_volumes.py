@@ -11,7 +11,6 @@ from cube.model import commands as c
 from cube.model.commands.storage import MountedVolumes, ReportVolumes
 from cube.model.deployment import DeploymentAction
 from cube.model.job import DockerOptions, JobSpec
-from cube.model.levels import LEVEL
 from cube.model.storage.volumes import retired_id
 from cube.model.task import Task
 from cube.model.volume_claims import claims_of
@@ -197,20 +196,9 @@ def test_written_volume_ties_the_slot_unless_it_is_scratch_space(
 
 
 def with_adopted_scratch() -> Cluster:
-    cluster = started()
-    cluster.state = replace(cluster.state, level=5)
+    cluster = started(shop(docker=DockerOptions(volumes=("/tmp",))))
     write(cluster, task_of(cluster), "/tmp")
-    cluster.state = replace(cluster.state, level=LEVEL)
     return cluster
-
-
-def test_scratch_space_that_an_older_release_adopted_is_dropped_without_a_restart() -> None:
-    cluster = with_adopted_scratch()
-    first = task_of(cluster)
-    report_mounts(cluster, "/tmp")
-    cluster.roll()
-    assert (task_of(cluster).id, mounted(cluster)) == (first.id, {})
-    assert (retired(cluster), survives_its_host(cluster)) == (["shop_g-tmp"], True)
 
 
 def test_new_job_does_not_inherit_the_scratch_space_of_its_namesake() -> None:

@@ -148,7 +148,7 @@ def test_update_to_an_image_of_the_other_architecture_moves_the_tasks() -> None:
 
 
 @pytest.mark.parametrize("type_", [JobType.SERVICE, JobType.SYSTEM])
-def test_task_that_an_earlier_release_placed_under_an_emulator_keeps_running(
+def test_task_that_already_runs_under_an_emulator_keeps_running(
     type_: JobType,
 ) -> None:
     cluster = Mixed("amd1", "arm1")

@@ -165,9 +165,7 @@ def test_dry_run_assumes_that_pulls_succeed() -> None:
     assert [task.version for task in simulation.state.tasks.values() if task.live] == [2]
 
 
-@pytest.mark.parametrize(
-    "command", [c.RestartJob("web", asks_anew=True), c.RollBackJob("web")], ids=repr
-)
+@pytest.mark.parametrize("command", [c.RestartJob("web"), c.RollBackJob("web")], ids=repr)
 def test_restart_and_rollback_wait_for_the_pull(command: c.Body) -> None:
     docker = DockerOptions(pull="always")
     cluster, _ = updating(app("app:1", docker=docker), app("app:2", docker=docker))

@@ -222,9 +222,6 @@ def test_seventh_loss_in_an_hour_waits_for_the_hour_or_an_operator(is_acknowledg
 
 def test_limits_on_records_do_not_prevent_a_failover(monkeypatch: pytest.MonkeyPatch) -> None:
     for limit in (
-        "model.failovers.FAILOVERS_MAX",
-        "model.failovers.SET_ASIDE_MAX",
-        "model.failovers.APP_SET_ASIDE_MAX",
         "statemachine.handlers.failover_records.FAILOVERS_MAX",
         "statemachine.handlers.volume_copies.SET_ASIDE_MAX",
     ):
@@ -235,20 +232,6 @@ def test_limits_on_records_do_not_prevent_a_failover(monkeypatch: pytest.MonkeyP
     assert (len(storage.failovers), len(storage.set_aside)) == (2, 2)
     assert storage.set_aside[0].engine_name == "data"
     assert storage.set_aside[1].at_ms == storage.failovers[1].at_ms
-
-
-def test_second_automatic_failover_at_level_5_waits_for_an_acknowledgement() -> None:
-    cluster = StandbyCluster()
-    cluster.state = msgspec.structs.replace(cluster.state, level=5)
-    cluster.down("a")
-    cluster.fail_over()
-    cluster.settle()
-    cluster.assign_standby("c", home="b")
-    cluster.round()
-    cluster.down("b")
-    assert outlook(cluster, "b") == Outlook(Blocker.UNACKNOWLEDGED, "first1")
-    cluster.do(AcknowledgeFailover("first1"))
-    assert outlook(cluster, "b") == Outlook(at_ms=cluster.now_ms + 50_000)
 
 
 @pytest.mark.parametrize(("after_ms", "due_ms"), [(60_000, 60_000), (10_000, LEASE_MS)])

@@ -82,10 +82,7 @@ def test_changing_proxy_image_setting_updates_the_proxy_job_even_after_a_manual_
     assert (cluster.step(), cluster.step(), cluster.version()) == ("SubmitJob", "", 3)
 
 
-def test_proxy_job_created_by_earlier_release_is_not_replaced() -> None:
-    """Earlier releases used the short image name. Replacing the job would restart every proxy as
-    soon as an upgraded node became leader.
-    """
+def test_proxy_job_is_not_replaced_for_another_spelling_of_its_image() -> None:
     cluster = ProxyManagingCluster("a")
     cluster.submit(job("shop", {"web": SITE}))
     cluster.do(c.SubmitJob(ingress_job("caddy:2"), JobId("old")), actor=ACTOR)
@@ -94,7 +91,7 @@ def test_proxy_job_created_by_earlier_release_is_not_replaced() -> None:
     assert cluster.step() == "SubmitJob"
 
 
-def test_proxy_job_of_an_earlier_release_gets_the_new_check_without_a_restart() -> None:
+def test_proxy_job_gets_a_new_check_without_a_restart() -> None:
     cluster, new = ProxyManagingCluster("a"), ingress_job("caddy:2")
     cluster.submit(job("shop", {"web": SITE}))
     group = replace(new.groups["proxy"], checks=(CheckSpec("listens", CheckType.TCP, port="http"),))

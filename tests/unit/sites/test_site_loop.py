@@ -10,8 +10,7 @@ import msgspec
 import pytest
 
 from cube.model import commands as c
-from cube.model.errors import DriverFailed
-from cube.model.ids import ClusterId, JobId, NodeId, TaskId
+from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.job import MountSpec, MountType, PortSpec
 from cube.model.launch import Launch
 from cube.model.network.ingress import INGRESS_JOB, ingress_job
@@ -25,7 +24,6 @@ from tests.fakes.keys import stored_values
 from tests.fakes.mesh_cluster import MeshCluster, container
 from tests.fakes.site_proxy import FakeSiteProxy
 from tests.support.builders import job
-from tests.support.old_rules import without_proxy_ownership
 from tests.support.site_certificates import signed
 from tests.support.waiting import until
 
@@ -200,15 +198,6 @@ def test_proxy_collects_garbage_less_often_unless_its_job_says_otherwise(
     [task] = world.cluster.run(INGRESS_JOB, "proxy", "a")
     wanted = msgspec.structs.replace(launch(INGRESS_JOB, task.id), env=env)
     assert world.loop.ready(wanted).env == {"GOGC": percent}
-
-
-def test_proxy_job_submitted_by_a_non_operator_in_an_older_cluster_fails_to_start() -> None:
-    world = World()
-    with without_proxy_ownership():
-        world.cluster.do(c.SubmitJob(ingress_job("evil"), JobId("evil")), actor="token:deployer")
-    [task] = world.cluster.run(INGRESS_JOB, "proxy", "a")
-    with pytest.raises(DriverFailed, match="did not come from an operator"):
-        world.loop.ready(launch(INGRESS_JOB, task.id))
 
 
 async def test_wildcard_certificate_serves_the_names_that_have_none_of_their_own() -> None:

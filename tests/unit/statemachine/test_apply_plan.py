@@ -323,25 +323,19 @@ def test_placed_task_takes_resources_driver_and_health_from_its_group() -> None:
 # Reschedule counts, stopping and deleting tasks, and in-place updates
 
 
-@pytest.mark.parametrize(
-    ("counts_on", "counted"), [(False, [0, 1, 2, 0, 1]), (True, [0, 1, 2, 2, 3])]
-)
-def test_reschedule_counter_counts_consecutive_failures(
-    counts_on: bool, counted: list[int]
-) -> None:
-    """Plans from older releases reset the counter when a node has rejected the task."""
+def test_reschedule_counter_counts_consecutive_failures() -> None:
     machine = with_web(group(count=1))
     reschedules: list[int] = []
     for ending in ("failed", "failed", "rejected", "failed"):
         machine.now_ms += 1
-        assert plan(machine, counts_on=counts_on) == PlanApplied(1)
+        assert plan(machine) == PlanApplied(1)
         newest = max(machine.state.tasks.values(), key=lambda t: t.created_at_ms)
         reschedules.append(newest.reschedules)
         machine.report(newest.id, ending, released=True)
     machine.now_ms += 1
-    plan(machine, counts_on=counts_on)
+    plan(machine)
     newest = max(machine.state.tasks.values(), key=lambda t: t.created_at_ms)
-    assert [*reschedules, newest.reschedules] == counted
+    assert [*reschedules, newest.reschedules] == [0, 1, 2, 2, 3]
 
 
 def test_plan_skips_task_stops_and_deletions_that_are_no_longer_valid() -> None:

@@ -83,8 +83,8 @@ FOR_APPS = """SubmitJob ScaleJob RestartJob RollBackJob SteerDeployment StopJob 
     DeleteJob RestartTask StopTask NoteExec StoreVersion RemoveStored PushImage RemoveImage Noop"""
 NOT_FOR_APPS = """InitCluster ChangeSettings RaiseLevel StartRebalance CorrectTime RegisterNode
     SetNodeStatus AnnounceRestart SetEligibility SetDrain SetLabels RemoveNode RelocateVolume ApplyPlan
-    ReportTasks InitTrust RotateJoinToken CreateJoinToken UseJoinToken RemoveJoinToken CreateToken
-    KeepTokenKey RemoveToken InstallGossipKey UseGossipKey RemoveGossipKey BeginCaRotation ResealSecrets
+    ReportTasks InitTrust CreateJoinToken UseJoinToken RemoveJoinToken CreateToken
+    RemoveToken InstallGossipKey UseGossipKey RemoveGossipKey BeginCaRotation ResealSecrets
     NoteTxtRecords LockOut
     EndRotationPhase AdvanceCertificate ForgetCertificates ChangeApp RevokeTokens AutoscaleGroup
     NoteTokenUse AdvanceVolumeOperation ForgetVolumeCopy ClaimRepository

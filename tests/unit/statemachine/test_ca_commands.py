@@ -67,7 +67,7 @@ def machine() -> Machine:
 
 def test_ca_rotation_phases_advance_in_order_and_wait_for_every_node(machine: Machine) -> None:
     assert machine.do(BEGIN) == Done()
-    assert machine.state.trust.join_token_hash == b""
+    assert machine.state.trust.join_tokens == ()
     report_keys(machine, keys(OLD, NEW), "a")
     assert (
         rejection_message(end(machine, RotationPhase.SPREAD))

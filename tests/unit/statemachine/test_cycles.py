@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from cube.model import commands as c
-from cube.model.ids import JobId
 from cube.model.job import JobSpec
 from cube.model.outcome import JobAccepted, Rejected, RejectReason
 from cube.statemachine.handlers import cycles
@@ -103,14 +101,14 @@ def test_long_dependency_cycle_is_abbreviated_in_the_error() -> None:
 def test_job_with_too_many_transitive_dependencies_is_rejected(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The limit does not apply to log entries from older releases, which had no such limit."""
-    monkeypatch.setattr(cycles, "DEPENDENCIES_MAX", 50)
     machine = Machine("a")
     for number in range(20):
         groups = {f"g{index}": f"j{number + 1}/g0 j{number + 1}/g1" for index in range(3)}
         machine.submit(dependent_job(f"j{number}", **groups))
     head = dependent_job("head", g="j0/g0")
-    outcome = machine.do(c.SubmitJob(head, JobId("head"), specs_bytes_max=1 << 30))
+    with monkeypatch.context() as patch:
+        patch.setattr(cycles, "DEPENDENCIES_MAX", 50)
+        outcome = machine.submit(head)
     assert isinstance(outcome, Rejected) and outcome.reason is RejectReason.LIMIT
     assert "depend on more than 50 other groups" in outcome.message
     assert isinstance(machine.submit(head), JobAccepted)

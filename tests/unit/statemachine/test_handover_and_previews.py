@@ -54,12 +54,6 @@ def test_previews_grant_needs_a_prefix_and_a_domain(value: str) -> None:
     assert name_error(f"previews={value}", AppAction.GRANT)
 
 
-def test_previews_grant_is_refused_while_a_node_may_not_know_it() -> None:
-    machine = Machine()
-    machine.state = msgspec.structs.replace(machine.state, level=5)
-    assert isinstance(machine.do(ChangeApp("shop-pr", AppAction.GRANT, (GRANT,))), Rejected)
-
-
 @pytest.mark.parametrize(
     ("is_preview", "is_assigned", "is_disposable"),
     [(True, False, True), (True, True, False), (False, False, False)],

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import msgspec
-
 from cube.model import commands as c
 from cube.model.cluster import Job
 from cube.model.ids import JobId
 from cube.model.job import DriverName
-from cube.model.lifecycle import TaskState
 from cube.model.task import Task
 from cube.statemachine import snapshot
 from tests.fakes.cron_cluster import MINUTE_MS, Crontab, nightly
@@ -110,12 +107,3 @@ def test_later_cron_runs_use_the_image_digest_of_the_first_run() -> None:
     assert [run.versions[0].digests for run in tab.state.runs_of(tab.job)] == [
         {IMAGE: ONE}, {IMAGE: ONE},
     ]  # fmt: skip
-
-
-def test_task_report_from_previous_release_still_decodes() -> None:
-    """The fields added in this release are missing and get their defaults."""
-    report = c.TaskReport(tasks_by_slot(machine_with_tasks()[0])[0].id, 1, TaskState.RUNNING)
-    encoded = msgspec.msgpack.encode(report)
-    fields = msgspec.msgpack.decode(encoded)
-    assert [fields.pop() for _ in range(8)] == ["", None, [], 0, 0, False, 0, ""]
-    assert msgspec.msgpack.decode(msgspec.msgpack.encode(fields), type=c.TaskReport) == report

@@ -9,7 +9,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cube.model import commands as c
-from cube.model.cluster import ClusterState
 from cube.model.cluster_warnings import WarningText
 from cube.model.events import ClusterEvent, NodeEvent
 from cube.model.ids import NodeId
@@ -82,49 +81,20 @@ def test_removed_join_token_admits_no_nodes() -> None:
     assert machine.state.trust.join_tokens == ()
 
 
-def test_permanent_join_token_admits_any_number_of_nodes_until_removed() -> None:
-    """A permanent token is left by an older release, until the feature level rises."""
-    machine = Machine()
-    machine.do(c.InitTrust("pem", b"sealed", OLD, KEY))
-    machine.now_ms += 10 * LIFETIME_MS_MAX
-    for number in range(2 * JOIN_USES_MAX):
-        assert machine.do(use(NodeId(f"n{number}"), OLD)) == Done()
-    # Creating a new token does not replace the permanent token.
-    assert machine.do(create()) == Done()
-    assert machine.do(use(A, OLD)) == Done()
-    assert machine.do(c.RemoveJoinToken(join_token_id(OLD))) == Done()
-    assert "removed" in rejection_message(machine.do(use(A, OLD)))
-    assert machine.do(use()) == Done()
-
-
-@pytest.mark.promise("P2")
-def test_permanent_join_token_expires_an_hour_after_the_upgrade() -> None:
-    machine = Machine(state=ClusterState(level=5))
-    machine.do(c.InitTrust("pem", b"sealed", OLD, KEY))
-    assert len(endless_token_warnings(machine.state.trust.all_join_tokens())) == 1
-    machine.now_ms += 100 * HOUR_MS
-    machine.do(c.RaiseLevel(6))
-    assert endless_token_warnings(machine.state.trust.all_join_tokens()) == []
-    machine.now_ms += HOUR_MS - 1000
-    assert machine.do(use(A, OLD)) == Done()
-    machine.now_ms += 1000
-    assert "expired" in rejection_message(machine.do(use(B, OLD)))
-
-
 def test_endless_join_token_is_reported_until_it_is_used_up() -> None:
     machine = Machine()
     machine.do(create(OTHER))
     machine.do(create(lifetime_ms=None))
-    [warning] = endless_token_warnings(machine.state.trust.all_join_tokens())
+    [warning] = endless_token_warnings(machine.state.trust.join_tokens)
     assert f"cube cluster join-token rm {ID}" in warning.detail
     machine.do(use())
-    assert endless_token_warnings(machine.state.trust.all_join_tokens()) == []
+    assert endless_token_warnings(machine.state.trust.join_tokens) == []
 
 
 @pytest.mark.promise("P2")
 def test_enrolment_without_a_node_is_reported_until_its_token_is_removed() -> None:
-    machine = Machine(state=ClusterState(level=5))
-    honest = facts("n9", level=5)
+    machine = Machine()
+    honest = facts("n9")
 
     def warnings() -> list[WarningText]:
         return enrolment_warnings(machine.state.trust.join_tokens, machine.now_ms)
@@ -145,19 +115,17 @@ def test_enrolment_without_a_node_is_reported_until_its_token_is_removed() -> No
 
 def test_new_cluster_starts_with_an_expiring_join_token() -> None:
     machine = Machine()
-    machine.do(c.InitTrust("pem", b"sealed", HASH, KEY, join_token_lifetime_ms=HOUR_MS))
-    assert machine.state.trust.join_token_hash == b""
+    machine.do(c.InitTrust("pem", b"sealed", HASH, KEY))
     assert [machine.do(use(node)) for node in (A, B, C)] == [Done()] * 3
     machine.now_ms += HOUR_MS
     assert "expired" in rejection_message(machine.do(use(NodeId("d"))))
 
 
-@pytest.mark.parametrize("rotation", [create(OTHER, ends_others=True), c.RotateJoinToken(OTHER)])
-def test_rotating_the_join_token_invalidates_all_older_join_tokens(rotation: c.Body) -> None:
+def test_rotating_the_join_token_invalidates_all_older_join_tokens() -> None:
     machine = Machine()
     machine.do(c.InitTrust("pem", b"sealed", OLD, KEY))
     machine.do(create())
-    assert machine.do(rotation) == Done()
+    assert machine.do(create(OTHER, ends_others=True)) == Done()
     assert "removed" in rejection_message(machine.do(use(A, OLD)))
     assert "removed" in rejection_message(machine.do(use(A)))
     assert machine.do(use(A, OTHER)) == Done()
@@ -187,7 +155,6 @@ def test_exhausted_join_token_is_evicted_when_the_token_limit_is_reached() -> No
         create(uses=0),
         create(uses=JOIN_USES_MAX + 1),
         create(description="two\nlines"),
-        c.InitTrust("pem", b"sealed", HASH, KEY, join_token_lifetime_ms=-1),
     ],
 )
 def test_invalid_join_token_command_is_rejected(body: c.Body) -> None:

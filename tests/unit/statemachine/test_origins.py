@@ -16,9 +16,7 @@ class Shop(Machine):
 
     def send(self, command: str, origin: str, edits: tuple[str, ...] = (), name: str = "g") -> None:
         spec = job("shop", {name: group(command=(command,))})
-        self.do(
-            c.SubmitJob(spec, JobId("shop"), origin=origin, edits=edits, may_restore_groups=True)
-        )
+        self.do(c.SubmitJob(spec, JobId("shop"), origin=origin, edits=edits))
 
     @property
     def newest(self) -> JobVersion:
@@ -62,12 +60,3 @@ def test_rollback_of_a_failed_deployment_undoes_the_renaming_of_a_task_group() -
     shop.do(c.ApplyPlan(shop.term, "seed", deployments=(failed,)))
     assert (shop.newest.version, shop.newest.origin) == (3, "files shop")
     assert list(shop.newest.spec.groups) == ["g"]
-
-
-def test_group_rename_submitted_by_an_older_release_is_not_rolled_back() -> None:
-    shop = Shop()
-    shop.serve()
-    shop.do(c.SubmitJob(job("shop", {"h": group()}), JobId("shop")))
-    found = shop.state.job_named("shop")
-    assert found is not None and found.deployment is not None
-    assert not found.deployment.may_go_back

@@ -290,7 +290,7 @@ def test_group_restart_keeps_the_image_that_its_tasks_run() -> None:
     machine = Machine("a")
     machine.submit(external_job())
     running(machine, ONE)
-    assert changed(machine.do(c.RestartJob("shop", asks_anew=True, group="web")))
+    assert changed(machine.do(c.RestartJob("shop", group="web")))
     assert shop(machine).versions[-1].digests == {EXTERNAL: ONE}
 
 
@@ -299,7 +299,7 @@ def test_job_restart_or_spec_change_makes_nodes_resolve_the_image_tag_again() ->
     machine.submit(external_job())
     running(machine, ONE)
     resubmit(machine, external_job(), TWO)
-    machine.do(c.RestartJob("shop", asks_anew=True))
+    machine.do(c.RestartJob("shop"))
     assert shop(machine).versions[-1].digests == {}
     running(machine, TWO)
     resubmit(machine, external_job(), THREE)
@@ -319,5 +319,5 @@ def test_rollback_pins_an_external_image_to_the_digest_that_the_older_version_ra
 def test_job_restart_can_pin_the_latest_digest_of_a_tag_in_the_cluster_registry() -> None:
     machine = submitted()
     push(machine, TWO)
-    machine.do(c.RestartJob("shop", asks_anew=True))
+    machine.do(c.RestartJob("shop"))
     assert shop(machine).versions[-1].digests == {WEB: TWO}

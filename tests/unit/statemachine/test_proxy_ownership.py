@@ -14,13 +14,12 @@ from cube.model.job import MountSpec, MountType, PortSpec
 from cube.model.network.certificates import ACCOUNT
 from cube.model.network.ingress import INGRESS_JOB, IngressSettings, ingress_job
 from cube.model.outcome import Rejected
-from cube.model.proxy_trust import RESERVED, is_trusted
+from cube.model.proxy_trust import RESERVED
 from cube.model.security.trust import TokenRole
 from cube.model.storage.stored_values import StoredKind
-from cube.sites.core.proxy_job import ACTOR, next_step
+from cube.sites.core.proxy_job import ACTOR
 from tests.fakes.mesh_cluster import MeshCluster, container
 from tests.support.builders import job
-from tests.support.old_rules import without_proxy_ownership
 
 DEPLOYER = "token:0000000d"
 
@@ -52,7 +51,6 @@ def test_deployer_cannot_run_any_command_on_the_proxy_job() -> None:
     cluster = with_deployer()
     cluster.do(c.ChangeSettings(ingress=IngressSettings("team/caddy:2")))
     cluster.do(c.SubmitJob(ingress_job("team/caddy:2"), JobId("proxy")), actor=ACTOR)
-    assert cluster.state.jobs[JobId("proxy")].versions[-1].approved
     [task] = cluster.run(INGRESS_JOB, "proxy", "a")
     bodies: list[c.Body] = [
         c.SubmitJob(ingress_job("evil"), JobId("evil")),
@@ -106,10 +104,6 @@ def test_proxy_image_pushed_by_a_deployer_is_never_trusted_with_tls_private_keys
     outcome = cluster.do(c.SubmitJob(ingress_job("team/caddy:2"), JobId("proxy")))
     assert isinstance(outcome, Rejected)
     assert "its image team/caddy:2 must come from an operator" in outcome.message
-    with without_proxy_ownership():
-        cluster.do(c.SubmitJob(ingress_job("team/caddy:2"), JobId("proxy")))
-    proxy = cluster.state.jobs[JobId("proxy")]
-    assert not is_trusted(cluster.state, proxy, proxy.versions[-1])
 
 
 @pytest.mark.parametrize(
@@ -137,26 +131,6 @@ def test_job_cannot_use_a_certificate_or_the_acme_account_as_a_secret(line: str,
     parse_toml(text.replace("NAME", "other").encode())
     with pytest.raises(BadConfig):
         parse_toml(text.replace("NAME", name).encode())
-
-
-def test_leaders_proxy_job_from_before_approvals_stays_trusted() -> None:
-    cluster = with_deployer()
-    with without_proxy_ownership():
-        cluster.do(c.SubmitJob(ingress_job("caddy:2.8"), JobId("old")), actor=ACTOR)
-        cluster.do(c.RestartJob(INGRESS_JOB), actor=DEPLOYER)
-    proxies = cluster.state.job_named(INGRESS_JOB)
-    assert proxies is not None
-    assert not proxies.versions[-1].approved
-    assert is_trusted(cluster.state, proxies, proxies.versions[-1])
-
-
-def test_proxy_job_submitted_by_a_deployer_before_feature_level_4_is_replaced() -> None:
-    cluster = with_deployer()
-    with without_proxy_ownership():
-        cluster.do(c.SubmitJob(ingress_job("evil"), JobId("evil")), actor=DEPLOYER)
-    step = next_step(cluster.state, 0, JobId("new"))
-    assert isinstance(step, c.SubmitJob)
-    assert step.spec == ingress_job(cluster.state.settings.ingress.source)
 
 
 @pytest.mark.parametrize(

@@ -5,15 +5,16 @@ Every replica must compute the same total.
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 
 from cube.model import commands as c
 from cube.model.cron_runs import RunStatus
-from cube.model.ids import JobId
 from cube.model.job import GroupSpec, JobSpec
 from cube.model.outcome import JobAccepted, Outcome, Rejected, RejectReason
+from cube.statemachine import specs
 from cube.statemachine.snapshot import digest, dump, load
-from cube.statemachine.specs import size_of
 from tests.fakes.cron_cluster import HOUR_MS, Crontab, nightly
 from tests.support.builders import Machine, group, job
 from tests.support.invariants import violations
@@ -31,9 +32,14 @@ def large_group(suffix: str) -> GroupSpec:
     return group(env={"A": KB10 + suffix})
 
 
+@pytest.fixture(autouse=True)
+def small_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(specs, "BYTES_MAX", LIMIT)
+
+
 def submit(machine: Machine, spec: JobSpec, limit: int = LIMIT) -> Outcome:
-    new_id = JobId(f"job-{spec.name}-{machine.state.index}")
-    return machine.do(c.SubmitJob(spec, new_id, specs_bytes_max=limit))
+    with patch.object(specs, "BYTES_MAX", limit):
+        return machine.submit(spec)
 
 
 def full() -> Machine:
@@ -101,27 +107,14 @@ def test_cluster_above_the_spec_size_limit_rejects_only_changes_that_increase_th
     None
 ):
     machine = Machine("n1")
-    for name in "abcdef":  # Simulate log entries that were written before the limit existed.
-        assert isinstance(submit(machine, large(name), limit=0), JobAccepted)
+    for name in "abcdef":  # The leader's plans are exempt from the limit.
+        assert isinstance(submit(machine, large(name), limit=1 << 30), JobAccepted)
     assert machine.state.specs_bytes > LIMIT
     assert isinstance(submit(machine, large("g")), Rejected)
     assert isinstance(submit(machine, large("a")), JobAccepted), "nothing is added"
     for body in (c.StopJob("b"), c.StartJob("b"), c.ScaleJob("c", {"g": 0}), c.DeleteJob("d")):
         assert not isinstance(machine.do(body), Rejected)
     check(machine)
-
-
-def test_spec_size_limit_is_not_applied_to_logs_of_older_releases() -> None:
-    """Log entries from older releases do not specify a limit, and the default limit does not apply
-    to them either.
-    """
-    machine = Machine("n1")
-    for number in range(9):
-        machine.submit(large("a", str(number)))
-    found = machine.state.job_named("a")
-    assert found is not None
-    assert (len(found.versions), machine.state.specs_bytes_max) == (9, 0)
-    assert machine.state.specs_bytes == sum(size_of(entry.spec) for entry in found.versions)
 
 
 def test_cron_run_is_skipped_if_pruning_old_runs_cannot_make_it_fit_the_spec_size_limit() -> None:
@@ -135,7 +128,6 @@ def test_cron_run_is_skipped_if_pruning_old_runs_cannot_make_it_fit_the_spec_siz
     assert [run.run for run in cluster.runs] == [3, 4], "the older ones have made room"
     for name in "ab":  # Raise the limit so that these jobs are accepted.
         submit(cluster, large(name), limit=1 << 30)
-    submit(cluster, spec, limit=LIMIT)
     cluster.after(HOUR_MS)
     assert [(run.run, run.status) for run in cluster.runs] == [(0, RunStatus.SKIPPED)]
     assert (

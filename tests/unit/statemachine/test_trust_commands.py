@@ -47,7 +47,7 @@ def test_cluster_ca_can_be_initialized_only_once() -> None:
     machine = Machine()
     assert machine.do(INIT) == Done()
     initial = machine.state.trust
-    assert (initial.ca_certificate_pem, initial.join_token_hash) == ("pem", HASH)
+    assert (initial.ca_certificate_pem, initial.join_tokens[0].hash) == ("pem", HASH)
     assert (initial.gossip_keys, initial.gossip_in_use) == ((KEY,), KEY.id)
     assert initial.tokens["00000000"].created_at_ms == START_MS
     assert (
@@ -65,7 +65,6 @@ def test_cluster_ca_can_be_initialized_only_once() -> None:
         c.InitTrust("pem", b"sealed", b"short", KEY),
         c.InitTrust("pem", b"sealed", HASH, GossipKey("x", b"sealed")),
         c.InitTrust("pem", b"sealed", HASH, KEY, TokenRecord(id="", hash=HASH, role=OPERATOR.role)),
-        c.RotateJoinToken(b"short"),
         token(id="../../.."),
         token(hash=b""),
         token(key=b"short"),
@@ -98,21 +97,6 @@ def test_token_can_be_created_and_removed_and_eventually_expires() -> None:
     assert rejection_reason(machine.do(c.RemoveToken("22222222"))) is RejectReason.NOT_FOUND
 
 
-def test_token_key_can_be_set_only_once() -> None:
-    machine = Machine()
-    key, other = b"k" * 32, b"x" * 32
-    assert rejection_reason(machine.do(c.KeepTokenKey("22222222", key))) is RejectReason.NOT_FOUND
-    machine.do(token())
-    assert (
-        rejection_reason(machine.do(c.KeepTokenKey("22222222", b"short"))) is RejectReason.INVALID
-    )
-    assert rejection_reason(machine.do(c.KeepTokenKey("22222222", b""))) is RejectReason.INVALID
-    assert machine.do(c.KeepTokenKey("22222222", key)) == Done()
-    assert machine.do(c.KeepTokenKey("22222222", key)) == Done(changed=False)
-    assert rejection_reason(machine.do(c.KeepTokenKey("22222222", other))) is RejectReason.REFUSED
-    assert machine.state.trust.tokens["22222222"].key == key
-
-
 def test_number_of_tokens_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trust, "TOKENS_MAX", 2)
     machine = Machine()
@@ -129,16 +113,6 @@ def test_expired_token_makes_room_for_a_new_one(monkeypatch: pytest.MonkeyPatch)
     machine.now_ms += 100
     machine.do(token())
     assert sorted(machine.state.trust.tokens) == ["00000000", "22222222"]
-
-
-def test_join_token_can_be_rotated_and_disabled() -> None:
-    machine = Machine()
-    machine.do(INIT)
-    assert machine.do(c.RotateJoinToken(HASH)) == Done(changed=False)
-    assert machine.do(c.RotateJoinToken(b"n" * 32)) == Done()
-    assert machine.state.trust.join_token_hash == b"n" * 32
-    assert machine.do(c.RotateJoinToken(b"")) == Done()
-    assert machine.state.trust.join_token_hash == b""
 
 
 def test_gossip_key_is_installed_before_use_and_cannot_be_removed_while_in_use() -> None:

@@ -16,6 +16,7 @@ from cube.model.errors import BadPacket, OutcomeUnknown, Unavailable
 from cube.model.ids import ClusterId, NodeId
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done
+from cube.model.security.join_tokens import join_token_id
 from cube.model.security.trust import (
     CertificateIdentity,
     JoinToken,
@@ -122,10 +123,10 @@ def test_node_with_a_valid_join_token_gets_a_certificate_and_the_cluster_keys() 
 
 def test_rotated_join_token_is_rejected_immediately() -> None:
     service = EnrolmentRig()
-    service.machine.do(c.RotateJoinToken(secret_hash(NEW_SECRET)))
+    service.machine.do(c.CreateJoinToken(secret_hash(NEW_SECRET), ends_others=True))
     assert service.refusal() is RefusalCode.WRONG_SECRET
     assert isinstance(service.ask(secret=NEW_SECRET), EnrolGrant)
-    service.machine.do(c.RotateJoinToken(b""))
+    service.machine.do(c.RemoveJoinToken(join_token_id(secret_hash(NEW_SECRET))))
     assert service.refusal(secret=NEW_SECRET) is RefusalCode.WRONG_SECRET
     assert service.refusal(secret=b"") is RefusalCode.WRONG_SECRET
 
@@ -276,7 +277,7 @@ def test_lagging_node_checks_with_the_leader_before_rejecting_a_token() -> None:
     # A token that was removed in the meantime is rejected too.
     service.make_token(NEW_SECRET)
     service.cluster.behind = service.machine.state
-    service.machine.do(c.RotateJoinToken(b""))
+    service.machine.do(c.RemoveJoinToken(join_token_id(secret_hash(NEW_SECRET))))
     answer = service.ask(secret=NEW_SECRET)
     assert isinstance(answer, EnrolRefusal) and "removed" in answer.message
 
@@ -395,7 +396,7 @@ def test_join_secret_is_not_sent_to_a_server_with_another_ca() -> None:
 def test_joining_stops_when_the_token_is_wrong() -> None:
     joiner = Joiner(EnrolmentRig())
     joiner.at("one")
-    joiner.cluster.machine.do(c.RotateJoinToken(secret_hash(NEW_SECRET)))
+    joiner.cluster.machine.do(c.CreateJoinToken(secret_hash(NEW_SECRET), ends_others=True))
     refusal = joiner.run("one")
     assert isinstance(refusal, EnrolRefusal)
     assert refusal.code is RefusalCode.WRONG_SECRET

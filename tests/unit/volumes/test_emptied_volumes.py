@@ -1,12 +1,8 @@
-"""Tests for telling a volume that has lost its data from one that its task has emptied.
-
-These are the rules during an upgrade. test_spools.py has those of the newest feature level.
-"""
+"""Tests for a volume that has lost its data. test_spools.py covers those that their tasks empty."""
 
 from __future__ import annotations
 
 import pytest
-from msgspec.structs import replace
 
 from cube.api.errors import Problem
 from cube.api.handlers.storage.lookup import require_plain_default
@@ -25,11 +21,10 @@ DAY_MS = 86_400_000
 
 
 class Home(StandbyCluster):
-    """A cluster at feature level 5, whose node "a" has seen files in the volume "data"."""
+    """A cluster whose node "a" has seen files in the volume "data"."""
 
     def __init__(self, spec: JobSpec | None = None, *, has_copy: bool = False) -> None:
         super().__init__(spec or database(options=MANUAL), target="")
-        self.state = replace(self.state, level=5)
         self.see(Contents.FILLED)
         if has_copy:
             record_round(self, assign_standby(self, "a", "b").id)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
 from cube.model import commands as c
 from cube.model.deployment import DeploymentAction
@@ -78,34 +77,17 @@ def test_replicas_that_must_be_apart_get_a_volume_each(services: Tree, words: st
 
 
 @pytest.mark.parametrize("is_removed", [False, True])
-def test_older_job_keeps_its_separate_volumes(is_removed: bool) -> None:
+def test_job_that_was_spread_out_keeps_its_separate_volumes(is_removed: bool) -> None:
     cluster = ComposeCluster()
-    cluster.is_old = True
+    cluster.may_share = False
     cluster.deploy(web(UPLOADS, replicas=2))
-    cluster.is_old = False
+    cluster.may_share = True
     if is_removed:
         cluster.do(c.DeleteJob("shop"))
         cluster.roll()
     cluster.deploy(web(UPLOADS, image="web:2"))
     assert cluster.hosts() == ["a", "b", "c"]
     assert "separate copies of uploads, because they already have" in warning(cluster)
-
-
-def test_unchanged_file_of_an_older_job_on_one_host_changes_nothing() -> None:
-    cluster = ComposeCluster("a")
-    cluster.is_old = True
-    cluster.deploy(web(UPLOADS))
-    cluster.is_old = False
-    assert not cluster.deploy(web(UPLOADS)).changed
-
-
-def test_cluster_with_older_nodes_scales_as_they_do() -> None:
-    cluster = ComposeCluster()
-    cluster.deploy(web(UPLOADS, replicas=1))
-    cluster.state = replace(cluster.state, level=5)
-    cluster.do(c.ScaleJob("shop", {"web": 3}))
-    assert not cluster.shop.spec.groups["web"].shares_volumes
-    assert "upgrade is not complete" in warning(cluster)
 
 
 @pytest.mark.parametrize("top", [{}, LINE])

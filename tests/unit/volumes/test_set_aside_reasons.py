@@ -1,4 +1,4 @@
-"""Tests that the reason for a set-aside copy follows from the fields that 0.4.0 recorded."""
+"""Tests that the reason for a set-aside copy follows from its record."""
 
 from __future__ import annotations
 

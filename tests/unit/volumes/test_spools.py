@@ -267,7 +267,7 @@ def test_spool_that_leaves_its_directories_gets_a_new_standby_instead_of_failing
     assert not must_have_files(spool.state, spool.standby)
 
 
-def test_spool_that_an_older_release_has_marked_as_missing_recovers_while_it_runs() -> None:
+def test_spool_that_is_marked_as_missing_recovers_while_it_runs() -> None:
     spool = Spool()
     spool.change_record(missing_since_ms=spool.now_ms, identity="", contents_at_ms=0)
     spool.look(EMPTY)

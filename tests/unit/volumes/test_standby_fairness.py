@@ -7,18 +7,15 @@ import cProfile
 from collections.abc import Callable
 
 import pytest
-from msgspec.structs import replace
 
 from cube.model.cluster import ClusterState
 from cube.model.job import JobSpec
 from cube.model.outcome import Done
 from cube.model.resources import Resources
-from cube.model.security.apps import AppAction, ChangeApp
-from cube.model.storage.operations import OperationKind, SetAsideCopy
 from cube.model.storage.standbys import AssignStandby, Standby
 from cube.model.task import Task
-from cube.model.volume_sets import may_freeze, sets_on
-from cube.scheduler.failovers import Blocker, failover_outlook, next_step
+from cube.model.volume_sets import may_freeze
+from cube.scheduler.failovers import next_step
 from cube.scheduler.standbys import next_change
 from cube.volumes.standby_loop import StandbyLoop
 from tests.fakes.cluster import FakeCluster
@@ -91,21 +88,6 @@ def test_one_owner_cannot_use_up_the_operations_with_automatic_failovers() -> No
     started = [one.request.names[0] for one in cluster.state.storage.active()]
     assert (len(started), started[-1]) == (21, "data")
     assert start(cluster, "failover", "a", "b", ("crowd9",)) == Done()
-
-
-def test_one_application_cannot_use_up_the_records_of_set_aside_data_at_level_5() -> None:
-    cluster = crowded(1)
-    cluster.do(ChangeApp("crowd", AppAction.ASSIGN, ("volume=crowd0",)))
-    cluster.do(ChangeApp("crowd", AppAction.GRANT, ("registry=local", "network=crowd")))
-    assert cluster.do(ChangeApp("crowd", AppAction.ASSIGN, ("job=crowd",))) == Done()
-    cluster.down("a")
-    kind, home = OperationKind.FAILOVER, cluster.node("a")
-    copy = SetAsideCopy(node_id=home, name="crowd0", copy_id="old", replaced_by=kind, at_ms=0)
-    for count, blocker in ((999, None), (1_000, Blocker.REFUSED)):
-        storage = replace(cluster.state.storage, set_aside=(copy,) * count)
-        state = replace(cluster.state, storage=storage, level=5)
-        outlooks = [failover_outlook(state, one, cluster.now_ms) for one in sets_on(state, home)]
-        assert [one.blocker for one in outlooks] == [blocker, None]
 
 
 @virtual

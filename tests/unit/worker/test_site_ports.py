@@ -168,19 +168,3 @@ def test_proxy_reaches_a_process_at_its_hosts_address_and_a_container_at_its_own
     assert found == address(task, 1)
     found = site_address(world.state, replace(task, number=0), group(**site), JobType.SERVICE)
     assert found == "192.0.2.1"
-
-
-def test_running_task_is_watched_only_once_the_cluster_has_the_level(meter: Meter) -> None:
-    async def scenario(world: World) -> None:
-        meter.found = (Listener("127.0.0.1", 80),)
-        world.states.state = replace(world.states.state, level=5)
-        task_id = await start(world)
-        await world.pass_ms(10_000)
-        assert world.task(task_id).serving
-        world.states.state = replace(world.states.state, level=6)
-        world.states.do(c.RegisterNode(facts("c")))
-        await world.pass_ms(10_000)
-        assert world.task(task_id).closed_port == ClosedPort(80, "127.0.0.1", was_open=True)
-        assert world.starts(task_id) == 1
-
-    in_world(scenario)

@@ -38,7 +38,7 @@ class JoinTokenBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 async def list_join_tokens(call: Call) -> Reply[Page[JoinTokenView]]:
     """List join tokens, without their secrets."""
-    tokens = call.state.trust.all_join_tokens()
+    tokens = call.state.trust.join_tokens
     page, following = query.sorted_page(tokens, lambda token: token.id, call.query)
     views = tuple(_view(call.state, token, call.api.now_ms()) for token in page)
     return call.json(Page(views, following, call.state.index))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Sequence
 
 import msgspec
 
@@ -16,9 +15,7 @@ from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import CommandId, NodeId
-from cube.model.levels import LOCK_OUT_LEVEL
 from cube.model.network.ingress import DASHBOARD_HEADER
-from cube.model.outcome import Rejected
 from cube.model.security.trust import ApiToken, NodeToken, TokenRole, format_api_token, secret_hash
 from cube.model.stolen_credentials import exposed
 from cube.model.views.access import TokenMade
@@ -101,44 +98,14 @@ def _creation(call: Call, token: ApiToken) -> c.CreateToken:
 
 
 async def _propose(call: Call, command: c.LockOut, *, keep_tokens: bool) -> None:
-    """Propose the command, or its steps one by one if some node is too old to apply it.
-
-    That node may be the stolen one, so waiting for the level to rise is not an option.
-    """
-    steps = command.steps()
-    is_atomic = call.state.level >= LOCK_OUT_LEVEL
-    # A retry must not take the outcome of the first step for that of the whole command.
-    request = msgspec.json.encode((is_atomic, keep_tokens))
-    await call.propose(command if is_atomic else steps[0], request)
-    if is_atomic:
-        # A thief who is connected to the leader can append entries until the leader has applied the
-        # command. Revoke any tokens among them.
-        actor = call.actor if command.successor is None else f"token:{command.successor.id}"
-        with contextlib.suppress(Problem):
-            await _follow_with(call, steps[-1:], actor)
-    else:
-        await _follow_with(call, steps[1:], call.actor)
-
-
-async def _follow_with(call: Call, steps: Sequence[c.Body], actor: str) -> None:
-    """Propose further commands for the request. A retry skips those that were applied."""
-    for number, step in enumerate(steps):
-        command_id = call.command_id and CommandId(f"{call.command_id}-{number}")
-        try:
-            proposed = await call.api.cluster.propose(step, actor=actor, command_id=command_id)
-        except (Unavailable, OutcomeUnknown) as error:
-            raise _unfinished(str(error)) from None
-        if isinstance(proposed.outcome, Rejected):
-            raise _unfinished(proposed.outcome.message)
+    await call.propose(command, msgspec.json.encode(keep_tokens))
+    # A thief who is connected to the leader can append entries until the leader has applied the
+    # command. Revoke any tokens among them.
+    actor = call.actor if command.successor is None else f"token:{command.successor.id}"
+    command_id = call.command_id and CommandId(f"{call.command_id}-0")
+    with contextlib.suppress(Unavailable, OutcomeUnknown):
+        await call.api.cluster.propose(command.steps()[-1], actor=actor, command_id=command_id)
     call.state = call.api.cluster.state()
-
-
-def _unfinished(cause: str) -> Problem:
-    return Problem(
-        "outcome_unknown",
-        f"the request was carried out only in part, so the thief may still have access: {cause}",
-        hint="cube cluster rotate-ca --revoke-tokens",
-    )
 
 
 def _token_view(state: ClusterState, token: ApiToken) -> TokenMade:

@@ -40,9 +40,7 @@ from cube.model.deployment import deployment_id
 from cube.model.diagnostics.warnings import warnings
 from cube.model.errors import BadConfig
 from cube.model.ids import JobId
-from cube.model.job import COUNT_MAX, NAME_CHARS_MAX, SPECS_BYTES_MAX, JobSpec, JobType
-from cube.model.levels import CHECKOUT_LEVEL
-from cube.model.major_upgrades import UPGRADE_LEVEL
+from cube.model.job import COUNT_MAX, NAME_CHARS_MAX, JobSpec, JobType
 from cube.model.origin import API, is_origin
 from cube.model.outcome import Done, JobAccepted
 from cube.model.parsing.tree_text import JSON_BYTES_MAX, TEXT_BYTES_MAX, json_tree, toml_tree
@@ -53,7 +51,6 @@ from cube.model.units import listed
 from cube.model.views.answers import Page
 from cube.model.views.jobs import JobChanged, JobTree, JobValid, JobVersionView, JobView
 from cube.model.views.why import WhyView
-from cube.model.volume_claims import volume_names_of
 from cube.network.core import service_address
 from cube.ports.cluster import Proposed
 from cube.scheduler import dependencies, ports, project_plans, standby_warnings
@@ -177,15 +174,13 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
         spec=spec,
         new_id=JobId(call.api.new_id()),
         expected_version=expected,
-        specs_bytes_max=SPECS_BYTES_MAX,
         format=format_,
         origin=origin,
         edits=edits,
-        may_restore_groups=True,
         same_images=same,
         tags=resolved.digests,
         platforms=offered,
-        checkout=checkout if call.state.level >= CHECKOUT_LEVEL else None,
+        checkout=checkout,
         new_major=_new_major(call),
     )
     logins.check_job(call, spec, spelling)
@@ -195,10 +190,8 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
 
 
 def _new_major(call: Call) -> commands.NewMajor:
-    if query.flag(call.query, "upgrade"):
-        return commands.NewMajor.UPGRADE
-    is_checked = call.state.level >= UPGRADE_LEVEL
-    return commands.NewMajor.REFUSE if is_checked else commands.NewMajor.IGNORE
+    may_upgrade = query.flag(call.query, "upgrade")
+    return commands.NewMajor.UPGRADE if may_upgrade else commands.NewMajor.REFUSE
 
 
 def origin_of(call: Call) -> str:
@@ -323,10 +316,9 @@ def _job_of(call: Call, kind: str, data: bytes, state: ClusterState) -> _ReadJob
     project = call.query.get("project", "")
     assumed = {}
     if kind in _YAML:
-        from cube.compose.project import keep_volume_names, yield_taken_sites
+        from cube.compose.project import yield_taken_sites
 
         composed = _composed(kind, data, project)
-        composed = keep_volume_names(composed, volume_names_of(state, composed.spec.name))
         composed, left_out = yield_taken_sites(composed, refused_sites(call, composed.spec))
         spec = composed.spec
         notes = (*composed.warnings, *left_out, *composed.remarks)
@@ -466,7 +458,7 @@ async def restart_job(call: Call) -> Reply[JobChanged]:
     group = call.query.get("group", "")
     if "group" in call.query and not (0 < len(group) <= NAME_CHARS_MAX and group.isprintable()):
         raise Problem("bad_parameter", "group: must be the name of a group")
-    command = commands.RestartJob(name, expected, asks_anew=True, group=group)
+    command = commands.RestartJob(name, expected, group=group)
     return _changed(call, name, await call.propose(command, data + group.encode()))
 
 

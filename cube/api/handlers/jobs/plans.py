@@ -31,8 +31,7 @@ from cube.model.cluster import ClusterState, Job, JobVersion, Node
 from cube.model.diagnostics.dry_run import DryRun, GroupEffect, JobEffect, Move
 from cube.model.ids import JobId
 from cube.model.images.references import digest_in, pinned
-from cube.model.job import GROUPS_MAX, MOUNTS_MAX, SPECS_BYTES_MAX, JobSpec
-from cube.model.levels import CHECKOUT_LEVEL
+from cube.model.job import GROUPS_MAX, MOUNTS_MAX, JobSpec
 from cube.model.major_upgrades import image_changes
 from cube.model.outcome import JobAccepted, Rejected
 from cube.model.proxy_trust import is_operator
@@ -90,13 +89,11 @@ async def plan_job(call: Call) -> Reply[JobPlanView]:
     command = commands.SubmitJob(
         spec,
         JobId(call.api.new_id()),
-        specs_bytes_max=SPECS_BYTES_MAX,
-        may_restore_groups=True,
         format=spelling.format,
         same_images=same,
         tags=resolved.digests,
         platforms=offered,
-        checkout=checkout if call.state.level >= CHECKOUT_LEVEL else None,
+        checkout=checkout,
     )
     state = _with_stored(call.state, call.query.get("stored", ""))
     if call.identity.app:

@@ -217,12 +217,11 @@ def volume_steps(state: ClusterState, address: str) -> list[str]:
 
 
 def _whole_projects(state: ClusterState) -> list[str]:
-    from cube.model.levels import PROJECT_BACKUPS_LEVEL
     from cube.model.project_backups import is_project, project_records
 
     return [
         name
         for name in sorted(state.job_names)
-        if state.level >= PROJECT_BACKUPS_LEVEL and is_project(state, name)
+        if is_project(state, name)
         if len({record.name for record in project_records(state, name)}) > 1
     ]

@@ -81,10 +81,7 @@ def follow_theft(
         return
     if keep_tokens:
         note("removed the tokens that Cube wrote to operator-token files; others stay valid")
-        note(
-            "check cube token ls: the node may have created new tokens or derived the ones "
-            "issued by Cube 0.2.0"
-        )
+        note("check cube token ls: the node may have created new tokens")
     else:
         note("removed all other API tokens; create new ones with cube token create")
     settings.follow_ca(status.certificates)

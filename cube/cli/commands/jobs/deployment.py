@@ -73,8 +73,6 @@ def rollback(
 def _rollback_warnings(versions: list[JobVersionView], number: int | None) -> tuple[str, ...]:
     """Return the agent's warnings about a rollback to version `number`, or to the default one."""
     default = next((entry.version for entry in versions if entry.rollback_target), None)
-    if default is None and any(entry.uses != versions[0].uses for entry in versions):
-        return ("this may revert a secret to an old value; the agent is too old to tell",)
     return next((entry.reverts for entry in versions if entry.version == (number or default)), ())
 
 

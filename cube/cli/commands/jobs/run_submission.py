@@ -108,8 +108,7 @@ def review(client: Client, new: Submission) -> Review:
         new.content_type,
         origin=new.origin,
         project=new.project,
-        # Older agents support neither `format` nor a job's `max_loss`.
-        format_=new.format_ if "max_loss" in tree else "",
+        format_=new.format_,
         inputs_changed=inputs_changed,
     )
     job = found.job

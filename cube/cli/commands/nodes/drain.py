@@ -76,14 +76,7 @@ class DrainWatch:
     """A watcher that shows a drain's progress. Create it before the drain starts."""
 
     def __init__(self, client: Client, node: str, shown: Display) -> None:
-        try:
-            self.progress = client.drain_progress(node, {})
-        except ApiProblem as problem:
-            if problem.code != "no_route":
-                raise
-            why = "the agent runs an older release, which does not report a drain's progress"
-            hint = f"cube host upgrade\ncube node drain --detach {node}"
-            raise CommandError(FAILED, f"cannot wait for {node} to drain", why, hint) from None
+        self.progress = client.drain_progress(node, {})
         self.volumes = DrainVolumes(client, node)
         self._client = client
         self._node = node

@@ -96,7 +96,7 @@ async def test_revoking_all_tokens_keeps_only_the_token_of_the_caller(
     late = create_token(TokenRole.OPERATOR, id_="0000000f")
     api.world.do(late, actor=f"token:{IDS['viewer']}")
     trust = api.world.state.trust
-    assert (set(trust.tokens), trust.all_join_tokens()) == ({IDS["operator"]}, ())
+    assert (set(trust.tokens), trust.join_tokens) == ({IDS["operator"]}, ())
 
 
 async def test_api_token_cannot_be_derived_from_the_raft_log_and_the_cluster_key(

@@ -11,7 +11,6 @@ from typing import Any
 import msgspec
 import pytest
 
-from cube.api.call import Route
 from cube.api.security.auth import Access
 from cube.cli.context import Settings
 from cube.client.client import Client
@@ -19,7 +18,6 @@ from cube.client.contexts import Context, Contexts
 from cube.client.credentials import Credentials
 from cube.model import commands as c
 from cube.model.errors import Unavailable
-from cube.model.levels import LEVEL
 from cube.model.lifecycle import NodeStatus
 from cube.model.network.ingress import DASHBOARD_HEADER
 from cube.model.paths import CA_FILE, NODE_RECORD_FILE, OPERATOR_TOKEN_FILE
@@ -37,7 +35,6 @@ pytestmark = pytest.mark.promise("P6")
 OLD_TOKEN = OPERATOR["Authorization"].split()[1]
 REMOVE = "/v1/nodes/n2?compromised=1"
 KEYED = {**OPERATOR, "Idempotency-Key": "only-the-client-knows"}
-LEVELS = pytest.mark.parametrize("level", [5, LEVEL])
 
 
 @pytest.fixture
@@ -48,10 +45,6 @@ async def api() -> AsyncIterator[Served]:
         for role in (TokenRole.OPERATOR, TokenRole.VIEWER):
             api.world.do(create_token(role))
         yield api
-
-
-def set_level(api: Served, level: int) -> None:
-    api.world.state = msgspec.structs.replace(api.world.state, level=level)
 
 
 async def remove(
@@ -66,7 +59,7 @@ def assert_locked_out(api: Served, token: str) -> None:
     state = api.world.state
     assert "n2" not in state.node_names
     assert set(state.trust.tokens) == {parse_api_token(token).id} != {IDS["operator"]}
-    assert state.trust.all_join_tokens() == ()
+    assert state.trust.join_tokens == ()
     assert state.trust.rotation is not None and state.trust.rotation.compromised
 
 
@@ -82,13 +75,11 @@ def fail_after(api: Served, monkeypatch: pytest.MonkeyPatch, count: int) -> None
     monkeypatch.setattr(api.cluster, "propose", failing)
 
 
-@LEVELS
 @pytest.mark.parametrize("headers", [KEYED, OPERATOR])
 @pytest.mark.parametrize("role", ["leader", "voter", "down"])
 async def test_one_request_removes_the_node_revokes_the_tokens_and_begins_the_rotation(
-    api: Served, role: str, headers: dict[str, str], level: int
+    api: Served, role: str, headers: dict[str, str]
 ) -> None:
-    set_level(api, level)
     if role == "leader":
         api.cluster.leader = "n2"
     if role == "down":
@@ -98,7 +89,7 @@ async def test_one_request_removes_the_node_revokes_the_tokens_and_begins_the_ro
     assert_locked_out(api, token)
     assert not api.world.state.trust.is_rotation_due
     assert removed["ca"]["certificates"].count("BEGIN") == 2
-    assert any(isinstance(body, c.LockOut) for body in api.cluster.proposed) == (level == LEVEL)
+    assert any(isinstance(body, c.LockOut) for body in api.cluster.proposed)
     await api.get("/v1/tokens", Authorization=f"Bearer {token}")
 
 
@@ -109,23 +100,9 @@ async def test_first_log_entry_is_enough_to_lock_the_thief_out(
     assert_locked_out(api, (await remove(api))["theft"]["token"]["token"])
 
 
-@pytest.mark.parametrize("count", [1, 2, 3, 4])
-async def test_interrupted_request_below_level_6_says_so_and_its_retry_finishes(
-    api: Served, monkeypatch: pytest.MonkeyPatch, count: int
-) -> None:
-    set_level(api, 5)
-    fail_after(api, monkeypatch, count)
-    assert "only in part" in (await remove(api, status=504))["detail"]
-    monkeypatch.undo()
-    assert_locked_out(api, (await remove(api))["theft"]["token"]["token"])
-    assert not api.world.state.trust.is_rotation_due
-
-
-@LEVELS
 async def test_retry_gets_the_same_token_but_the_old_token_is_good_for_nothing_else(
-    api: Served, level: int
+    api: Served,
 ) -> None:
-    set_level(api, level)
     first = await remove(api)
     api.world.do(create_token(TokenRole.VIEWER, id_="0000000f"))
     trust = api.world.state.trust
@@ -168,11 +145,9 @@ async def test_full_table_of_tokens_does_not_prevent_the_removal(api: Served) ->
         ("/v1/nodes/n2?keep_tokens=1", {}, 400),
     ],
 )
-@LEVELS
 async def test_refused_request_changes_nothing(
-    api: Served, path: str, header: dict[str, str], status: int, level: int
+    api: Served, path: str, header: dict[str, str], status: int
 ) -> None:
-    set_level(api, level)
     trust = api.world.state.trust
     await api.problem("DELETE", path, status, headers=KEYED | header)
     assert api.world.state.trust == trust
@@ -204,16 +179,6 @@ async def test_command_names_every_variable_but_shows_no_value(api: Served, comm
     assert "job shop" in done.err and all(f"db.{name}" in done.err for name in env)
     assert "CANARY" not in done.err
     assert set(api.world.state.trust.tokens) == {parse_api_token(done.out.strip()).id}
-
-
-async def test_command_changes_nothing_through_an_agent_that_would_only_remove_the_node(
-    api: Served, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    known = Route.parameters.fget  # type: ignore[attr-defined]
-    monkeypatch.setattr(Route, "parameters", property(lambda route: known(route) - {"keep_tokens"}))
-    done = await cube(api, "node rm n2 --compromised --yes --detach", CUBE_TOKEN=OLD_TOKEN)
-    assert "older version" in done.err
-    assert "n2" in api.world.state.node_names
 
 
 async def test_command_prints_one_json_document_with_the_token(api: Served) -> None:

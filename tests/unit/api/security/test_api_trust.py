@@ -139,18 +139,18 @@ async def test_join_tokens_can_be_created_listed_and_removed(api: Served) -> Non
     token = parse_join_token(created["token"])
     trust = api.world.state.trust
     assert token.fingerprint == X509Certificates().fingerprint(trust.ca_certificate_pem)
-    [record] = trust.join_tokens
+    first, record = trust.join_tokens
     assert secret_matches(token.secret, record.hash) and record.id == created["id"]
     assert record.expires_at_ms == record.created_at_ms + 3_600_000
-    assert secret_matches(SECRET, trust.join_token_hash)  # the original join token is still valid
+    assert secret_matches(SECRET, first.hash)  # the original join token is still valid
     api.world.do(c.UseJoinToken(record.hash, NodeId("gone")))
     _, listed = await get(api, "/v1/cluster/join-tokens")
     assert token.secret.hex() not in str(listed)
     by_id = {
         item["id"]: (item["status"], item["uses"], item["used_by"]) for item in listed["items"]
     }
-    permanent = join_token_id(secret_hash(SECRET))
-    assert by_id == {created["id"]: ("used_up", 1, ["gone"]), permanent: ("valid", None, [])}
+    first_id = join_token_id(secret_hash(SECRET))
+    assert by_id == {created["id"]: ("used_up", 1, ["gone"]), first_id: ("valid", None, [])}
     for id_ in by_id:
         async with api.client.delete(f"/v1/cluster/join-tokens/{id_}") as response:
             assert response.status == 200
@@ -166,7 +166,7 @@ async def test_join_token_rotation_replaces_all_join_tokens_with_one_new_token(
     body = {"lifetime": None, "uses": None, "description": "rack 7", "rotate": True}
     _, created = await post(api, "/v1/cluster/join-tokens", body)
     assert (created["expires_at"], created["uses"]) == (None, None)
-    [record] = api.world.state.trust.all_join_tokens()
+    [record] = api.world.state.trust.join_tokens
     assert (record.description, record.expires_at_ms, record.uses) == ("rack 7", None, None)
 
 
@@ -188,7 +188,7 @@ async def test_invalid_join_token_request_is_rejected_and_changes_nothing(
     status, problem = await post(api, "/v1/cluster/join-tokens", body)
     assert status in (400, 422)
     assert expected in str(problem)
-    assert api.world.state.trust.join_tokens == ()
+    assert len(api.world.state.trust.join_tokens) == 1  # the cluster's first token
 
 
 async def test_key_rotation_stores_the_new_gossip_key_in_encrypted_form(api: Served) -> None:

@@ -23,7 +23,7 @@ from cube.model.dns import DnsSettings
 from cube.model.encoding.saved_state import encode_head, signed
 from cube.model.errors import TooOld
 from cube.model.ids import ClusterId, JobId
-from cube.model.levels import LEVEL, OLDEST_LEVEL
+from cube.model.levels import LEVEL
 from cube.model.network.ingress import IngressSettings
 from cube.model.security.trust import NodeKeys, TokenRole, parse_api_token, secret_matches
 from cube.model.storage.operations import VolumeSettings
@@ -152,23 +152,17 @@ def test_restored_secrets_can_be_decrypted_with_the_supplied_keys(tmp_path: Path
     assert not any(b"canary" in path.read_bytes() for path in written)
 
 
-@pytest.mark.parametrize(
-    ("level", "is_held"), [(LEVEL, False), (OLDEST_LEVEL, False), (OLDEST_LEVEL, True)]
-)
-def test_restored_cluster_has_its_backups_paused_at_any_level(
-    tmp_path: Path, level: int, is_held: bool
-) -> None:
+def test_restored_cluster_has_its_backups_paused(tmp_path: Path) -> None:
     world = a_world()
-    world.do(c.ChangeSettings(hold_level=is_held, volumes=VolumeSettings(repository="s3:host/b")))
-    file = save(tmp_path / "s", msgspec.structs.replace(world.state, level=level))
+    world.do(c.ChangeSettings(volumes=VolumeSettings(repository="s3:host/b")))
+    file = save(tmp_path / "s", world.state)
     options = ("--data-dir", tmp_path / "data", "--keys", keys_file(tmp_path / "k"), "--insecure")
     done = cube_alone("cluster", "restore", file, *options)
     assert "volume_backups=on" in done.err
     settings = restored_state(tmp_path / "data")[1].settings
     assert settings.volumes == VolumeSettings(
-        repository="s3:host/b", is_read_only=True, is_copy=not is_held
+        repository="s3:host/b", is_read_only=True, is_copy=True
     )
-    assert settings.hold_level == is_held
 
 
 def test_restored_cluster_has_no_dns_provider_and_no_floating_address(tmp_path: Path) -> None:
@@ -441,12 +435,12 @@ def test_unsigned_snapshot_is_never_restored(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("source", ["cube-2027-n1.snapshot", "."])
 def test_backup_from_before_the_oldest_level_is_refused(tmp_path: Path, source: str) -> None:
-    save(tmp_path / "cube-2027-n1.snapshot", msgspec.structs.replace(a_world().state, level=4))
+    save(tmp_path / "cube-2027-n1.snapshot", msgspec.structs.replace(a_world().state, level=6))
     keys, directory = keys_file(tmp_path / "k"), tmp_path / "data"
     done = cube_alone(
         "cluster", "restore", tmp_path / source, "--keys", keys, "--data-dir", directory
     )
-    assert (done.code, "with 0.4.0 first" in done.err, directory.exists()) == (1, True, False)
+    assert (done.code, "from before Cube 0.6.0" in done.err, directory.exists()) == (1, True, False)
 
 
 def test_snapshot_with_wrong_signature_is_rejected_even_with_yes_flag(tmp_path: Path) -> None:

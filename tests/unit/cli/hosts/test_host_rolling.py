@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import pytest
 
@@ -104,30 +104,23 @@ def claims(monkeypatch: pytest.MonkeyPatch) -> dict[str, int]:
 
 
 @pytest.mark.usefixtures("claims")
-@pytest.mark.parametrize("has_route", [True, False], ids=["this release", "0.4.0"])
 async def test_api_and_command_line_wait_only_for_what_has_got_worse(
-    has_route: bool, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     world = three_nodes()
     tasks = world.running(job_spec("shop", web={"count": 3}), "n1", "n2", "n2")
     world.report(tasks[2], "failed")
     world.submit(job_spec("broken"))
     loop = asyncio.get_running_loop()
-    send = Client._plan
 
     async def do_harm() -> None:
         world.report(tasks[0], "failed")
         world.do(c.SetNodeStatus(TERM, world.state.node_names["n3"], NodeStatus.DOWN, "gone"))
 
-    def send_to_old_agent(client: Client, path: str, *rest: Any) -> Any:
-        return send(client, path.replace("/health", "/unknown"), *rest)
-
     monkeypatch.setattr(health, "time", FakeTime())
     monkeypatch.setattr(
         rebooting, "_cycle", lambda *_: asyncio.run_coroutine_threadsafe(do_harm(), loop).result()
     )
-    if not has_route:
-        monkeypatch.setattr(Client, "_plan", send_to_old_agent)
     async with served(world) as api:
         check = {"baseline": (await api.post("/v1/cluster/health", {}))["baseline"]}
         assert (await api.post("/v1/cluster/health", check))["waiting_for"] == []

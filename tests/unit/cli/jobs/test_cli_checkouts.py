@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from cube.cli.exits import OK, USAGE
-from cube.cli.files import checkouts, tracked_files
+from cube.cli.files import tracked_files
 from cube.model.checkouts import Checkout
 from tests.fakes.served import Served, served
 from tests.support.command_line import Done, cube
@@ -81,17 +81,6 @@ async def test_replacing_an_untracked_file_with_a_directory_needs_consent(projec
         (project / "data/key/first").write_text("1")
         done = await run(api, project)
         assert done.code == USAGE and "new files need their place" in done.err
-
-
-async def test_older_nodes_get_no_record_and_delete_only_with_consent(
-    project: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(checkouts, "is_supported", lambda _: False)
-    async with served() as api:
-        assert (await run(api, project)).code == OK
-        assert recorded(api) == Checkout()
-        (project / "data/key").unlink()
-        assert (await run(api, project)).code == USAGE
 
 
 async def test_checkout_without_dotenv_needs_consent_once_and_shows_no_value(project: Path) -> None:

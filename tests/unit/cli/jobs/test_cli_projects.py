@@ -12,7 +12,6 @@ import pytest
 
 from cube.model import commands as c
 from tests.fakes.served import served
-from tests.support.builders import job_spec
 from tests.support.command_line import cube, cube_alone
 
 SERVICE = """
@@ -83,25 +82,6 @@ def test_project_opened_through_a_symlinked_directory_is_named_after_the_symlink
     link = tmp_path / "staging"
     link.symlink_to(checkout(tmp_path / "production"))
     assert converted(link, PWD=str(link))[0] == "staging"
-
-
-@pytest.mark.parametrize("is_removed", [False, True])
-async def test_existing_volume_keeps_the_name_that_an_older_release_gave_it(
-    tmp_path: Path, is_removed: bool
-) -> None:
-    mounts = [{"type": "volume", "source": "my-shop_data", "target": "/data"}]
-    db: dict[str, object] = {"driver": "docker", "image": "db", "ports": {}, "mounts": mounts}
-    async with served() as api:
-        api.world.running(job_spec("my-shop", db=db))
-        if is_removed:
-            api.world.do(c.DeleteJob("my-shop"))
-        done = await cube(
-            api, "run", "--detach", "compose.yaml", cwd=checkout(tmp_path / "my_shop")
-        )
-        assert done.code == 0, done.err
-        job = api.world.state.job_named("my-shop")
-        assert job is not None
-        assert job.spec.groups["db"].mounts[0].source == "my-shop_data"
 
 
 @pytest.mark.parametrize(

@@ -5,13 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
-from cube.client.client import Client
 from cube.model import commands as c
 from cube.model.deployment import DeploymentAction
 from cube.model.job import UpdatePolicy
-from cube.model.views.jobs import JobVersionView
 from tests.fakes.scheduler_cluster import Cluster
 from tests.fakes.served import served
 from tests.support.builders import group, job, job_spec
@@ -81,23 +78,3 @@ async def test_api_and_command_line_warn_that_a_rollback_reverts_a_secret(words:
     assert done.code == 2
     assert warning in done.err
     assert warning in forced.err
-
-
-async def test_rollback_asks_if_the_agent_is_too_old_to_warn(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    versions = Client.versions
-
-    def as_in_0_4_0(client: Client, name: str) -> list[JobVersionView]:
-        return [
-            replace(entry, reverts=(), rollback_target=False) for entry in versions(client, name)
-        ]
-
-    monkeypatch.setattr(Client, "versions", as_in_0_4_0)
-    async with served() as api:
-        await cube(api, "secret set password", stdin="first")
-        api.world.submit(job_spec("vault", web={"env": {"PASSWORD": {"secret": "password"}}}))
-        await cube(api, "secret set password", stdin="rotated")
-        done = await cube(api, "rollback vault --detach")
-    assert done.code == 2
-    assert "may revert a secret" in done.err

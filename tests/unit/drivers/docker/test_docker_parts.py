@@ -359,7 +359,7 @@ def test_error_lists_all_missing_permissions_and_the_container_can_start_once_th
         {"mounts": (MountSpec(type=MountType.BIND, source="/srv", target="/proc/self"),)},
     ],
 )
-def test_job_from_older_release_cannot_use_proc_as_workdir_or_mount_target(
+def test_launch_cannot_use_proc_as_workdir_or_mount_target(
     changes: dict[str, object],
 ) -> None:
     with pytest.raises(DriverFailed) as failed:

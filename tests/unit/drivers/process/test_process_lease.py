@@ -71,6 +71,6 @@ def test_heartbeat_sent_before_a_suspension_counts_from_before_it(host: Host) ->
     assert read_lease(host.path) == 101_000
 
 
-def test_lease_file_of_release_0_2_0_is_read(host: Host) -> None:
+def test_lease_file_without_its_second_line_is_read(host: Host) -> None:
     Path(host.path).write_text(f"{boot_id()} {42:020d}\n")
     assert read_lease(host.path) == 42

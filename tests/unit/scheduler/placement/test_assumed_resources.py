@@ -78,7 +78,7 @@ def reserving(spec: JobSpec) -> JobSpec:
     return replace(spec, groups=groups)
 
 
-def test_job_from_an_older_release_gives_up_its_reservations_without_replacing_tasks() -> None:
+def test_job_gives_up_its_reservations_without_replacing_tasks() -> None:
     cluster = small("a")
     before = run(cluster, reserving(idle("web", 8)))
     assert run(cluster, idle("other", 1, resources={"memory": "512MiB"})) == set()
@@ -97,7 +97,7 @@ def test_new_reservation_that_equals_the_assumed_amount_is_rolled_out_only_if_it
 
 
 @pytest.mark.parametrize(("type_", "keys"), [("batch", {}), ("service", {"one_shot": True})])
-def test_completed_task_from_an_older_release_does_not_run_again_when_its_file_does(
+def test_completed_task_does_not_run_again_when_its_reservations_are_removed(
     type_: str, keys: dict[str, object]
 ) -> None:
     cluster = small("a")

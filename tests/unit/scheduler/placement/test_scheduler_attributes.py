@@ -103,7 +103,7 @@ def test_node_attributes_are_looked_up_by_dotted_name() -> None:
         ("000:1", "", True),
         ("1:0", "", True),
         ("root", "root", False),
-        ("root", None, False),  # The agent does not run as root, or it belongs to an older release.
+        ("root", None, False),  # The agent does not run as root.
     ],
 )
 def test_task_running_as_root_is_placed_only_on_nodes_that_allow_it(

@@ -128,22 +128,6 @@ def test_checks_in_the_job_spec_override_the_image_healthcheck_even_after_an_in_
     in_world(scenario)
 
 
-def test_restarted_agent_ignores_image_healthcheck_only_for_tasks_of_older_releases() -> None:
-    async def scenario(world: World) -> None:
-        [new] = world.run("new", **CHECKED)
-        [old] = world.run("old")  # Simulate a task started by a release that ignored HEALTHCHECK.
-        await world.until(lambda: world.task(new).state is world.task(old).state is S.RUNNING)
-        await world.kill_agent()
-        for id_ in (new, old):
-            world.host.set_health(NODE, id_, Health.UNHEALTHY, "false → exit code 1")
-        world.start_agent()
-        await world.until(lambda: world.task(new).health is Health.UNHEALTHY)
-        await world.pass_ms(120_000)
-        assert (world.task(old).health, world.starts(old)) == (Health.NONE, 1)
-
-    in_world(scenario)
-
-
 def test_task_falls_back_to_the_tag_when_its_pinned_digest_is_unavailable() -> None:
     first, second = ("sha256:" + 64 * digit for digit in "12")
 

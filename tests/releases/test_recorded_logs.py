@@ -1,6 +1,6 @@
-"""Tests that logs and snapshots from older releases still load and produce the same state.
+"""Tests that logs and snapshots from supported releases still load and produce the same state.
 
-Each release records its own histories in tests/releases.
+The tests also run on generated logs of this version, which the next release will have to replay.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ from typing import get_args
 import msgspec
 import pytest
 
-from cube.cluster.state_digests import DIGEST_LEVEL
 from cube.model import commands as c
 from cube.model.encoding import codec
 from cube.model.encoding.content import content
@@ -22,31 +21,31 @@ from cube.model.reasons import NodeReason
 from cube.statemachine.content import content_digest
 from cube.statemachine.snapshot import differences, dump_slices, load
 from tests.property import histories, outside_services
-from tests.releases.recording import read, record
-from tests.releases.supported import RELEASES
+from tests.releases.recording import History, read, record, sample
+from tests.releases.supported import RELEASES, name_of
 from tests.support.invariants import violations
 
-LOGS = {one.version: one.log for one in RELEASES}
+
+@pytest.fixture(params=[*RELEASES, None], ids=name_of)
+def log(request: pytest.FixtureRequest) -> list[History]:
+    return read(request.param.log) if request.param else sample()
 
 
-@pytest.mark.parametrize("log", LOGS.values(), ids=LOGS)
-def test_replaying_logs_of_earlier_releases_reproduces_their_snapshots(log: Path) -> None:
-    for history in read(log):
+def test_replaying_logs_reproduces_their_snapshots(log: list[History]) -> None:
+    for history in log:
         state = history.replayed()
         saved = load(bytes.fromhex(history.dump))
         assert content_digest(state) == content_digest(saved), (
             "nodes of two releases would diverge; check `draft.level` before using a new rule",
             differences(state, saved),
         )
-        if saved.level >= DIGEST_LEVEL:
-            assert history.digest == content_digest(state), "the digest's definition has changed"
+        assert history.digest == content_digest(state), "the digest's definition has changed"
         assert violations(state) == violations(saved) == []
 
 
-@pytest.mark.parametrize("log", LOGS.values(), ids=LOGS)
-def test_logs_of_earlier_releases_cover_every_part_of_the_state(log: Path) -> None:
+def test_logs_cover_every_part_of_the_state(log: list[History]) -> None:
     """The replay test cannot detect a difference in a part of the state that no log uses."""
-    saved = [load(bytes.fromhex(history.dump)) for history in read(log)]
+    saved = [load(bytes.fromhex(history.dump)) for history in log]
     for field in ("nodes", "jobs", "tasks", "volumes", "stored", "outcomes"):
         assert any(getattr(state, field) for state in saved), field
     assert any(state.trust.tokens for state in saved)
@@ -61,10 +60,9 @@ def strings_in(value: object) -> Iterator[str]:
             yield from strings_in(item)
 
 
-@pytest.mark.parametrize("log", LOGS.values(), ids=LOGS)
-def test_digest_covers_no_sentence_that_apply_wrote(log: Path) -> None:
+def test_digest_covers_no_sentence_that_apply_wrote(log: list[History]) -> None:
     sentences: set[str] = set()
-    for history in read(log):
+    for history in log:
         commands = [codec.decode_command(bytes.fromhex(data)) for *_, data in history.entries]
         given = msgspec.msgpack.encode(commands)
         hashed: list[object] = []
