@@ -25,7 +25,6 @@ jobs:
         run: apt-get update -q && apt-get install -y -q ca-certificates git python3-venv
       - uses: actions/checkout@v4
         with:
-          fetch-depth: 0 # the upgrade tests run earlier releases
           persist-credentials: false
       - name: Run the tests
         env:

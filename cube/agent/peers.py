@@ -106,6 +106,7 @@ class PeerRequestHandler:
             gossip_seeds=self._gossip_seeds(),
             lineage=log.status().lineage,
             raft_name="" if name == request.raft_address else name,
+            level=state.level,
         )
 
     def _gossip_seeds(self) -> tuple[str, ...]:

@@ -22,7 +22,7 @@ from cube.agent.addresses import (
 from cube.agent.agent import Agent
 from cube.agent.drivers import TASKS_DIRECTORY, process_driver_notice
 from cube.agent.images import DIRECTORY as BLOBS_DIRECTORY
-from cube.agent.offline.old_data import refuse_old_data
+from cube.agent.offline.old_data import has_old_data
 from cube.agent.offline.recovery import RAFT
 from cube.agent.runtime.diagnosis import keep_recent_log
 from cube.agent.runtime.fatal_errors import EXIT_FAILED, EXIT_TOO_OLD, EXIT_USAGE, Ended
@@ -40,6 +40,7 @@ from cube.host.service_manager import ServiceManager
 from cube.host.shutdown import is_host_shutting_down
 from cube.model.diagnostics.rootless import WITHOUT_ROOT
 from cube.model.errors import BadConfig, BadPacket, TooOld, Unavailable
+from cube.model.levels import MOVE_DATA_HINT, NO_UPGRADE
 from cube.model.parsing.addresses import is_loopback, join_address, with_host
 from cube.model.paths import OPERATOR_TOKEN_FILE, default_data_dir
 from cube.model.security.join_tokens import join_command
@@ -68,6 +69,10 @@ def run(config_file: str | None, flags: Mapping[str, object]) -> int:
     finally:
         for name in JOIN_TOKEN_VARIABLES:  # child processes must not inherit the join token
             os.environ.pop(name, None)
+    if has_old_data(Path(loaded.node.data_dir)):
+        what = f"cannot use the data in {loaded.node.data_dir}"
+        print_fatal_error(what, NO_UPGRADE, MOVE_DATA_HINT)
+        return EXIT_TOO_OLD
     try:
         config = resolve_addresses(
             loaded, read_saved_addresses(Path(loaded.node.data_dir)), SystemHost()
@@ -84,10 +89,6 @@ def run(config_file: str | None, flags: Mapping[str, object]) -> int:
             "set --data-dir to an empty or new directory",
         )
         return EXIT_USAGE
-    try:
-        refuse_old_data(Path(config.node.data_dir))
-    except Ended as error:
-        return _report_error(error)
     taken = _taken_ports(config)
     for where, flag, why in taken:
         print_fatal_error(

@@ -64,10 +64,6 @@ class TooOld(BadPacket):
     """An error raised when this release does not support the cluster's level (see model.levels)."""
 
 
-class DataTooOld(TooOld):
-    """An error raised for a state or log from below the oldest supported feature level."""
-
-
 class ConfigError(Exception):
     """One error in a file, with its location, a description and a hint for fixing it."""
 

@@ -21,16 +21,25 @@ from msgspec.structs import replace
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.encoding.content import default_of
-from cube.model.errors import DataTooOld, TooOld
+from cube.model.errors import TooOld
 from cube.model.restarts import AnnounceRestart
 from cube.model.units import listed
 
 LEVEL = 7  # the highest feature level that this release supports
-# The oldest release that can be upgraded to this one, and its level.
+# The oldest release that can be upgraded to this one, and its level. Until it has been released, the
+# formats change without a new level.
 OLDEST_RELEASE = "0.6.0"
 OLDEST_LEVEL = 7
 # The level that introduced each `Struct`, `Struct.field` or `Enumeration.MEMBER` after OLDEST_LEVEL.
 SINCE: dict[str, int] = {}
+
+NO_UPGRADE = f"the cluster was created before Cube {OLDEST_RELEASE}, and cannot be upgraded"
+MOVE_DATA_HINT = """\
+cube stop JOB    with the old version, for each job
+cube volume export VOLUME VOLUME.tar    for each volume in cube volume ls
+cube agent uninstall --purge    on every host, once the archives are safe; it deletes the volumes
+cube host add HOST...    with the new version, to create a new cluster
+cube volume import VOLUME VOLUME.tar    for each volume; then set the secrets, and deploy"""
 
 # Commands that nodes send automatically. Until the level rises, their new fields are stripped
 # instead of causing a rejection. A rejection would stop all task placement. It would also prevent a
@@ -143,16 +152,16 @@ def _level_refusal(state: ClusterState, wanted: int) -> str:
 
 
 def check_level(level: int) -> None:
-    """Raise TooOld or DataTooOld unless this release supports a cluster at this feature level."""
+    """Raise TooOld unless this release supports a cluster at this feature level."""
     if level > LEVEL:
         raise TooOld(
             f"this version of Cube is too old for its cluster, which uses level {level}; this one "
             f"supports up to level {LEVEL}"
         )
     if level < OLDEST_LEVEL:
-        raise DataTooOld(
-            f"the data is in a format from before Cube {OLDEST_RELEASE} (level {level}); run this "
-            f"command with {OLDEST_RELEASE} first, and then upgrade"
+        raise TooOld(
+            f"{NO_UPGRADE}; run `cube volume export` for each volume with the old version, and "
+            "`cube volume import` in a new cluster"
         )
 
 

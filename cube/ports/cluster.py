@@ -411,6 +411,7 @@ class JoinGrant(msgspec.Struct, frozen=True, kw_only=True):
     gossip_seeds: tuple[str, ...]
     lineage: str = ""
     raft_name: str = ""
+    level: int = 1  # the cluster's feature level
 
 
 class BootstrapView(msgspec.Struct, frozen=True, kw_only=True):

@@ -195,7 +195,7 @@ def load(data: bytes) -> ClusterState:
     try:
         snapshot = codec.decode(data, _DECODER)
     except BadPacket:
-        check_dump_level(data)
+        _check_dump_level(data)
         raise
     _check_level(snapshot)
     tasks = [codec.decode_part(raw, _TASK_DECODER) for raw in snapshot.tasks]
@@ -252,7 +252,7 @@ class _Level(msgspec.Struct, frozen=True):
 _LEVEL_DECODER = msgspec.msgpack.Decoder(_Level)
 
 
-def check_dump_level(data: bytes) -> None:
+def _check_dump_level(data: bytes) -> None:
     """Raise TooOld unless this release supports the level of a dump. May raise BadPacket."""
     _check_level(codec.decode(data, _LEVEL_DECODER))
 

@@ -1,7 +1,8 @@
-"""Measure the write outage while three nodes are upgraded, one by one, from an earlier release.
+"""Measure the write outage while three nodes are upgraded, one by one, to this version.
 
-A client writes a config every 50 ms to whichever node responds first. `pause_ms` is the longest
-time without an acknowledged write during each restart.
+The nodes begin with the newest supported release, or with this version if there is none. A client
+writes a config every 50 ms to whichever node responds first. `pause_ms` is the longest time without
+an acknowledged write during each restart.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from typing import Any
 from tests.e2e.harness import EXAMPLES, ROOT, TestCluster, task_identity, wait_for
 from tests.e2e.upgrades import released
 from tests.e2e.writer import Writer
-from tests.releases.supported import RELEASES
+from tests.releases.supported import RELEASES, name_of
 
 
 def _round(old: Path, directory: Path) -> dict[str, list[int]]:
@@ -45,20 +46,20 @@ def _round(old: Path, directory: Path) -> dict[str, list[int]]:
 def main(args: list[str]) -> dict[str, Any]:
     parser = argparse.ArgumentParser(prog="scripts/bench upgrade", description=__doc__)
     parser.add_argument("--rounds", type=int, default=5)
-    releases = {release.version: release for release in RELEASES}
-    parser.add_argument("--release", choices=releases, default=RELEASES[-1].version)
+    releases = {name_of(release): release for release in (None, *RELEASES)}
+    parser.add_argument("--release", choices=releases, default=list(releases)[-1])
     options = parser.parse_args(args)
     rounds, release = options.rounds, releases[options.release]
     pauses: dict[str, list[int]] = {"leader": [], "other": []}
     with tempfile.TemporaryDirectory(prefix="cube-upgrade-") as name:
-        old = released(release.commit, Path(name) / "old")
+        old = released(release, Path(name) / "old")
         for number in range(rounds):
             directory = Path(name) / str(number)
             directory.mkdir()
             for kind, found in _round(old, directory).items():
                 pauses[kind] += found
     return {
-        "from": release.version,
+        "from": options.release,
         "restarts": sum(map(len, pauses.values())),
         "pause_ms": {
             kind: {"median": statistics.median(found), "all": sorted(found)}

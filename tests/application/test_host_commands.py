@@ -23,11 +23,10 @@ from tests.application.base_images import CADDY, DJANGO, HERE, NGINX, POSTGRES, 
 from tests.application.team import load
 from tests.contract.private_engine import private_engine
 from tests.e2e.harness import wait_for
-from tests.e2e.upgrades import released_executable
+from tests.e2e.upgrades import older_executable
 from tests.faults.networks import CLIENTS
 from tests.faults.traffic.proxies import UNVERIFIED_TLS
 from tests.faults.traffic.visitor import Visitor
-from tests.releases.supported import RELEASES
 from tests.support.hosts.debian_server import OFFERED, PLAIN_USER, SUDO_USER
 from tests.support.hosts.rented_hosts import OPEN_PORTS, PROGRAMS, Bed, rented_hosts
 from tests.support.hosts.systemd_host import SystemdHost
@@ -236,9 +235,10 @@ def test_add_finishes_after_interruptions_then_changes_nothing_and_later_extends
 
 
 def test_upgrade_from_a_release_fails_no_request_and_stops_at_a_broken_program(
-    bed: Bed, unpacked: Path
+    bed: Bed, unpacked: Path, tmp_path: Path
 ) -> None:
-    laptop, old = bed.laptop, released_executable(RELEASES[0].commit)
+    laptop = bed.laptop
+    old = older_executable(tmp_path / "older")
     install_by_hand(bed, old)
     laptop.cube("login", f"ssh://{H1}")
     run_application(bed)
@@ -260,7 +260,7 @@ def test_upgrade_from_a_release_fails_no_request_and_stops_at_a_broken_program(
         assert "no jobs will be interrupted" in laptop.cube("host", "upgrade", "--yes")
     assert (report["failed"], report["missing"]) == (0, 0)
     assert report["acknowledged"] > 0
-    # The new release configures each proxy differently, and a reload closes idle connections.
+    # A new release may configure each proxy differently, and a reload closes idle connections.
     assert set(report["reconnected"].values()) <= {1}
     assert [host.run("docker", "ps", "--quiet").stdout for host in bed.hosts] == containers
     new = executable_for("amd64").read_bytes()

@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-import tomllib
-
 import pytest
 
 from cube.agent.runtime.fatal_errors import EXIT_TOO_OLD
-from tests.e2e.harness import EXAMPLES, ROOT, WAIT_S, Node, TestCluster, task_identity, wait_for
-from tests.e2e.upgrades import following, released, set_constant
+from tests.e2e.harness import EXAMPLES, WAIT_S, Node, TestCluster, task_identity, wait_for
+from tests.e2e.upgrades import following, released
 from tests.e2e.writer import Writer
-from tests.releases.supported import RELEASES, Release
-from tests.support.data_dirs import files_in
+from tests.releases.supported import RELEASES, Release, name_of
 
 pytestmark = pytest.mark.e2e
 
-RELEASE_0_3_0 = "604e0c5b17b1c4e8dce13be495639313f9ed0678"
 TURNED = """
 name = "turned"
 type = "service"
@@ -25,14 +21,12 @@ command = ["sleep", "1h"]
 """
 
 
-@pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.version)
+@pytest.mark.parametrize("release", RELEASES or [None], ids=name_of)
 def test_rolling_upgrade_loses_no_writes_and_restarts_no_tasks(
-    cluster: TestCluster, release: Release
+    cluster: TestCluster, release: Release | None
 ) -> None:
-    """The cluster is upgraded from a release to a version with the next feature level. In
-    this test, that level introduces `cube rebalance`.
-    """
-    old = released(release.commit, cluster.directory / "old")
+    """The new version has an invented next feature level, which introduces `cube rebalance`."""
+    old = released(release, cluster.directory / "old")
     new = following(cluster.directory / "new", "StartRebalance", settled_ms=1_000)
     cluster.is_secure = True
     cluster.program = old
@@ -91,46 +85,6 @@ def test_rolling_upgrade_loses_no_writes_and_restarts_no_tasks(
     cluster.program = old
     assert exit_code(cluster.start(n3)) == EXIT_TOO_OLD
     assert "this version of Cube is too old for its cluster" in n3.log.read_text()
-
-
-def test_cluster_from_0_3_0_is_refused_until_0_4_0_has_converted_its_data(
-    cluster: TestCluster,
-) -> None:
-    """The test follows the advice in the refusal, and then adds nodes with empty logs."""
-    cluster.is_secure = True
-    cluster.program = released(RELEASE_0_3_0, cluster.directory / "oldest")
-    cluster.form(1)
-    [node] = cluster.nodes
-    node.call("POST", "/v1/jobs", tomllib.loads(TURNED))
-    [task] = cluster.serving("turned", 1)
-    cluster.cube("cluster", "settings", "level=hold")
-    between = released(RELEASES[0].commit, cluster.directory / "between")
-    set_constant(between, "model/levels.py", "SETTLED_MS", "100")
-
-    def check_refusal() -> None:
-        node.terminate()
-        before, cluster.program = files_in(node.directory), ROOT
-        node.log.unlink()
-        assert exit_code(cluster.start(node)) == EXIT_TOO_OLD
-        assert "snapshot_every = 2" in node.log.read_text()
-        assert files_in(node.directory) == before
-        cluster.program = between
-
-    check_refusal()
-    cluster.wait_ready(cluster.start(node))
-    cluster.cube("cluster", "settings", "level=auto")
-    cluster.wait_for("level 5", lambda: "auto (5)" in cluster.cube("cluster", "settings").stdout)
-    check_refusal()  # the log still begins with the entries of 0.3.0
-    cluster.environment["CUBE_RAFT_SNAPSHOT_EVERY"] = "2"
-    cluster.wait_ready(cluster.start(node))
-    cluster.wait_for("a snapshot", (node.directory / "raft" / "snapshot").exists)
-    node.terminate()
-    del cluster.environment["CUBE_RAFT_SNAPSHOT_EVERY"]
-    cluster.program = ROOT
-    cluster.wait_ready(cluster.start(node))
-    cluster.grow(3)
-    [seen] = cluster.serving("turned", 1, at=cluster.nodes[2])
-    assert task_identity(seen) == task_identity(task)
 
 
 def exit_code(node: Node) -> int:

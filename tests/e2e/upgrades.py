@@ -12,20 +12,38 @@ from pathlib import Path
 import pytest
 
 from cube.model.levels import LEVEL
+from cube.onefile import building, staging
 from tests.e2e.harness import ROOT
+from tests.releases.supported import RELEASES, Release
 from tests.support.programs import PREFIXES
 
 
-def released(commit: str, directory: Path) -> Path:
-    """Fill the directory with a runnable Cube from the given commit, and return the directory.
+def released(release: Release | None, directory: Path) -> Path:
+    """Return a directory with a runnable Cube of the release, or the working tree for None.
 
-    Skip the test if the checkout lacks that commit.
+    Skip the test if the checkout lacks the release's commit.
     """
-    _extract(commit, directory, "cube")
+    if release is None:
+        return ROOT
+    _extract(release.commit, directory, "cube")
     return _compiled(directory)
 
 
-def released_executable(commit: str) -> Path:
+def older_executable(directory: Path) -> Path:
+    """Return the single-file executable of the oldest supported release.
+
+    If there is none, build the working tree with a lower version number in the directory.
+    """
+    if RELEASES:
+        return _released_executable(RELEASES[0].commit)
+    _copy_sources(directory)
+    _set_constant(directory, "__init__.py", "__version__", '"0.0.1"')
+    program = directory / "program"
+    building.build("amd64", staging.read_sources(directory / "cube"), program, print)
+    return program
+
+
+def _released_executable(commit: str) -> Path:
     """Return the cached single-file executable that the given commit's own scripts/build makes."""
     program = PREFIXES / f"cube-{commit}"
     if not program.exists():
@@ -52,17 +70,21 @@ def following(directory: Path, feature: str, settled_ms: int) -> Path:
 
     `feature` names the feature that the new level introduces.
     """
-    shutil.copytree(ROOT / "cube", directory / "cube", ignore=shutil.ignore_patterns("__pycache__"))
+    _copy_sources(directory)
     for file, name, value in (
         ("__init__.py", "__version__", '"99.0.0"'),
         ("model/levels.py", "LEVEL", f"{LEVEL + 1}"),
         ("model/levels.py", "SETTLED_MS", f'{settled_ms}; SINCE["{feature}"] = {LEVEL + 1}'),
     ):
-        set_constant(directory, file, name, value)
+        _set_constant(directory, file, name, value)
     return _compiled(directory)
 
 
-def set_constant(directory: Path, file: str, name: str, value: str) -> None:
+def _copy_sources(directory: Path) -> None:
+    shutil.copytree(ROOT / "cube", directory / "cube", ignore=shutil.ignore_patterns("__pycache__"))
+
+
+def _set_constant(directory: Path, file: str, name: str, value: str) -> None:
     """Assign the expression `value` to a module's constant in a copy of Cube."""
     path, line = directory / "cube" / file, rf"^{re.escape(name)} = .*$"
     text, count = re.subn(line, f"{name} = {value}", path.read_text(), flags=re.MULTILINE)

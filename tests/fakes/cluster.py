@@ -24,6 +24,7 @@ from cube.model.diagnostics.node_gc import Cleaned, Waste
 from cube.model.errors import CubeError, DriverFailed, Unavailable
 from cube.model.ids import CommandId, NodeId, TaskId
 from cube.model.launch import END_OF_PAST, LogChunk, TaskStats
+from cube.model.levels import LEVEL
 from cube.model.lifecycle import NodeStatus
 from cube.model.network.egress import Refused
 from cube.model.security.audit import AuditNote
@@ -415,6 +416,7 @@ class FakePeers:
             cluster_name="test",
             voters=("127.0.0.1:8701",),
             gossip_seeds=("127.0.0.1:9701",),
+            level=LEVEL,
         )
 
     async def remove_vote(self, node_id: NodeId) -> None:

@@ -14,7 +14,7 @@ from cube.model.security.trust import NodeKeys
 from cube.raft.commands import encode_members, stamped, unstamped
 from cube.raft.directory import MemberFile, write_member
 from cube.raft.storage.journal import FileJournal
-from cube.trust.joining.record import NodeRecord
+from cube.trust.joining.record import DATA_FORMAT, NodeRecord
 from tests.support.builders import START_MS, facts, job_spec
 
 CLUSTER = ClusterId("11111111-2222-4333-8444-555555555555")
@@ -39,6 +39,7 @@ def make_data_dir(path: Path, voters: int = 3, level: int = LEVEL) -> Path:
         cluster_id=CLUSTER,
         cluster_name="prod",
         created=True,
+        data_format=DATA_FORMAT,
     )
     (path / "node.json").write_bytes(msgspec.json.encode(record))
     (path / "keys.json").write_bytes(msgspec.json.encode(KEYS))

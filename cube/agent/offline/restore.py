@@ -47,7 +47,7 @@ from cube.trust.adapters.envelope import open_envelope
 from cube.trust.joining.bootstrap import make_api_token
 from cube.trust.joining.certificates import CA, CA_KEY_PURPOSE, CERTIFICATE, KEY
 from cube.trust.joining.keyring import KEYS, cluster_gossip_keys, open_sealed
-from cube.trust.joining.record import RECORD, NodeRecord, write_record
+from cube.trust.joining.record import DATA_FORMAT, RECORD, NodeRecord, write_record
 
 # prefix of the timestamped directory that keeps the previous contents
 OLD_DATA_PREFIX = "before-restore-"
@@ -174,6 +174,7 @@ def restore(
             cluster_name=saved.state.cluster_name,
             created=True,
             insecure=is_insecure,
+            data_format=DATA_FORMAT,
         )
         write_record(disk, record)
         return aside

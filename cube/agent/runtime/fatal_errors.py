@@ -6,8 +6,7 @@ import logging
 import os
 
 from cube.agent.runtime.logs import print_fatal_error
-from cube.model.errors import DataTooOld, TooOld, Unavailable
-from cube.model.levels import OLDEST_RELEASE
+from cube.model.errors import TooOld, Unavailable
 from cube.raft.log import exit_process
 from cube.raft.replication import EntriesLost
 
@@ -66,15 +65,6 @@ def exit_on_log_failure(data_dir: str, error: BaseException) -> None:
                 f"cube cluster recover --data-dir {data_dir}",
             )
             code = EXIT_REMOVED
-        case DataTooOld():  # sent by another node: this node's own data was checked at start-up
-            print_fatal_error(
-                "cannot follow this cluster's log",
-                f"it has entries from before Cube {OLDEST_RELEASE}, which this release no longer "
-                "supports",
-                f"upgrade every other node to {OLDEST_RELEASE}, and then to this release\n"
-                f"rm -r {data_dir}    if this host has only just joined; then join again",
-            )
-            code = EXIT_TOO_OLD
         case TooOld():
             print_fatal_error(
                 str(error),

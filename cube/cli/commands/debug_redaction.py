@@ -86,7 +86,7 @@ _PATTERNS = tuple(
 # redacted.
 _QUOTE = (
     r"(\bcheck [^\n]+?: |\b(?:exit code|exited with code) -?\d+: "
-    r"|(?:exited with code|killed by signal) \d+ (?=\()|\[FATAL tini[^\]]*\] )"
+    r"|(?:exited with code|killed by signal) \d+ (?=\())"
 )
 _QUOTED_IN_MESSAGE, _QUOTED_IN_LOG = re.compile(_QUOTE + ".*", re.DOTALL), re.compile(_QUOTE + ".*")
 # Redacted values shorter than this are not removed from other text, because strings such as `sh`

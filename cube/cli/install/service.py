@@ -15,6 +15,7 @@ from typing import Any
 
 from cube.agent.addresses import SystemHost, nat_notice
 from cube.agent.drivers import runs_processes
+from cube.agent.offline.old_data import has_old_data
 from cube.cli.conceal import conceal_join_token
 from cube.cli.exits import FAILED, NOT_FOUND, TIMED_OUT, CommandError
 from cube.cli.install import systemd
@@ -43,6 +44,7 @@ from cube.drivers.process.settings import CGROUP_PARENT, CGROUP_ROOT
 from cube.drivers.task_files import ROOTS
 from cube.model.diagnostics.path_faults import firewalld_command
 from cube.model.errors import Unavailable
+from cube.model.levels import MOVE_DATA_HINT, NO_UPGRADE
 from cube.model.parsing.addresses import is_loopback, join_address
 from cube.model.units import plural
 from cube.network.adapters.linux.tools import attempt
@@ -81,6 +83,9 @@ def install(
     text = changed(text or template(), values_of(flags, text), CONFIG)
     config = read_config(text)
     check_data_directory(Path(config.node.data_dir), user, Path(CONFIG))
+    if has_old_data(Path(config.node.data_dir)):
+        what = f"cannot use the data in {config.node.data_dir}"
+        raise CommandError(FAILED, what, NO_UPGRADE, MOVE_DATA_HINT)
     config = place(config)
     if not before.is_active:
         check_data_dir_unused(Path(config.node.data_dir))

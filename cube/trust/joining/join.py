@@ -8,10 +8,11 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 
 from cube.model.errors import OutcomeUnknown, Unavailable
+from cube.model.levels import check_level
 from cube.ports.cluster import BootstrapView, JoinGrant, JoinRequest
 from cube.ports.remote import Redirected, RemoteNodes
 from cube.trust.joining.bootstrap import Create, JoinThrough, Vouch, Wait, bootstrap_step
-from cube.trust.joining.record import NodeRecord, Records
+from cube.trust.joining.record import DATA_FORMAT, NodeRecord, Records
 
 # interval for polling the other nodes while waiting for bootstrap_expect
 BOOTSTRAP_POLL_INTERVAL_S = 0.3
@@ -91,7 +92,11 @@ class Joiner:
         """Record this node as the first node of a new cluster."""
         _log.info("cluster_created cluster=%s name=%s", cluster_id, name)
         return self._records.update(
-            cluster_id=cluster_id, cluster_name=name, created=True, insecure=insecure
+            cluster_id=cluster_id,
+            cluster_name=name,
+            created=True,
+            insecure=insecure,
+            data_format=DATA_FORMAT,
         )
 
     async def bootstrap(self, expect: int, addresses: Sequence[str]) -> JoinThrough | None:
@@ -136,7 +141,7 @@ class Joiner:
     async def join(self, addresses: Sequence[str], *, insecure: bool = False) -> NodeRecord:
         """Send join requests until the cluster accepts one, then save and return the node's record.
 
-        This never creates a cluster.
+        This never creates a cluster. Raise TooOld if this release does not support the cluster.
         """
         pause_s = RETRY_S
         if not addresses:
@@ -146,6 +151,7 @@ class Joiner:
                 granted = await self._request_join(address)
                 if granted is not None:
                     leader, grant = granted
+                    check_level(grant.level)
                     _log.info("join_granted cluster=%s by=%s", grant.cluster_id, leader)
                     return self._records.update(
                         cluster_id=grant.cluster_id,
@@ -155,6 +161,7 @@ class Joiner:
                         lineage=grant.lineage,
                         raft_name=grant.raft_name,
                         insecure=insecure,
+                        data_format=DATA_FORMAT,
                         peers=(leader, *(a for a in addresses if a != leader)),
                     )
             await asyncio.sleep(pause_s)

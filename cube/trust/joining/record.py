@@ -14,6 +14,7 @@ from cube.model.paths import NODE_RECORD_FILE
 from cube.ports.disk import Disk
 
 RECORD = NODE_RECORD_FILE
+DATA_FORMAT = 1  # of the data directory; releases before 0.6.0 recorded none
 
 
 class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -41,6 +42,7 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
     is_behind_nat: bool | None = None  # None until an agent has started at this address
     local: str = ""  # the local address at the last start
     public: str = ""  # the value of --public at the last start
+    data_format: int = 0  # set together with `cluster_id`
 
     @property
     def member(self) -> str:

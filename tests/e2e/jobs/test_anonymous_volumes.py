@@ -7,10 +7,9 @@ import io
 import docker
 import pytest
 
-from tests.e2e.harness import ROOT, TestCluster, task_identity, wait_for
+from tests.e2e.harness import TestCluster, task_identity, wait_for
 from tests.e2e.jobs.test_names_on_one_engine import form_cluster
-from tests.e2e.upgrades import released
-from tests.releases.supported import RELEASES
+from tests.e2e.upgrades import following
 
 pytestmark = [pytest.mark.e2e, pytest.mark.docker]
 
@@ -65,13 +64,12 @@ def test_only_a_written_volume_that_is_not_disposable_ends_overlapping_rollouts(
 
 def test_upgrade_keeps_the_volume_of_a_running_task(docker_cluster: TestCluster) -> None:
     cluster = docker_cluster
-    cluster.program = released(RELEASES[0].commit, cluster.directory / "old")
     form_cluster(cluster, 1)
     deploy(cluster, "upgraded", 1, db=(WRITE, ""))
     [before], [node] = cluster.serving("upgraded", 1), cluster.nodes
 
     node.terminate()
-    cluster.program = ROOT
+    cluster.program = following(cluster.directory / "new", "StartRebalance", settled_ms=1_000)
     cluster.wait_ready(cluster.start(node))
     wait_for("the volume is listed", lambda: node.get("/v1/volumes")["items"])
     assert [task_identity(one) for one in cluster.serving("upgraded", 1)] == [task_identity(before)]

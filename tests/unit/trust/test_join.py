@@ -8,8 +8,9 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
-from cube.model.errors import BadPacket, OutcomeUnknown, Unavailable
+from cube.model.errors import BadPacket, OutcomeUnknown, TooOld, Unavailable
 from cube.model.ids import NodeId
+from cube.model.levels import LEVEL
 from cube.ports.cluster import BootstrapView, JoinGrant, JoinRequest
 from cube.ports.remote import Redirected
 from cube.trust.joining.bootstrap import Create, JoinThrough, Vouch, Wait, bootstrap_step
@@ -20,7 +21,9 @@ from tests.fakes.remote import FakeRemote
 from tests.support.virtual_time import run_virtual
 
 A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
-GRANT = JoinGrant(cluster_id="x", cluster_name="X", voters=("l:1",), gossip_seeds=("l:2",))
+GRANT = JoinGrant(
+    cluster_id="x", cluster_name="X", voters=("l:1",), gossip_seeds=("l:2",), level=LEVEL
+)
 
 
 def view(
@@ -236,6 +239,17 @@ def test_joining_node_retries_when_the_join_response_has_no_cluster_id() -> None
     joiner.remote.joins = {"one": lambda _: next(grants)}
     assert run_virtual(joiner.joiner.join(["one"])).cluster_id == "x"
     assert len(joiner.remote.asked) == 2
+
+
+@pytest.mark.parametrize(
+    ("level", "why"), [(1, "cannot be upgraded"), (LEVEL + 1, "too old for its cluster")]
+)
+def test_node_does_not_join_a_cluster_whose_level_it_does_not_support(level: int, why: str) -> None:
+    joiner = Newcomer()
+    joiner.remote.joins = {"one": lambda _: msgspec.structs.replace(GRANT, level=level)}
+    with pytest.raises(TooOld, match=why):
+        run_virtual(joiner.joiner.join(["one"]))
+    assert joiner.records.now.cluster_id is None
 
 
 def test_joining_without_any_peer_address_reports_the_problem() -> None:

@@ -15,7 +15,7 @@ import msgspec
 
 from cube.cli.exits import FAILED, NOT_FOUND, USAGE, CommandError, clean
 from cube.cli.output import note
-from cube.model.errors import BadPacket, VolumeFailed
+from cube.model.errors import BadPacket, TooOld, VolumeFailed
 from cube.model.storage.repository import (
     address_error,
     is_credential_key,
@@ -136,6 +136,8 @@ def explained(what: str, again: str) -> Iterator[None]:
         elif error.failure.code in (FailureCode.NO_TOOLS, FailureCode.ENGINE):
             check = "install what is missing, and check that Docker is running"
         raise CommandError(FAILED, what, clean(why), f"{check}, then run: {again}") from None
+    except TooOld as error:
+        raise CommandError(FAILED, what, str(error)) from None
     except BadPacket as error:
         raise CommandError(
             FAILED,

@@ -47,6 +47,7 @@ def add(
 ) -> None:
     """Check the hosts, ask once, make them nodes, and log in. Raise CommandError on failure."""
     context_name, cluster_id, nodes = _current_cluster(settings)
+    planning.check_release(nodes)
     # One host at a time, because ssh may ask about a host key or for a password.
     hosts = remote.for_each(destinations, check, at_once=1)
     first = hosts[0].member

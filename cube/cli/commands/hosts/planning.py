@@ -12,6 +12,7 @@ from cube.cli.commands.hosts.survey import Host
 from cube.cli.exits import CONFLICT, FAILED, USAGE, CommandError
 from cube.client.ssh import Destination
 from cube.model.diagnostics.path_faults import firewalld_command
+from cube.model.levels import MOVE_DATA_HINT, NO_UPGRADE, OLDEST_LEVEL
 from cube.model.units import listed
 from cube.model.views.nodes import NodeView
 
@@ -60,6 +61,14 @@ def problems(hosts: Sequence[Host], cluster_id: str) -> Iterator[CommandError]:
             missing_packages(host)
         except CommandError as error:
             yield error
+
+
+def check_release(nodes: Sequence[NodeView]) -> None:
+    """Raise CommandError if a node runs a release that cannot be in a cluster with this one."""
+    for node in nodes:
+        if node.level < OLDEST_LEVEL:
+            what = f"{node.name} runs Cube {node.version}"
+            raise CommandError(FAILED, what, NO_UPGRADE, MOVE_DATA_HINT)
 
 
 def former_nodes(hosts: Sequence[Host], nodes: Sequence[NodeView]) -> Iterator[CommandError]:

@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from cube.cli.commands.hosts import health, remote, rolling, software
+from cube.cli.commands.hosts import health, planning, remote, rolling, software
 from cube.cli.commands.hosts.rolling import Step
 from cube.cli.commands.hosts.software import Program
 from cube.cli.confirm import announce_and_confirm
@@ -44,6 +44,7 @@ exit 1
 
 def upgrade(settings: Settings, names: Sequence[str], path: Path | None, *, yes: bool) -> None:
     """Give the nodes the executable at `path`, or that of this Cube. Raise CommandError on failure."""
+    planning.check_release(settings.client.nodes())
     steps = rolling.find_steps(settings, names)
     hosts = [step.host for step in steps]
     remote.for_each(steps, _check_installation, at_once=1)

@@ -440,7 +440,7 @@ def test_backup_from_before_the_oldest_level_is_refused(tmp_path: Path, source: 
     done = cube_alone(
         "cluster", "restore", tmp_path / source, "--keys", keys, "--data-dir", directory
     )
-    assert (done.code, "from before Cube 0.6.0" in done.err, directory.exists()) == (1, True, False)
+    assert (done.code, "cube volume export" in done.err, directory.exists()) == (1, True, False)
 
 
 def test_snapshot_with_wrong_signature_is_rejected_even_with_yes_flag(tmp_path: Path) -> None:

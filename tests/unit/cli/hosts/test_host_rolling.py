@@ -7,12 +7,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
+import msgspec
 import pytest
 
-from cube.cli.commands.hosts import health, planning, rebooting, rolling, upgrading
+from cube.cli.commands.hosts import health, planning, rebooting, remote, rolling, upgrading
 from cube.cli.commands.hosts.survey import Host, Member
 from cube.cli.commands.nodes import drain
-from cube.cli.exits import TIMED_OUT
+from cube.cli.exits import FAILED, TIMED_OUT
 from cube.client.client import Client
 from cube.client.contexts import Context, Contexts
 from cube.client.ssh import Destination
@@ -38,6 +39,21 @@ async def ask(api: Served, question: Callable[[Client], T]) -> T:
 def database(volume: str, **more: object) -> dict[str, object]:
     mounts = [{"type": "volume", "source": volume, "target": "/data"}]
     return {"driver": "docker", "image": "db", "ports": {}, "mounts": mounts, **more}
+
+
+@pytest.mark.parametrize("command", ["host upgrade --yes", "host add root@192.0.2.9 --yes"])
+async def test_cluster_of_an_unsupported_release_is_refused_before_any_host_is_contacted(
+    command: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world = three_nodes()
+    world.state = msgspec.structs.replace(world.state, level=6)
+    world.do(c.RegisterNode(msgspec.structs.replace(node_facts("n2", 2), level=6, version="0.5.0")))
+    monkeypatch.setattr(remote, "run", lambda *_: pytest.fail("a host was contacted"))
+    async with served(world) as api:
+        done = await cube(api, command)
+    assert done.code == FAILED
+    assert "n2 runs Cube 0.5.0" in done.err
+    assert "cube volume export" in done.err
 
 
 async def test_reboot_names_the_tasks_that_have_no_stand_in() -> None:
