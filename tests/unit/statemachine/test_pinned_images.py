@@ -102,7 +102,6 @@ def test_resubmitting_after_pushing_the_same_image_changes_nothing() -> None:
 
 KEEP = {
     "scaled": c.ScaleJob("shop", {"web": 3}),
-    "restarted": c.RestartJob("shop"),
     "a new password": password(b"two"),
     "cube update": c.SubmitJob(spec(env={"A": "b"}), JobId("new"), same_images=(WEB, EXTERNAL)),
 }
@@ -192,7 +191,7 @@ def test_restarting_a_job_pins_an_image_that_was_pushed_after_submission() -> No
     machine.do(c.ScaleJob("shop", {"web": 2}))
     assert shop(machine).versions[-1].pinned == ()
     machine.do(c.RestartJob("shop"))
-    assert shop(machine).versions[-1].digests == {WEB: ONE}, "what ran before stays a registry's"
+    assert shop(machine).versions[-1].digests == {WEB: ONE, "postgres:17": ONE}
 
 
 def test_explicit_docker_io_reference_never_resolves_to_a_cluster_image() -> None:

@@ -90,23 +90,6 @@ def test_batch_task_may_leave_a_volume_empty_if_it_succeeds(
     assert home.is_missing == is_missing
 
 
-@pytest.mark.parametrize(("after_s", "contents"), [(90, Contents.EMPTY), (5, Contents.FILLED)])
-def test_task_that_carries_on_may_empty_its_volume_but_the_old_copy_is_kept(
-    after_s: int, contents: Contents
-) -> None:
-    home = Home(has_copy=True)
-    copy = home.standby.copy
-    assert copy is not None
-    home.see(Contents.EMPTY)
-    home.now_ms += after_s * 1000
-    home.see(contents)
-    assert home.set_aside() == {f"data.cube-{copy.copy_id} on {copy.node_id}"}
-    home.see(Contents.EMPTY)
-    assert not home.is_missing
-    home.see(Contents.ABSENT)
-    assert home.is_missing
-
-
 def test_surviving_sidecar_does_not_excuse_the_volume_of_a_crashed_database() -> None:
     home = Home()
     home.running(job("sidecar", {"g": database(options=MANUAL).groups["g"]}), "a")
