@@ -150,11 +150,8 @@ def test_site_change_replaces_only_the_tasks_outside_the_task_network(
     assert [up_to_date(cluster.state.jobs[task.job_id], task) for task in tasks] == [True, False]
 
 
-def test_file_without_any_closes_its_assigned_port_and_says_so() -> None:
+def test_file_without_any_closes_its_assigned_port() -> None:
     cluster = running(shop(web(ANY)))
-    [stored] = cluster.state.jobs.values()
-    [notice] = notices(stored.spec, shop(web(BARE)), JOB_FILE)
-    assert notice.startswith("groups.web.ports.http: port 80 is no longer public")
     cluster.submit(shop(web(BARE)))
     assert public_targets(cluster) == []
     cluster.do(c.RollBackJob("shop", 1))

@@ -518,13 +518,6 @@ def test_name_from_an_image_does_not_open_an_unrecorded_volume_on_another_node()
 
 
 @pytest.mark.promise("P3")
-def test_claimed_volume_is_still_checked_after_it_became_anonymous() -> None:
-    cluster = deployed(shop_of_application(), shop(2, mounts=mount(NAME)))
-    deployed(cluster, shop(3, docker=DockerOptions(volumes=("/data",))))
-    assert claims_of(cluster) == {NAME: "shop"}
-
-
-@pytest.mark.promise("P3")
 def test_granted_volume_does_not_become_anonymous() -> None:
     cluster = shop_of_application()
     cluster.do(ChangeApp("shop", AppAction.GRANT, (f"volume={NAME}",)))

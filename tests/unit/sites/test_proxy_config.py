@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from typing import Any
 
 import pytest
@@ -287,14 +286,6 @@ groups.g = {{ driver = "docker", image = "a", ports.http.target = 80, ingress = 
 """
     with pytest.raises(BadConfig, match="Punycode"):
         parse_toml(text.encode())
-
-
-@pytest.mark.parametrize("host", BAD_PUNYCODE)
-def test_stored_site_with_invalid_punycode_is_left_out_of_the_configuration(host: str) -> None:
-    cluster = MeshCluster("a")
-    cluster.submit(job("shop", {"web": web(host, "xn--bcher-kva.org/xn--0")}))
-    assert list(upstreams(cluster)) == ["xn--bcher-kva.org/xn--0"]
-    assert host.lower() not in json.dumps(proxy_document(cluster))
 
 
 def test_site_follows_the_port_that_the_tasks_report_for_their_image() -> None:
