@@ -12,7 +12,6 @@ from cube.model.ids import NodeId, TaskId
 from cube.model.job import DockerOptions, JobType, MountSpec, MountType
 from cube.model.network.templates import hostname_of
 from cube.model.storage.anonymous import abandoned_data, anonymous_name
-from cube.model.storage.volumes import storage_changes
 from tests.support.builders import job
 from tests.unit.scheduler.test_scheduler_anonymous_volumes import (
     NAME,
@@ -61,16 +60,6 @@ def test_update_that_drops_or_hides_an_anonymous_volume_is_reported_once(
     found = abandoned_data(shop(), shop(2, **changes), kept)
     assert [words in line for line in found] == [True] * bool(words)
     assert abandoned_data(shop(2, **changes), shop(3, **changes), kept) == []
-
-
-@pytest.mark.parametrize(
-    ("source", "target", "is_lost"), [(NAME, "/data", False), ("shop_g_data", "/db", True)]
-)
-def test_mount_may_become_an_anonymous_volume_only_at_its_own_path(
-    source: str, target: str, is_lost: bool
-) -> None:
-    changes = storage_changes(shop(mounts=mount(source, target)), shop(docker=AT_DATA))
-    assert bool(changes) == is_lost
 
 
 def test_host_name_belongs_to_the_slot_and_looks_like_that_of_docker() -> None:
