@@ -102,7 +102,6 @@ def test_resubmitting_after_pushing_the_same_image_changes_nothing() -> None:
 
 KEEP = {
     "scaled": c.ScaleJob("shop", {"web": 3}),
-    "restarted": c.RestartJob("shop"),
     "a new password": password(b"two"),
     "cube update": c.SubmitJob(spec(env={"A": "b"}), JobId("new"), same_images=(WEB, EXTERNAL)),
 }
@@ -192,7 +191,7 @@ def test_restarting_a_job_pins_an_image_that_was_pushed_after_submission() -> No
     machine.do(c.ScaleJob("shop", {"web": 2}))
     assert shop(machine).versions[-1].pinned == ()
     machine.do(c.RestartJob("shop"))
-    assert shop(machine).versions[-1].digests == {WEB: ONE}, "what ran before stays a registry's"
+    assert shop(machine).versions[-1].digests == {WEB: ONE, "postgres:17": ONE}
 
 
 def test_explicit_docker_io_reference_never_resolves_to_a_cluster_image() -> None:
@@ -290,7 +289,7 @@ def test_group_restart_keeps_the_image_that_its_tasks_run() -> None:
     machine = Machine("a")
     machine.submit(external_job())
     running(machine, ONE)
-    assert changed(machine.do(c.RestartJob("shop", asks_anew=True, group="web")))
+    assert changed(machine.do(c.RestartJob("shop", group="web")))
     assert shop(machine).versions[-1].digests == {EXTERNAL: ONE}
 
 
@@ -299,7 +298,7 @@ def test_job_restart_or_spec_change_makes_nodes_resolve_the_image_tag_again() ->
     machine.submit(external_job())
     running(machine, ONE)
     resubmit(machine, external_job(), TWO)
-    machine.do(c.RestartJob("shop", asks_anew=True))
+    machine.do(c.RestartJob("shop"))
     assert shop(machine).versions[-1].digests == {}
     running(machine, TWO)
     resubmit(machine, external_job(), THREE)
@@ -319,5 +318,5 @@ def test_rollback_pins_an_external_image_to_the_digest_that_the_older_version_ra
 def test_job_restart_can_pin_the_latest_digest_of_a_tag_in_the_cluster_registry() -> None:
     machine = submitted()
     push(machine, TWO)
-    machine.do(c.RestartJob("shop", asks_anew=True))
+    machine.do(c.RestartJob("shop"))
     assert shop(machine).versions[-1].digests == {WEB: TWO}

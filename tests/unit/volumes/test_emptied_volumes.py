@@ -1,12 +1,8 @@
-"""Tests for telling a volume that has lost its data from one that its task has emptied.
-
-These are the rules during an upgrade. test_spools.py has those of the newest feature level.
-"""
+"""Tests for a volume that has lost its data. test_spools.py covers those that their tasks empty."""
 
 from __future__ import annotations
 
 import pytest
-from msgspec.structs import replace
 
 from cube.api.errors import Problem
 from cube.api.handlers.storage.lookup import require_plain_default
@@ -25,11 +21,10 @@ DAY_MS = 86_400_000
 
 
 class Home(StandbyCluster):
-    """A cluster at feature level 5, whose node "a" has seen files in the volume "data"."""
+    """A cluster whose node "a" has seen files in the volume "data"."""
 
     def __init__(self, spec: JobSpec | None = None, *, has_copy: bool = False) -> None:
         super().__init__(spec or database(options=MANUAL), target="")
-        self.state = replace(self.state, level=5)
         self.see(Contents.FILLED)
         if has_copy:
             record_round(self, assign_standby(self, "a", "b").id)
@@ -93,23 +88,6 @@ def test_batch_task_may_leave_a_volume_empty_if_it_succeeds(
     home.running(batch, "a")
     home.see(Contents.EMPTY, Ending(home.live("clear")[0], exit_code))
     assert home.is_missing == is_missing
-
-
-@pytest.mark.parametrize(("after_s", "contents"), [(90, Contents.EMPTY), (5, Contents.FILLED)])
-def test_task_that_carries_on_may_empty_its_volume_but_the_old_copy_is_kept(
-    after_s: int, contents: Contents
-) -> None:
-    home = Home(has_copy=True)
-    copy = home.standby.copy
-    assert copy is not None
-    home.see(Contents.EMPTY)
-    home.now_ms += after_s * 1000
-    home.see(contents)
-    assert home.set_aside() == {f"data.cube-{copy.copy_id} on {copy.node_id}"}
-    home.see(Contents.EMPTY)
-    assert not home.is_missing
-    home.see(Contents.ABSENT)
-    assert home.is_missing
 
 
 def test_surviving_sidecar_does_not_excuse_the_volume_of_a_crashed_database() -> None:

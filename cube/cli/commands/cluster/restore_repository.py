@@ -15,7 +15,7 @@ import msgspec
 
 from cube.cli.exits import FAILED, NOT_FOUND, USAGE, CommandError, clean
 from cube.cli.output import note
-from cube.model.errors import BadPacket, VolumeFailed
+from cube.model.errors import BadPacket, TooOld, VolumeFailed
 from cube.model.storage.repository import (
     address_error,
     is_credential_key,
@@ -136,6 +136,8 @@ def explained(what: str, again: str) -> Iterator[None]:
         elif error.failure.code in (FailureCode.NO_TOOLS, FailureCode.ENGINE):
             check = "install what is missing, and check that Docker is running"
         raise CommandError(FAILED, what, clean(why), f"{check}, then run: {again}") from None
+    except TooOld as error:
+        raise CommandError(FAILED, what, str(error)) from None
     except BadPacket as error:
         raise CommandError(
             FAILED,
@@ -217,12 +219,11 @@ def volume_steps(state: ClusterState, address: str) -> list[str]:
 
 
 def _whole_projects(state: ClusterState) -> list[str]:
-    from cube.model.levels import PROJECT_BACKUPS_LEVEL
     from cube.model.project_backups import is_project, project_records
 
     return [
         name
         for name in sorted(state.job_names)
-        if state.level >= PROJECT_BACKUPS_LEVEL and is_project(state, name)
+        if is_project(state, name)
         if len({record.name for record in project_records(state, name)}) > 1
     ]
