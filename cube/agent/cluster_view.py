@@ -208,7 +208,6 @@ class ClusterView:
         self._brake = Derived(brake_warning)
         self._full = Derived(disk_full_warning)
         self._replicas = Derived(replica_warnings)
-        self._lost_volumes = Derived(lost_volume_warnings)
         self._versions = Derived(_versions_of)
         self._network_warnings = once_per_change(_network_warnings)
         # allows only one dry run at a time, because each uses a whole CPU core
@@ -328,7 +327,7 @@ class ClusterView:
             Topic.RESTARTS: _summaries(*restarts(state, now_ms)),
             Topic.STATE_COPIES: self._replicas.of(state.nodes),
             Topic.LOST_VOLUMES: [
-                *self._lost_volumes.of(state.volumes),
+                *lost_volume_warnings(state.volumes, state.apps),
                 *missing_data_warnings(state),
                 *emptied_warnings(state, now_ms, is_suspicious=True),
             ],

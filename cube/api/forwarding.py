@@ -114,6 +114,7 @@ async def ask(
     method: str = "GET",
     *,
     data: bytes | None = None,
+    parameters: Mapping[str, str] | None = None,
     action: str = "",
 ) -> Reply[Any]:
     """Send a non-streaming request to another node and return its response. May raise Problem.
@@ -121,7 +122,7 @@ async def ask(
     `action` describes the change that the request makes, if any, for use in error messages.
     """
     try:
-        async with opened(call, node, path, method, data=data) as upstream:
+        async with opened(call, node, path, method, data=data, parameters=parameters) as upstream:
             return await relay_response(upstream)
     except aiohttp.ClientError as error:
         if not action:

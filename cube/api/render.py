@@ -20,6 +20,7 @@ from cube.model.cluster import ClusterState, Job, JobVersion, Node
 from cube.model.cron_runs import RUNS_ACTIVE_MAX, RUNS_KEPT, Run
 from cube.model.diagnostics.explain import Explanation, Reason
 from cube.model.network.addressing import NetworkSettings, node_network
+from cube.model.previews import is_preview
 from cube.model.published_records import is_published
 from cube.model.resources import NOTHING, Resources
 from cube.model.restarts import restarting
@@ -97,6 +98,7 @@ def job_view(
         edits=job.versions[-1].edits,
         next_run_at=rfc3339(cron.next_run_ms(job)),
         runs=run_views(job)[:runs_max],
+        preview=is_preview(state.apps, job.name),
     )
 
 

@@ -252,7 +252,7 @@ _NODES = (
         "PUT", "/v1/nodes/{node}/labels", _OPERATOR, _WRITE, nodes.set_labels, body=dict[str, str],
     ),
     _route("GET", "/v1/nodes/{node}/volumes", _VIEWER, _READ, volumes.list_node_volumes),
-    _route("DELETE", "/v1/nodes/{node}/volumes/{name}", _OPERATOR, _WRITE, volumes.remove_volume),
+    _route("DELETE", "/v1/nodes/{node}/volumes/{name}", _OPERATOR, _WRITE, volumes.remove_volume, "app"),
     _route("GET", "/v1/forecast", _VIEWER, _READ, forecast.show_forecast, "brief"),
     _route("GET", "/v1/jobs/{job}/forecast", _VIEWER, _READ, forecast.show_job_forecast),
     _route("GET", "/v1/nodes/{node}/absent", _VIEWER, _READ, forecast.show_absent, "fresh"),

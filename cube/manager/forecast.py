@@ -24,6 +24,7 @@ from cube.model.failovers import is_gone
 from cube.model.ids import JobId, NodeId
 from cube.model.job import GroupSpec, JobType
 from cube.model.lifecycle import Health, TaskState
+from cube.model.previews import is_preview
 from cube.model.storage.standbys import Failover
 from cube.model.task import Task
 from cube.model.views.forecast import (
@@ -58,7 +59,10 @@ def forecast(
     """Return the effects of losing each host that is up, or `only` that one."""
     before = HostLoss(state, now_ms, surroundings)
     before.settle()
-    jobs = sorted((job for job in state.jobs.values() if job.listed), key=lambda job: job.name)
+    jobs = [
+        job for job in state.jobs.values() if job.listed and not is_preview(state.apps, job.name)
+    ]
+    jobs.sort(key=lambda job: job.name)
     usual = {job.id: view for job in jobs if (view := _job_before(state, before, job))}
     sites = reaches(state)
     if only is not None:
@@ -104,6 +108,8 @@ def forecast_job(
     only a few hosts: first hosts that the quorum depends on, then hosts with the job's data, and
     then hosts that run its tasks.
     """
+    if is_preview(state.apps, name):
+        return Forecast(())
     before = HostLoss(state, now_ms, surroundings)
     if submit is not None:
         before.do(msgspec.structs.replace(submit, new_id=NEW_JOB))

@@ -25,6 +25,7 @@ from cube.model.job import GroupSpec
 from cube.model.leases import needing_project_lease
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.outcome import Done, Outcome
+from cube.model.previews import is_preview
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
     Contents,
@@ -75,6 +76,10 @@ class HostLoss(Simulation):
         self.real = state
         self.adviser = Adviser(state)
         self._begin(None)
+        for name in sorted(state.job_names):
+            if is_preview(state.apps, name):  # it would give way, and its own fate does not matter
+                self.do(c.DeleteJob(name))
+        self._simulate_reports()
 
     def _begin(self, lost: NodeId | None) -> None:
         self.lost = lost

@@ -28,6 +28,7 @@ from cube.ports.log import Log, LogStatus, RaftRole
 from cube.scheduler import failovers
 from cube.scheduler.cron import jobs_that_ran_early
 from cube.scheduler.liveness import Liveness, heartbeat_stretch
+from cube.scheduler.placement.preempt import may_preempt
 from cube.scheduler.plan import Scheduler
 from cube.scheduler.plan_draft import Plan
 from cube.statemachine.handlers.timekeeping import has_deadlines
@@ -434,10 +435,8 @@ class LeaderLoop:
         active. Planning ahead may count resources twice, in the pending plan and in the state,
         which could cause a needless eviction.
         """
-        state = self._feed.state
-        preempts = state.settings.preemption or bool(state.preempted)
         return (
-            not preempts
+            not may_preempt(self._feed.state)
             and self._confirming is None
             and self._clock.monotonic_ms() < planner.next_check_ms
         )

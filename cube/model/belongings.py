@@ -41,7 +41,6 @@ class Kept(enum.StrEnum):
     EXTERNAL = "external"
     RESERVED = "reserved"
     UNPROVEN = "unproven"  # only its name suggests that it belongs to the job
-    NODE_DOWN = "node_down"
     NODE_UNKNOWN = "node_unknown"
     UNMANAGED = "unmanaged"
 
@@ -65,7 +64,17 @@ class Belonging(msgspec.Struct, frozen=True):
 
 def belongings(state: ClusterState, job: str) -> list[Belonging]:
     """Return everything that the current or removed job of this name would leave behind."""
-    return [*_Survey(state, job).data(), *stored_belongings(state, job)]
+    return [*data_belongings(state, job), *stored_belongings(state, job)]
+
+
+def data_belongings(state: ClusterState, job: str) -> list[Belonging]:
+    """Return the job's volumes, paths and backups."""
+    return list(_Survey(state, job).data())
+
+
+def is_away(state: ClusterState, node_id: NodeId) -> bool:
+    """Return True if a purge must leave the deletion of the node's volumes until it returns."""
+    return node_id in state.nodes and state.nodes[node_id].status is not NodeStatus.READY
 
 
 def stored_belongings(state: ClusterState, job: str) -> list[Belonging]:
@@ -251,9 +260,7 @@ class _Survey:
 
     def _obstacle(self, node_id: NodeId) -> Kept | None:
         node = self.state.nodes.get(node_id)
-        if node is None or node.status is NodeStatus.LEFT:
-            return Kept.NODE_UNKNOWN
-        return Kept.NODE_DOWN if node.status is NodeStatus.DOWN else None
+        return Kept.NODE_UNKNOWN if node is None or node.status is NodeStatus.LEFT else None
 
 
 def _image_users(state: ClusterState, jobs: Sequence[Job]) -> dict[str, dict[str, set[str]]]:

@@ -8,6 +8,8 @@ from cube.model.cluster import ClusterState, Job
 from cube.model.cluster_warnings import WarningText
 from cube.model.derived import once_per_change
 from cube.model.ids import JobId, NodeId
+from cube.model.previews import is_preview
+from cube.model.security.apps import App
 from cube.model.storage.operations import (
     ADOPTED,
     COPY_SEPARATOR,
@@ -228,12 +230,15 @@ def _records_by_name(volumes: Mapping[JobId, Mapping[str, Volume]]) -> dict[str,
     return by_name
 
 
-def lost_volume_warnings(volumes: Mapping[JobId, Mapping[str, Volume]]) -> list[WarningText]:
-    """Return a warning for each job that has lost volumes. `volumes` is ClusterState.volumes."""
+@once_per_change
+def lost_volume_warnings(
+    volumes: Mapping[JobId, Mapping[str, Volume]], apps: dict[str, App]
+) -> list[WarningText]:
+    """Return a warning for each job of production that has lost volumes."""
     lost: dict[tuple[str, str], set[str]] = {}
     for job_volumes in volumes.values():
         for volume in job_volumes.values():
-            if volume.lost_with and not volume.is_retired:
+            if volume.lost_with and not (volume.is_retired or is_preview(apps, volume.job)):
                 lost.setdefault((volume.job, volume.lost_with), set()).add(volume.name)
     return [
         WarningText(

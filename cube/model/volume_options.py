@@ -35,6 +35,9 @@ def options_of_set(state: ClusterState, volume_set: VolumeSet) -> VolumeOptions:
     `standby_ms` is never None: it is 0 if the set gets no standby. `max_loss_ms` is 0 unless every
     job in the set has accepted a loss, and the longest `failover_after_ms` applies.
     """
+    is_purged = bool(volume_set.records) and all(one.is_purged for one in volume_set.records)
+    if is_purged or is_disposable_set(state, volume_set):
+        return VolumeOptions(backup_ms=0, standby_ms=0)
     jobs = jobs_of_set(state, volume_set)
     by_job = [_options_in(job, volume_set) for job in jobs]
     every = [options for of_job in by_job for options in of_job]
@@ -48,9 +51,8 @@ def options_of_set(state: ClusterState, volume_set: VolumeSet) -> VolumeOptions:
     streamed = [options for options in every if options.is_postgres and standby_ms]
     automatic = streamed or automatic
     backed_up = [options for options in every if options.backup_ms] or every
-    is_preview = all(is_disposable(state, name) for name in volume_set.names)
     return VolumeOptions(
-        backup_ms=0 if is_preview else min(options.backup_ms for options in backed_up),
+        backup_ms=min(options.backup_ms for options in backed_up),
         keep_daily=max(options.keep_daily for options in backed_up),
         keep_weekly=max(options.keep_weekly for options in backed_up),
         keep_monthly=max(options.keep_monthly for options in backed_up),
@@ -67,6 +69,11 @@ def is_disposable(state: ClusterState, volume: str) -> bool:
     """Return True if the volume was created for a preview."""
     app = app_of(state.apps, NameKind.VOLUME.of(volume))
     return bool(app) and state.apps[app].is_disposable(volume)
+
+
+def is_disposable_set(state: ClusterState, volume_set: VolumeSet) -> bool:
+    names = volume_set.named_volumes
+    return bool(names) and all(is_disposable(state, name) for name in names)
 
 
 def has_options(state: ClusterState, volume_set: VolumeSet) -> bool:

@@ -384,7 +384,7 @@ class LocalTasks(Protocol):
         """
         ...
 
-    async def remove_volume(self, name: str) -> bool:
+    async def remove_volume(self, name: str, app: str = "") -> bool:
         """Remove a volume, as VolumeStore.remove_volume does. Raise DriverFailed on failure."""
         ...
 

@@ -27,9 +27,10 @@ class VolumeStore(Protocol):
         """
         ...
 
-    async def remove_volume(self, name: str) -> bool:
+    async def remove_volume(self, name: str, app: str = "") -> bool:
         """Delete a volume and its data. Return False if this cluster created no such volume.
 
+        If `app` is given, the volume must also have been created for that application.
         Raise DriverFailed "volume_in_use" if any container uses the volume, even a stopped
         container. Containers that are only kept for their logs are deleted with the volume.
         """
@@ -125,8 +126,11 @@ class VolumeDisk(Protocol):
         """
         ...
 
-    async def remove(self, name: str) -> None:
-        """Delete a volume and its data, if it exists. Raise VolumeFailed if it is in use."""
+    async def remove(self, name: str, app: str = "") -> None:
+        """Delete a volume and its data, if it exists. Raise VolumeFailed if it is in use.
+
+        If `app` is given, a volume that was not created for that application is left alone.
+        """
         ...
 
     async def is_in_use(self, name: str) -> bool:

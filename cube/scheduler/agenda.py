@@ -15,6 +15,7 @@ from cube.model.cluster import ClusterState, Job
 from cube.model.commands import ApplyPlan
 from cube.model.events import DeploymentEvent, Event, JobEvent, NodeEvent, TaskEvent
 from cube.model.ids import JobId, NodeId
+from cube.model.previews import priority_of
 from cube.scheduler.misplaced import WellPlaced
 from cube.scheduler.plan_draft import PlanDraft
 from cube.scheduler.precheck import draining_nodes, quick_check
@@ -125,7 +126,7 @@ class Agenda:
         is_cut = False
         for key in queue:
             job = state.jobs[key[-1]]
-            if full_at is not None and job.spec.priority < full_at:
+            if full_at is not None and priority_of(state, job) < full_at:
                 # A higher-priority job still has tasks to place. Stop here so that lower-priority
                 # jobs do not take the capacity that it needs.
                 is_cut = True
@@ -150,7 +151,7 @@ class Agenda:
             if quick_result is None:
                 yield job, is_well_placed
                 if draft.full:
-                    self._full_at = job.spec.priority
+                    self._full_at = priority_of(state, job)
                     break
             else:
                 work, cost_units = quick_result
@@ -243,7 +244,7 @@ class Agenda:
             self._queue = self._rebuild_queue(state)
         else:
             for job_id in self._changed:
-                self._move(self._queue, job_id, state.jobs.get(job_id))
+                self._move(self._queue, state, job_id)
         self._changed.clear()
         return self._queue
 
@@ -253,14 +254,15 @@ class Agenda:
         self._sleeping = {
             id_: entry for id_, entry in self._sleeping.items() if jobs.get(id_) is entry[0]
         }
-        queue = sorted([_key_of(job) for id_, job in jobs.items() if id_ not in self._idle])
+        queue = sorted([_key_of(state, job) for id_, job in jobs.items() if id_ not in self._idle])
         self._keys = {key[-1]: key for key in queue}
         return queue
 
-    def _move(self, queue: list[_QueueKey], job_id: JobId, job: Job | None) -> None:
-        """Move the job to its correct position in the queue, or remove it if `job` is None."""
+    def _move(self, queue: list[_QueueKey], state: ClusterState, job_id: JobId) -> None:
+        """Move the job to its correct position in the queue, or remove it if it is gone."""
+        job = state.jobs.get(job_id)
         known = self._keys.get(job_id)
-        key = None if job is None else _key_of(job)
+        key = None if job is None else _key_of(state, job)
         if key == known:
             return
         if known is not None:
@@ -331,5 +333,5 @@ def _jobs_of(state: ClusterState, plan: ApplyPlan) -> frozenset[JobId]:
     return frozenset(job_ids)
 
 
-def _key_of(job: Job) -> _QueueKey:
-    return (-job.spec.priority, job.created_at_ms, job.name, job.id)
+def _key_of(state: ClusterState, job: Job) -> _QueueKey:
+    return (-priority_of(state, job), job.created_at_ms, job.name, job.id)

@@ -18,11 +18,13 @@ from cube.model.diagnostics.explain import Obstacle, Reason
 from cube.model.failovers import usable_copy
 from cube.model.ids import JobId, NodeId
 from cube.model.job import GroupSpec, JobType
+from cube.model.previews import room_for
 from cube.model.resources import NOTHING, Resources
 from cube.model.storage.operations import OperationKind
 from cube.model.task import Task
 from cube.model.volume_claims import records_named
-from cube.model.volume_sets import VolumeSet, set_of, tasks_of_set
+from cube.model.volume_options import is_disposable_set
+from cube.model.volume_sets import VolumeSet, jobs_of_set, set_of, tasks_of_set
 from cube.scheduler import filters, peers, score
 from cube.scheduler.attributes import affinities_of, satisfies
 
@@ -49,6 +51,7 @@ def move_obstacles(
     task that need not run now, as in a stopped job, only has to fit within the node's total
     capacity.
     """
+    state = room_for(state, *jobs_of_set(state, volume_set))
     state = _without_own_ports(state, volume_set, node)
     found = list(_accepting(state, node, now_ms))
     needed = NOTHING
@@ -176,7 +179,7 @@ def _reserved(state: ClusterState, volume_set: VolumeSet, node_id: NodeId) -> Re
         is_arriving = request.kind in (OperationKind.MOVE, OperationKind.FAILOVER)
         if is_arriving and request.target == node_id:
             other = set_of(state, request.source, request.names[0])
-            if other is not None and other != volume_set:
+            if other is not None and other != volume_set and not is_disposable_set(state, other):
                 reserved += needed_by(state, other)
     return reserved
 

@@ -20,7 +20,7 @@ from cube.model.reasons import PREEMPTED
 from cube.scheduler.agenda import Agenda
 from cube.scheduler.handover import Writers
 from cube.scheduler.placement import rebalance
-from cube.scheduler.placement.preempt import Preemption, avoid_reserved_nodes
+from cube.scheduler.placement.preempt import Preemption, avoid_reserved_nodes, may_preempt
 from cube.scheduler.plan_draft import Plan, PlanDraft
 from cube.scheduler.reconcile import reconcile
 from cube.scheduler.standby_room import Room
@@ -98,13 +98,14 @@ class Scheduler:
                     if placer is None:
                         placer = self._placer(state, seed, ahead)
                         preemption = self._preemption(state, now_ms, placer, seed)
-                    self._place(placer, draft, writers.closed(request), preemption)
+                    self._place(state, placer, draft, writers.closed(request), preemption)
             self._agenda.done(job, work, self._compared - compared)
         # These come last, so that the room which they count on is not kept from any task.
         for wanted in pulls:
             if not wanted.pull.node_id and placer is None:
                 placer = self._placer(state, seed, ahead)
-            _request_pull(placer, draft, writers, wanted)
+                preemption = self._preemption(state, now_ms, placer, seed)
+            _request_pull(placer, preemption, draft, writers, wanted)
         if ahead is not None:
             # the previous plan may be rejected, which would free the capacity allocated to its
             # tasks
@@ -165,8 +166,8 @@ class Scheduler:
     def _preemption(
         self, state: ClusterState, now_ms: int, placer: Placer, seed: str
     ) -> Preemption | None:
-        """Return this plan's Preemption, or None if preemption is disabled and no node is reserved."""
-        if not (state.settings.preemption or state.preempted):
+        """Return this plan's Preemption, or None if it would have nothing to do."""
+        if not may_preempt(state):
             return None
         ids = placer.node_ids
         first = int.from_bytes(hashlib.blake2b(seed.encode(), digest_size=4).digest(), "big")
@@ -177,20 +178,21 @@ class Scheduler:
 
     def _place(
         self,
+        state: ClusterState,
         placer: Placer,
         draft: PlanDraft,
         request: PlacementRequest,
         preemption: Preemption | None,
     ) -> None:
-        """Place the slots that fit. If preemption is enabled, use it for the remaining slots."""
+        """Place the slots that fit. Preempt other tasks for the remaining slots, if allowed."""
         assert self._mirror is not None
         if preemption is not None:
-            request = avoid_reserved_nodes(request, preemption.reserved)
+            request = avoid_reserved_nodes(state, request, preemption.reserved)
         remaining = self._fit(placer, draft, request)
         if remaining is not None and self._room.kept:
             self._mirror.keep_free(self._room.firm(request))
             remaining = self._fit(placer, draft, remaining)
-        if remaining is not None and not draft.full and preemption and preemption.enabled:
+        if remaining is not None and not draft.full and preemption is not None:
             for task in preemption.choose_victims(remaining, len(remaining.slots)):
                 draft.stop(task.id, f"{PREEMPTED}{request.job.name}.{request.group}")
             if preemption.incomplete:
@@ -246,7 +248,11 @@ class Scheduler:
 
 
 def _request_pull(
-    placer: Placer | None, draft: PlanDraft, writers: Writers, wanted: PullRequest
+    placer: Placer | None,
+    preemption: Preemption | None,
+    draft: PlanDraft,
+    writers: Writers,
+    wanted: PullRequest,
 ) -> None:
     """Add the pull to the plan, choosing its node if it has none."""
     if draft.full:
@@ -255,5 +261,7 @@ def _request_pull(
         draft.pull(wanted.pull)
     elif rows := placer.place(writers.closed(wanted.placement), 1).rows:
         draft.pull(msgspec.structs.replace(wanted.pull, node_id=placer.node_ids[rows[0]]))
+    elif preemption and (node_id := preemption.node_for(writers.closed(wanted.placement))):
+        draft.pull(msgspec.structs.replace(wanted.pull, node_id=node_id))
     else:
         draft.stop(wanted.pull.task_id, wanted.reason)

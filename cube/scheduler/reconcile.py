@@ -14,6 +14,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, JobType
+from cube.model.previews import room_for
 from cube.model.reasons import StopReason
 from cube.model.task import Task
 from cube.scheduler import cron, filters, peers, removed_groups
@@ -50,7 +51,7 @@ def reconcile(
     For `silent_ms`, see singleton.leased_slots. `promised` holds the capacity reserved by earlier
     plans; new reservations are added to it.
     """
-    draft = WorkDraft(state, job, now_ms, silent_ms, promised, is_well_placed)
+    draft = WorkDraft(room_for(state, job), job, now_ms, silent_ms, promised, is_well_placed)
     by_group: dict[str, list[Task]] = {}
     tasks_of_job = state.tasks_of_job(job.id)
     for task in tasks_of_job:

@@ -17,6 +17,7 @@ from cube.model.cluster import ClusterState, Job
 from cube.model.derived import once_per_change
 from cube.model.failovers import is_gone, usable_copy
 from cube.model.ids import JobId, NodeId
+from cube.model.previews import priority_of, without_preview_load
 from cube.model.resources import NOTHING, Resources
 from cube.model.storage.standbys import Standby
 from cube.model.storage.volumes import Volume
@@ -54,7 +55,7 @@ class Room:
         happen. Nor must a task that is tied to its node, because it may be the one that failed over.
         """
         is_new = not request.reason
-        priority = request.job.spec.priority
+        priority = priority_of(self._state, request.job)
         if request.only_on and not is_new:
             return {}
         if (is_new, priority) not in self._firm:
@@ -76,6 +77,7 @@ def with_siblings(state: ClusterState, volume_set: VolumeSet, *, is_kept: bool) 
 
     A standby that `is_kept` gives way only to older ones, so that two do not both leave a node.
     """
+    state = without_preview_load(state)
     reserved = state.reserved
     for claim in _claims(state.storage.standbys, state.volumes, state.jobs):
         if claim.volume_set.node_id != volume_set.node_id:

@@ -86,7 +86,7 @@ class CleanupLoop:
     async def _delete(self, leftover: Leftover) -> None:
         name = leftover.engine_name
         try:
-            await self._disk().remove(name)
+            await self._disk().remove(name, leftover.app)
             if not leftover.operation_id:
                 forget = ForgetVolumeCopy(self._node_id, name)
                 await self._propose(forget, actor=f"node:{self._node_id}")

@@ -308,10 +308,10 @@ class DriverTasks:
             found.update(await store.volume_names())
         return sorted(found)
 
-    async def remove_volume(self, name: str) -> bool:
+    async def remove_volume(self, name: str, app: str = "") -> bool:
         is_removed = False
         for store in self._stores():
-            is_removed = await store.remove_volume(name) or is_removed
+            is_removed = await store.remove_volume(name, app) or is_removed
         if is_removed:
             log.info("volume_removed name=%s", name)
         return is_removed

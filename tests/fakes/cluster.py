@@ -277,6 +277,7 @@ class FakeLocalTasks:
         self.failure: CubeError | None = None
         self.followers = 0
         self.volumes: dict[str, bool] = {}
+        self.volume_apps: dict[str, str] = {}  # the application for which each was created
         self.lacks: set[str] = set()  # images and host paths
         # Maps each image name to its registry digest. Images that are not listed fail to resolve.
         self.tags: dict[str, str] = {}
@@ -317,10 +318,10 @@ class FakeLocalTasks:
             raise self.failure
         return sorted(self.volumes)
 
-    async def remove_volume(self, name: str) -> bool:
+    async def remove_volume(self, name: str, app: str = "") -> bool:
         if self.failure is not None:
             raise self.failure
-        return self.volumes.pop(name, False)
+        return app in ("", self.volume_apps.get(name)) and self.volumes.pop(name, False)
 
     def emit(self, chunk: LogChunk | None) -> None:
         self._more.put_nowait(chunk)

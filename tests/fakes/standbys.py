@@ -41,7 +41,7 @@ class FakeVolumeDisk:
                 raise VolumeFailed(FailureCode.NO_DATA, name)
         self.volumes[target] = dict(self.volumes[source])
 
-    async def remove(self, name: str) -> None:
+    async def remove(self, name: str, app: str = "") -> None:
         self.volumes.pop(name, None)
 
     async def is_in_use(self, name: str) -> bool:

@@ -279,7 +279,7 @@ class Disk:
             raise VolumeFailed(FailureCode.NO_DATA, source)
         volumes[target] = dataclasses.replace(volumes[source], is_whole=False)  # not flushed
 
-    async def remove(self, name: str) -> None:
+    async def remove(self, name: str, app: str = "") -> None:
         is_in_use = await self.is_in_use(name)
         if is_in_use and not self._volumes.discards_mounted_copies:
             self._volumes.cluster.fail(f"{self._host.name} deletes {name}, which is in use")

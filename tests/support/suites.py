@@ -145,6 +145,9 @@ FEATURES = {
     "secrets and purging": (
         "tests/e2e/jobs/test_compose.py::test_purge_of_a_running_job_deletes_its_volume_and_secret"
     ),
+    "previews": (
+        "tests/e2e/jobs/test_volume_owners.py::test_preview_gives_way_and_cannot_delete_an_older_volume"
+    ),
     "exec, cp and logs": "tests/e2e/jobs/test_remote_task_access.py",
     "cron": "tests/e2e/jobs/test_cron.py::test_running_cron_job_continues_when_the_leader_dies",
     "tokens and roles": (

@@ -9,7 +9,7 @@ import msgspec
 from cube.api import query
 from cube.api.bodies import read_json
 from cube.api.call import Call, Reply
-from cube.api.errors import Problem, invalid
+from cube.api.errors import Problem, invalid, refused
 from cube.api.lookup import find_job
 from cube.model.cluster import ClusterState, Job
 from cube.model.diagnostics.forecast import is_pulled_from_cluster
@@ -32,6 +32,7 @@ from cube.model.security.apps import (
 )
 from cube.model.views.answers import Page
 from cube.model.views.apps import AppView, PipelineView
+from cube.statemachine.handlers.apps import previews_refusal
 
 ADDRESSES_MAX = 5  # a pipeline needs only one node that responds
 
@@ -69,9 +70,6 @@ async def change_app(call: Call) -> Reply[AppView]:
             kind, _, value = given.partition("=")
             if kind == NameKind.JOB and (job := call.state.job_named(value)):
                 names += plan_handover(call.state, name, job).assign
-    if body.action is AppAction.GRANT and App(granted=body.names).previews:
-        await call.catch_up()
-        _check_free_for_previews(call.state, name)
     await call.propose(ChangeApp(name, body.action, tuple(dict.fromkeys(names))), data)
     app = call.state.apps.get(name, App())
     return call.json(AppView(name, app.owned, app.granted))
@@ -130,19 +128,9 @@ def _previews(state: ClusterState, job: Job, domain: str) -> tuple[str, str]:
     grant = NameKind.PREVIEWS.of(f"{app}-*.{domain.lower()}")
     if name_error(grant, AppAction.GRANT):
         raise Problem("bad_parameter", "previews must be a domain, such as example.com")
-    _check_free_for_previews(state, app)
+    if rejection := previews_refusal(state, ChangeApp(app, AppAction.GRANT, (grant,))):
+        raise refused(rejection)
     return app, grant
-
-
-def _check_free_for_previews(state: ClusterState, app: str) -> None:
-    """Raise Problem if a `previews` grant would make the application's data disposable."""
-    existing = state.apps.get(app, App())
-    if existing.owned and not existing.previews:
-        raise Problem(
-            "refused",
-            f"application {app} is already in use, and would lose its backups and notifications",
-            hint=f"cube app release {app} {' '.join(existing.owned)}    if these are only previews",
-        )
 
 
 async def _why_node_images(call: Call, job: Job) -> str:

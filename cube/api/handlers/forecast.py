@@ -37,6 +37,7 @@ from cube.model.ids import NodeId
 from cube.model.images.references import digest_in
 from cube.model.job import GroupSpec, JobSpec, JobType
 from cube.model.lifecycle import NodeStatus
+from cube.model.previews import is_preview
 from cube.model.units import format_duration, listed, plural
 from cube.model.views.forecast import (
     STAYS_DOWN,
@@ -312,6 +313,7 @@ async def surroundings(call: Call, state: ClusterState, *, is_fresh: bool = Fals
 
 def _groups(state: ClusterState) -> Iterator[tuple[Job, GroupSpec]]:
     jobs = (job for job in state.jobs.values() if job.listed and not job.stopped)
+    jobs = (job for job in jobs if not is_preview(state.apps, job.name))
     return ((job, group) for job in jobs for group in job.spec.groups.values())
 
 

@@ -337,15 +337,19 @@ async def _remove_copy(call: Call, node: Node, name: str) -> Reply[VolumeRemoved
             f"volume {name} on {node.name} belongs to {claims[0]}{more}",
             hint=release_hint(claims[0], name, node.name),
         )
+    # A preview may have claimed the name of an older volume, which only its node knows about.
+    app = call.identity.app or call.query.get("app", "")
     if forwarding.is_here(call, node):
-        return await _remove_here(call, node, name)
+        return await _remove_here(call, node, name, app)
     path = f"/v1/nodes/{node.id}/volumes/{quote(name, safe='')}"
-    return await forwarding.ask(call, node, path, "DELETE", action=f"remove volume {name}")
+    parameters = {"app": app} if app else None
+    action = f"remove volume {name}"
+    return await forwarding.ask(call, node, path, "DELETE", parameters=parameters, action=action)
 
 
-async def _remove_here(call: Call, node: Node, name: str) -> Reply[VolumeRemoved]:
+async def _remove_here(call: Call, node: Node, name: str, app: str) -> Reply[VolumeRemoved]:
     try:
-        is_gone = await call.api.cluster.local_tasks.remove_volume(name)
+        is_gone = await call.api.cluster.local_tasks.remove_volume(name, app)
     except DriverFailed as failure:
         if failure.code != "volume_in_use":
             raise

@@ -151,6 +151,7 @@ QUERIES: Mapping[str, tuple[str, Schema]] = {
         "1: list only the volumes of removed jobs, and volumes that no version mounts.",
         _FLAG,
     ),
+    "app": ("Delete the volume only if it was created for this application.", _TEXT),
     "previews": ("The domain under which previews get their sites.", _example("example.com")),
     "logs.since": (
         "Only output since this time: an age, a time (RFC 3339) or Unix seconds.",

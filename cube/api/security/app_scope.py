@@ -17,6 +17,7 @@ from cube.model import events as e
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId, TaskId
 from cube.model.network.ingress import site_name, sites_of
+from cube.model.previews import without_preview_load
 from cube.model.security.apps import App, NameKind, split_name
 from cube.model.storage.operations import UPGRADE_KINDS, OperationKind, data_key
 from cube.model.storage.state import Storage
@@ -120,7 +121,7 @@ def view_for(state: ClusterState, app: str) -> ClusterState:
         nodes=state.nodes,
         node_names=state.node_names,
         address_lease=state.address_lease,
-        reserved=state.reserved,
+        reserved=(state if record.previews else without_preview_load(state)).reserved,
         task_numbers=state.task_numbers,
         apps={app: record},
         jobs=jobs,

@@ -507,19 +507,23 @@ def wait_until(condition: Callable[[], bool], timeout_s: float | None) -> bool:
     return True
 
 
-def tasks_gone(client: Client, job: str, desired: str = "") -> bool:
+def tasks_gone(client: Client, job: str, desired: str = "", away: Container[str] = ()) -> bool:
     """Return True if all of the job's tasks have ended.
 
-    Tasks on nodes that are down are treated as lost. If `desired` is given, only tasks with that
-    desired state are considered. Passing "remove" selects the tasks of a removed job and excludes
-    those of a new job with the same name.
+    Tasks on nodes that are down, or whose ids are in `away`, are treated as lost. If `desired` is
+    given, only tasks with that desired state are considered. Passing "remove" selects the tasks of
+    a removed job and excludes those of a new job with the same name.
     """
-    return all(task.state in ENDED or task.node_id is None for task in _tasks(client, job, desired))
+    tasks = _tasks(client, job, desired)
+    return all(
+        task.state in ENDED or task.node_id is None or task.node_id in away for task in tasks
+    )
 
 
-def lost_tasks(client: Client, job: str, desired: str = "") -> list[TaskView]:
+def lost_tasks(client: Client, job: str, desired: str, away: Container[str]) -> list[TaskView]:
     """Return the tasks that `tasks_gone` counts as ended although their nodes have not said so."""
-    return [task for task in _tasks(client, job, desired) if task.state == "lost"]
+    tasks = _tasks(client, job, desired)
+    return [task for task in tasks if task.state == "lost" or task.node_id in away]
 
 
 def _tasks(client: Client, job: str, desired: str) -> list[TaskView]:

@@ -623,8 +623,8 @@ class DockerDriver:
     async def volume_names(self) -> list[str]:
         return await self._engine.call(partial(volumes.volume_names, node_labels=self._labels))
 
-    async def remove_volume(self, name: str) -> bool:
-        remove = partial(volumes.remove_volume, node_labels=self._labels, name=name)
+    async def remove_volume(self, name: str, app: str = "") -> bool:
+        remove = partial(volumes.remove_volume, node_labels=self._labels, name=name, app=app)
         return await self._engine.call(remove)
 
     async def anonymous_volumes(

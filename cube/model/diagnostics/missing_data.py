@@ -10,7 +10,7 @@ from cube.model.storage.volumes import Volume
 from cube.model.units import format_time
 from cube.model.volume_claims import WARNINGS_MAX, records_named, volume_reference
 from cube.model.volume_contents import mounted_by, unrecorded_volumes
-from cube.model.volume_options import is_wal_archived
+from cube.model.volume_options import is_disposable, is_wal_archived
 from cube.model.volume_sets import set_of, set_or_alone
 
 EMPTIED_SHOWN_MS = 86_400_000
@@ -80,6 +80,7 @@ def missing_data_warnings(state: ClusterState) -> list[WarningText]:
         WarningText(describe_missing(state, data), f"see cube why {record.job}")
         for data in state.storage.data.values()
         if data.missing_since_ms and data.node_id in state.nodes
+        if not is_disposable(state, data.name)
         for record in (*records_named(state, data.name), *everywhere)
         if (record.node_id, record.name) == (data.node_id, data.name) and not record.is_retired
     }
@@ -87,6 +88,7 @@ def missing_data_warnings(state: ClusterState) -> list[WarningText]:
         copy
         for copy in state.storage.set_aside
         if (copy.beside or copy.reason is SetAsideReason.STRAY) and copy.node_id in state.nodes
+        if not is_disposable(state, copy.name)
     )
     return [*sorted(warnings), *(_describe_stray(state, copy) for copy in strays)][:WARNINGS_MAX]
 
@@ -98,6 +100,7 @@ def emptied_warnings(state: ClusterState, now_ms: int, *, is_suspicious: bool) -
         for data in state.storage.data.values()
         if data.emptied_at_ms and now_ms < data.emptied_at_ms + EMPTIED_SHOWN_MS
         if data.is_suspicious == is_suspicious and data.node_id in state.nodes
+        if not is_disposable(state, data.name)
         if any(not record.is_retired for record in records_named(state, data.name))
         or data.name in unrecorded_volumes(state, data.node_id)
     ][:WARNINGS_MAX]

@@ -16,7 +16,7 @@ from cube.model.storage.stored_values import StoredKind, StoredRef
 from cube.model.units import format_duration, listed
 from cube.model.views.volumes import FailureView
 from cube.model.volume_claims import NAMES_SHOWN_MAX, all_volumes
-from cube.model.volume_options import DEFAULT_OPTIONS, options_of_set
+from cube.model.volume_options import DEFAULT_OPTIONS, is_disposable, options_of_set
 from cube.model.volume_sets import set_or_alone
 
 FIRST_BACKUP_MS = 3_600_000  # a volume may be this old before it needs a backup
@@ -69,7 +69,7 @@ def watched_volumes(state: ClusterState, now_ms: int) -> list[WatchedVolume]:
         options = job.spec.volumes.get(record.name, DEFAULT_OPTIONS)
         if record.target:
             options = options_of_set(state, set_or_alone(state, record.node_id, record.name))
-        if interval_ms := options.backup_ms:
+        if (interval_ms := options.backup_ms) and not is_disposable(state, record.name):
             key = (record.name, record.node_id)
             own = (interval_ms, record.created_at_ms)
             wanted[key] = min(own, wanted.get(key, own))

@@ -107,8 +107,8 @@ class App(msgspec.Struct, frozen=True):
     def previews(self) -> list[str]:
         """Return the patterns that the sites of previews must match, such as `pr-*.example.com`.
 
-        If there are any, the application's jobs are disposable: they get no scheduled backups and
-        cause no notifications, and its token may delete the volumes that it has created.
+        If there are any, the application's jobs are previews (see cube.model.previews), and its
+        token may delete the volumes that it has created.
         """
         prefix = NameKind.PREVIEWS.of("")
         return [name.removeprefix(prefix) for name in self.granted if name.startswith(prefix)]
@@ -127,9 +127,11 @@ class App(msgspec.Struct, frozen=True):
         kind, _, value = name.partition("=")
         host = value.partition("/")[0]
         return kind == NameKind.SITE and (
-            NameKind.SITE.of(host) in self.granted
-            or any(_matches(pattern, host) for pattern in self.previews)
+            NameKind.SITE.of(host) in self.granted or self.is_preview_site(host)
         )
+
+    def is_preview_site(self, host: str) -> bool:
+        return any(_matches(pattern, host) for pattern in self.previews)
 
 
 def _matches(pattern: str, host: str) -> bool:

@@ -290,6 +290,7 @@ class SetAsideCopy(msgspec.Struct, frozen=True, kw_only=True):
     is_kept: bool = False
     series: str = ""  # that of the volume whose data this was, if it is known
     lost: Contents = Contents.ABSENT  # what it should have held, if its data was missing
+    is_purged: bool = False  # its job was purged while the node was away, so the node deletes it
     is_unexamined: bool = False  # see cube.model.unchanged_files
     is_reusable: bool = False
     job_id: JobId = JobId("")

@@ -45,6 +45,7 @@ class Volume(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     target: str = ""
     unmounted_in: int = 0
     is_dropped: bool = False
+    is_purged: bool = False  # it is about to be deleted, so no backup may start
     copied_from: tuple[str, ...] = ()  # the first and the last project from which it was restored
 
     @property

@@ -8,10 +8,9 @@ import msgspec
 class BelongingView(msgspec.Struct, frozen=True, kw_only=True):
     """A volume, secret, config, image, host path or backup of a job.
 
-    `key` identifies a secret, config or image in a purge request. `node` is empty unless the data
+    `key` identifies the item in a purge request. `node` is empty unless the data
     is on a known node. `kept` explains why the caller's purge would keep the item, and is empty if
-    it would remove it. `note` says why the item may be worth keeping. `unreachable` means that it
-    stays only because its node is down, so that a purge is incomplete.
+    it would remove it. `note` says why the item may be worth keeping.
     """
 
     kind: str
@@ -20,7 +19,6 @@ class BelongingView(msgspec.Struct, frozen=True, kw_only=True):
     node: str = ""
     kept: str = ""
     note: str = ""
-    unreachable: bool = False
 
     @property
     def label(self) -> str:
@@ -37,8 +35,13 @@ class BelongingsView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class JobPurged(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of a purge. `kept` has the requested keys that still exist."""
+    """The result of a purge.
+
+    `kept` has the requested keys of secrets, configs and images that still exist. The nodes in
+    `deferred` are away, and delete the requested volumes by themselves when they return.
+    """
 
     name: str
     kept: tuple[str, ...]
+    deferred: tuple[str, ...] = ()
     index: int

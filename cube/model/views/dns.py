@@ -32,6 +32,7 @@ class DnsNameView(msgspec.Struct, frozen=True):
     foreign: tuple[Record, ...]
     ttl: int
     wildcard: str = ""
+    preview: bool = False
 
 
 class RecordsTakenOver(msgspec.Struct, frozen=True):

@@ -107,7 +107,12 @@ def _of_node(node: NodeView, drivers: Collection[str]) -> Iterator[_Fault]:
 
 
 def shortfalls_of(job: JobView) -> Iterator[_Fault]:
-    if job.type not in ("service", "system") or job.status in ("stopping", "stopped"):
+    """Yield the job's groups that lack healthy tasks. Nothing waits for a preview."""
+    if (
+        job.preview
+        or job.type not in ("service", "system")
+        or job.status in ("stopping", "stopped")
+    ):
         return
     for name, group in job.groups.items():
         wanted = group.count - group.completed

@@ -6,6 +6,9 @@ is preferred. Ties go to the node with the lowest-priority victims, then to the 
 youngest victims. Every group keeps at least count − update.parallelism serving tasks, except in
 batch jobs. System tasks are never preempted, because they cannot move to another node.
 
+Previews give way to all other jobs, even if preemption is off, and none of these limits protects
+them. Other tasks are preempted only if stopping previews is not enough.
+
 The freed capacity is reserved: until all victims on a node have stopped, no task of lower priority
 than the preemptor is placed there. Otherwise, the victims' own replacements would take the capacity
 as it became free. Each victim's desired_reason names its preemptor, so the reservations can be
@@ -19,10 +22,11 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import msgspec
 
-from cube.model.cluster import ClusterState, Node, port_key
+from cube.model.cluster import ClusterState, Job, Node, port_key
 from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.job import JobType
 from cube.model.lifecycle import TaskState
+from cube.model.previews import PREVIEW_PRIORITY, preview_ids, priority_of
 from cube.model.resources import NOTHING, Resources
 from cube.model.security.apps import NameKind, owner_of
 from cube.model.task import Task
@@ -53,10 +57,22 @@ class Reservation(msgspec.Struct, frozen=True):
     priority: int
     name: str = ""  # the group that the node is reserved for, as job.group
 
-    def bars(self, request: PlacementRequest) -> bool:
+    def bars(self, state: ClusterState, request: PlacementRequest) -> bool:
         if (self.job_id, self.group) == (request.job.id, request.group):
             return False
-        return request.job.spec.priority <= self.priority
+        return priority_of(state, request.job) <= self.priority
+
+
+def may_preempt(state: ClusterState) -> bool:
+    """Return True if a plan may preempt tasks, or must respect a reservation."""
+    return bool(state.settings.preemption or state.preempted or preview_ids(state.apps, state.jobs))
+
+
+def _reserved_priority(state: ClusterState, job: Job, victims: Iterable[Task]) -> int:
+    """Return the priority of the job's reservation. Production never waits for a preview's stop."""
+    previews = preview_ids(state.apps, state.jobs)
+    are_previews = all(task.job_id in previews for task in victims)
+    return PREVIEW_PRIORITY if are_previews else job.spec.priority
 
 
 def reservations(state: ClusterState) -> dict[NodeId, Reservation]:
@@ -72,16 +88,19 @@ def reservations(state: ClusterState) -> dict[NodeId, Reservation]:
         if job is None or job.stopped:
             continue
         reserved = by_node.get(task.node_id)
-        if reserved is None or reserved.priority < job.spec.priority:
-            by_node[task.node_id] = Reservation(job.id, group, job.spec.priority, task.preempted_by)
+        priority = _reserved_priority(state, job, [task])
+        if reserved is None or reserved.priority < priority:
+            by_node[task.node_id] = Reservation(job.id, group, priority, task.preempted_by)
     return by_node
 
 
 def avoid_reserved_nodes(
-    request: PlacementRequest, reserved: Mapping[NodeId, Reservation]
+    state: ClusterState, request: PlacementRequest, reserved: Mapping[NodeId, Reservation]
 ) -> PlacementRequest:
     """Return a copy of the request that avoids the nodes reserved for other groups."""
-    closed = [node_id for node_id, reservation in reserved.items() if reservation.bars(request)]
+    closed = [
+        node_id for node_id, reservation in reserved.items() if reservation.bars(state, request)
+    ]
     if not closed:
         return request
     return msgspec.structs.replace(
@@ -111,13 +130,13 @@ class Preemption:
     ) -> None:
         """Set up the search for tasks to preempt. Nodes are examined in the order given by `order`."""
         self.reserved = reservations(state)
-        self.enabled = state.settings.preemption
         self.incomplete = False  # the search hit its work limit
         self.retry_at_ms = now_ms + RETRY_MS
         self._state = state
         self._now_ms = now_ms
         self._free = free
         self._order = order
+        self._previews = preview_ids(state.apps, state.jobs)
         self._examined = 0
         self._chosen: set[TaskId] = set()
         # resources freed by preempted tasks, minus those allocated to the tasks that displace them
@@ -140,36 +159,62 @@ class Preemption:
         """
         name = f"{request.job.name}.{request.group}"
         victims: list[Task] = []
-        is_extra = bool(request.replaces)  # True if the new task replaces one that is still serving
-        if is_extra or name in self._under_way or request.job.spec.priority - PRIORITY_GAP_MIN < 1:
-            return victims
-        # An application needs permission to preempt even its own tasks, because preemption reserves
-        # the node and keeps other jobs off it.
-        app = owner_of(self._state.apps, NameKind.JOB.of(request.job.name))
-        if app and not self._state.apps[app].may_use(NameKind.ALLOW.of("priority")):
+        if name in self._under_way:
             return victims
         self._added = {}
         for number in range(slots):
             at = (request.only_on[number],) if request.only_on else self._order
-            eviction = min(
-                (
-                    eviction
-                    for node_id in at
-                    if (eviction := self._eviction_on(request, node_id)) is not None
-                ),
-                key=lambda eviction: (
-                    *self._cost(eviction.victims),
-                    self._state.nodes[eviction.node_id].name,
-                ),
-                default=None,
-            )
+            eviction = self._best_eviction(request, at)
             if eviction is None and request.only_on and not self.incomplete:
                 continue
-            if eviction is None or len(self._chosen) + len(eviction.victims) > PER_PLAN_MAX:
+            if eviction is None:
+                break
+            if self._chosen and len(self._chosen) + len(eviction.victims) > PER_PLAN_MAX:
                 break
             self._take(request, eviction)
             victims.extend(eviction.victims)
         return victims
+
+    def node_for(self, request: PlacementRequest) -> NodeId | None:
+        """Return the node on which previews would make room for the request, but stop none yet."""
+        self._added = {}
+        eviction = self._cheapest(request, self._order, PREVIEW_PRIORITY)
+        return None if eviction is None else eviction.node_id
+
+    def _best_eviction(self, request: PlacementRequest, at: Sequence[NodeId]) -> Eviction | None:
+        eviction = self._cheapest(request, at, PREVIEW_PRIORITY)
+        if eviction is None and self._may_use_priority(request):
+            return self._cheapest(request, at, request.job.spec.priority - PRIORITY_GAP_MIN)
+        return eviction
+
+    def _may_use_priority(self, request: PlacementRequest) -> bool:
+        state = self._state
+        is_extra = bool(request.replaces)  # True if the new task replaces one that is still serving
+        if (
+            is_extra
+            or not state.settings.preemption
+            or request.job.spec.priority <= PRIORITY_GAP_MIN
+        ):
+            return False
+        # An application needs permission to preempt even its own tasks, because preemption reserves
+        # the node and keeps other jobs off it.
+        app = owner_of(state.apps, NameKind.JOB.of(request.job.name))
+        return not app or state.apps[app].may_use(NameKind.ALLOW.of("priority"))
+
+    def _cheapest(
+        self, request: PlacementRequest, at: Sequence[NodeId], priority_max: int
+    ) -> Eviction | None:
+        """Return the best eviction on these nodes whose victims have at most this priority."""
+        if request.job.id in self._previews or not (self._previews or priority_max):
+            return None
+        return min(
+            filter(None, (self._eviction_on(request, node_id, priority_max) for node_id in at)),
+            key=lambda eviction: (
+                *self._cost(eviction.victims),
+                self._state.nodes[eviction.node_id].name,
+            ),
+            default=None,
+        )
 
     def _take(self, request: PlacementRequest, eviction: Eviction) -> None:
         spare = self._spare.get(eviction.node_id, NOTHING) - request.spec.resources
@@ -181,11 +226,14 @@ class Preemption:
                 self._allowed[task.job_id, task.group] = allowed - 1
         self._spare[eviction.node_id] = spare
         self._added[eviction.node_id] = self._added.get(eviction.node_id, 0) + 1
-        self.reserved[eviction.node_id] = Reservation(
-            request.job.id, request.group, request.job.spec.priority
-        )
+        priority = _reserved_priority(self._state, request.job, eviction.victims)
+        held = self.reserved.get(eviction.node_id)
+        if held is None or held.priority <= priority:
+            self.reserved[eviction.node_id] = Reservation(request.job.id, request.group, priority)
 
-    def _eviction_on(self, request: PlacementRequest, node_id: NodeId) -> Eviction | None:
+    def _eviction_on(
+        self, request: PlacementRequest, node_id: NodeId, priority_max: int
+    ) -> Eviction | None:
         self._examined += 1
         if self._examined > EXAMINED_MAX:
             self.incomplete = True
@@ -193,7 +241,9 @@ class Preemption:
         if self.incomplete or node is None:
             return None
         reserved = self.reserved.get(node_id)
-        if (reserved is not None and reserved.bars(request)) or not self._is_open(request, node):
+        if (reserved is not None and reserved.bars(self._state, request)) or not self._is_open(
+            request, node
+        ):
             return None
         free = self._free(node_id) + self._spare.get(node_id, NOTHING)
         shortfall = _shortfall(request.spec.resources, free)
@@ -202,7 +252,7 @@ class Preemption:
             return None
         if shortfall.fits_in(NOTHING) and not holders:
             return Eviction(node_id, ()) if node_id in self._spare else None
-        candidates = self._candidates(request, node_id)
+        candidates = self._candidates(node_id, priority_max)
         required = [task for task in candidates if task.id in holders]
         if len(required) < len(holders):
             return None
@@ -231,18 +281,17 @@ class Preemption:
         keys = (port_key(port.host, port.protocol) for port in ports)
         return {used[key] for key in keys if used is not None and key in used}
 
-    def _candidates(self, request: PlacementRequest, node_id: NodeId) -> list[Task]:
+    def _candidates(self, node_id: NodeId, priority_max: int) -> list[Task]:
         """Return the node's preemptible tasks, lowest priority first and then youngest first.
 
         A group's tasks are excluded if the group cannot afford to lose another task.
         """
         ids = self._state.tasks_by_node.get(node_id, ())
         self._examined += len(ids)
-        most = request.job.spec.priority - PRIORITY_GAP_MIN
         candidates: list[Task] = []
         for task_id in ids:
             task = self._state.tasks[task_id]
-            if task.live and task.id not in self._chosen and self._priority(task) <= most:
+            if task.live and task.id not in self._chosen and self._priority(task) <= priority_max:
                 allowed = self._allowance(task)
                 if allowed is None or allowed > 0:
                     candidates.append(task)
@@ -250,10 +299,12 @@ class Preemption:
         return candidates
 
     def _priority(self, task: Task) -> int:
-        return self._state.jobs[task.job_id].spec.priority
+        return priority_of(self._state, self._state.jobs[task.job_id])
 
     def _allowance(self, task: Task) -> int | None:
         """Return how many tasks of this task's group may be preempted now, or None for no limit."""
+        if task.job_id in self._previews:
+            return None
         key = (task.job_id, task.group)
         if key not in self._allowed:
             self._allowed[key] = allowance(self._state, task.job_id, task.group)
@@ -281,8 +332,8 @@ class Preemption:
             if best is not None:
                 return best
             if tried >= COMBINATIONS_MAX:
-                return self._choose_greedily(others, required, shortfall)
-        return None
+                break
+        return self._choose_greedily(others, required, shortfall)
 
     def _choose_greedily(
         self, others: Sequence[Task], required: Sequence[Task], shortfall: Resources
@@ -298,7 +349,9 @@ class Preemption:
             rest = [victim for victim in chosen if victim is not task]
             if shortfall.fits_in(_sum(rest)):
                 chosen = rest
-        enough = shortfall.fits_in(_sum(chosen)) and len(chosen) <= VICTIMS_MAX
+        limited = [task for task in chosen if task.job_id not in self._previews]
+        enough = shortfall.fits_in(_sum(chosen)) and len(limited) <= VICTIMS_MAX
+        enough = enough and self._are_within_allowance(chosen)
         return tuple(chosen) if enough else None
 
     def _are_within_allowance(self, tasks: Sequence[Task]) -> bool:

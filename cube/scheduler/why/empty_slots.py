@@ -7,7 +7,7 @@ from typing import assert_never
 
 import msgspec
 
-from cube.model.cluster import Node
+from cube.model.cluster import ClusterState, Node
 from cube.model.deployment import deployment_id
 from cube.model.diagnostics.explain import (
     Explanation,
@@ -113,7 +113,7 @@ def _nodes(view: GroupView, request: PlacementRequest) -> list[NodeExplanation]:
             node.name,
             (
                 *filters.reasons(context, node),
-                *_held(request, held, node.id),
+                *_held(view.state, request, held, node.id),
                 *_kept(view, request, node, firm.get(node.id)),
                 *_in_use(writers, node.id),
             ),
@@ -135,10 +135,13 @@ def _is_in_use(explanation: NodeExplanation) -> bool:
 
 
 def _held(
-    request: PlacementRequest, held: Mapping[NodeId, Reservation], node_id: NodeId
+    state: ClusterState,
+    request: PlacementRequest,
+    held: Mapping[NodeId, Reservation],
+    node_id: NodeId,
 ) -> list[Reason]:
     entry = held.get(node_id)
-    if entry is None or not entry.bars(request):
+    if entry is None or not entry.bars(state, request):
         return []
     message = f"reserved for {entry.name}, which preempted tasks there"
     return [Reason(Obstacle.HELD, message)]

@@ -11,6 +11,7 @@ from cube.model.entry_nodes import public_addresses
 from cube.model.finding_records import FindingCode
 from cube.model.findings import DnsFailed, DnsForeign, Finding
 from cube.model.job import JobSpec
+from cube.model.previews import is_preview_site
 from cube.model.published_records import node_records
 from cube.model.spelling import Spelling
 from cube.model.units import format_duration, listed
@@ -32,7 +33,10 @@ def name_views(state: ClusterState) -> list[DnsNameView]:
         status, message = _status(state, name, known, is_site=name in sites)
         foreign = known.foreign
         wildcard = known.foreign_wildcard
-        views.append(DnsNameView(name, status, message, known.kept, foreign, known.ttl_s, wildcard))
+        preview = is_preview_site(state.apps, name)
+        views.append(
+            DnsNameView(name, status, message, known.kept, foreign, known.ttl_s, wildcard, preview)
+        )
     return views
 
 
@@ -89,7 +93,11 @@ def _problem(state: ClusterState, known: DnsName) -> str:
 def record_findings(state: ClusterState) -> Iterator[Finding]:
     """Yield findings for the names whose records cannot be kept, and one for the foreign ones."""
     settings = state.settings.ingress.dns
-    names = {name: one for name, one in state.dns_names.items() if settings.covers(name)}
+    names = {
+        name: one
+        for name, one in state.dns_names.items()
+        if settings.covers(name) and not is_preview_site(state.apps, name)
+    }
     problems = {name: why for name, one in names.items() if (why := _problem(state, one))}
     by_subject: dict[str, dict[str, str]] = {}
     for name, why in problems.items():

@@ -463,6 +463,8 @@ def change(draft: Draft, body: ChangeApp) -> Outcome:
                 RejectReason.REFUSED,
                 f"{name} belongs to application {owner}; run `cube app release {owner} {name}` first",
             )
+    if rejection := previews_refusal(draft.base, body):
+        return rejection
     before = draft.apps.get(body.app, App())
     field = "owned" if body.action in (AppAction.ASSIGN, AppAction.RELEASE) else "granted"
     present, given = set(getattr(before, field)), set(body.names)
@@ -488,6 +490,31 @@ def change(draft: Draft, body: ChangeApp) -> Outcome:
                 rejection = check_spec(draft, job.spec, is_assigned=True)
     announce(draft, "app", body.app)
     return rejection or Done()
+
+
+def previews_refusal(state: ClusterState, body: ChangeApp) -> Rejected | None:
+    """Reject a change that would hand anything of production to previews."""
+    app = body.app
+    record = state.apps.get(app, App())
+    is_granted = body.action is AppAction.GRANT and App(granted=body.names).previews
+    if is_granted and record.owned and not record.previews:
+        names = " ".join(record.owned[:NAMED_MAX])
+        return Rejected(
+            RejectReason.REFUSED,
+            f"application {app} is already in use, and would lose its backups and notifications; "
+            f"if it has only previews, release its names first: `cube app release {app} {names}`",
+        )
+    if body.action is not AppAction.ASSIGN or not record.previews:
+        return None
+    used = _names_in_use(state, ignored_jobs=record.owned)
+    for name in sorted(used.intersection(body.names).difference(record.owned)):
+        if split_name(name)[0] in (NameKind.JOB, NameKind.VOLUME):
+            return Rejected(
+                RejectReason.REFUSED,
+                f"{name} is in use outside application {app}, which is only for previews; "
+                "assign it to another application",
+            )
+    return None
 
 
 def _inherited(state: ClusterState, assigned: set[str]) -> set[str]:

@@ -6,9 +6,10 @@ import msgspec
 
 from cube.model import commands as c
 from cube.model.cluster import JOBS_MAX, Job, JobVersion
-from cube.model.job import COUNT_MAX, JobType
+from cube.model.job import COUNT_MAX, JobSpec, JobType
 from cube.model.lifecycle import Desired
 from cube.model.outcome import Done, JobAccepted, Outcome, Rejected, RejectReason
+from cube.model.previews import as_preview, is_preview
 from cube.model.reasons import StopReason
 from cube.model.replica_volumes import with_sharing
 from cube.statemachine.draft import Draft
@@ -38,6 +39,9 @@ def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
     refusal = _version_refusal(body.spec.name, job, body.expected_version)
     if refusal is not None:
         return refusal
+    if is_preview(draft.apps, body.spec.name):
+        body = msgspec.structs.replace(body, spec=as_preview(body.spec))
+    _take_ports(draft, body.spec)
     spelling = body.spec.spelling(body.format)
     refusal = (
         stored.refusal(draft, body.spec)
@@ -110,6 +114,12 @@ def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
     return _new_version(
         draft, job, wanted, "submitted", may_restore_groups=True, new_major=body.new_major
     )
+
+
+def _take_ports(draft: Draft, spec: JobSpec) -> None:
+    """Remove the previews that hold the spec's ports. A stopped job would keep its ports."""
+    for name in network.previews_in_the_way(draft, spec):
+        delete(draft, c.DeleteJob(name))
 
 
 def _with_new_checkout(draft: Draft, job: Job, wanted: JobVersion) -> Job:
@@ -282,6 +292,7 @@ def roll_back(draft: Draft, body: c.RollBackJob) -> Outcome:
             RejectReason.REFUSED,
             f"{job.name} v{entry.version} uses {missing}, which has been removed",
         )
+    _take_ports(draft, entry.spec)
     wanted = msgspec.structs.replace(
         with_current_counts(job, entry), format=job.versions[-1].format
     )

@@ -18,6 +18,7 @@ from cube.model.network.addressing import (
     first_service_number,
 )
 from cube.model.outcome import Rejected, RejectReason
+from cube.model.previews import is_preview
 from cube.model.spelling import Spelling
 from cube.model.task import Task
 from cube.model.units import whole_number
@@ -76,6 +77,25 @@ def _free_service_number(taken: bytearray, job: str, group: str) -> int:
     """
     found = taken.find(0, first_service_number(job, group))
     return found if found > 0 else max(0, taken.find(0, 1))
+
+
+def previews_in_the_way(draft: Draft, spec: JobSpec) -> list[str]:
+    """Return the previews whose ports would make `refusal` reject a spec of production."""
+    wanted = {key: is_published for key, _, is_published in _fixed_ports(spec)}
+    if not wanted or is_preview(draft.apps, spec.name):
+        return []
+
+    def conflicts(job: Job) -> bool:
+        ports = [(key, is_published) for key, _, is_published in _fixed_ports(job.spec)]
+        tasks = (task for task in draft.base.tasks_under(job) if task.live)
+        taken = (
+            (task, port_key(port.host, port.protocol)) for task in tasks for port in task.ports
+        )
+        ports += [(key, False) for task, key in taken if _is_open_at(draft, task, key)]
+        return any(key in wanted and (is_published or wanted[key]) for key, is_published in ports)
+
+    previews = (job for job in draft.jobs_in_order() if is_preview(draft.apps, job.name))
+    return [job.name for job in previews if conflicts(job)]
 
 
 def refusal(draft: Draft, spec: JobSpec, spelling: Spelling) -> Rejected | None:
@@ -139,8 +159,8 @@ def _assigned_port_conflict(
         if key in singles
     )
     for key, task_id in holders:
-        task = draft.base.tasks[task_id]
-        if task.job != spec.name and task.live and _is_open_at(draft, task, key):
+        task = draft.task(task_id)
+        if task and task.job != spec.name and task.live and _is_open_at(draft, task, key):
             by = (
                 f"was assigned to a task of job {shown_job(draft, task.job)}; publish another "
                 "port, or replace that task first"

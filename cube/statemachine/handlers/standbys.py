@@ -210,7 +210,7 @@ def _end(draft: Draft, standby: Standby) -> Outcome:
     if standby.stream and draft.storage.promotion_of(standby.source, standby.names[0]):
         return Rejected(RejectReason.REFUSED, "the standby is being promoted")
     is_missing = draft.storage.missing(standby.source, standby.names)
-    _remove(draft, standby, keeps_copy=bool(is_missing or standby.fault))
+    remove(draft, standby, keeps_copy=bool(is_missing or standby.fault))
     return Done()
 
 
@@ -220,7 +220,7 @@ def set_copy_aside(
     """End the volume's standby, but keep its last good copy. The node then asks for a new one."""
     end_reuse(draft, name)
     if standby := draft.storage.standby_of(node_id, name):
-        _remove(draft, standby, keeps_copy=True, by=by)
+        remove(draft, standby, keeps_copy=True, by=by)
 
 
 def start_over(draft: Draft, node_id: NodeId, name: str) -> None:
@@ -272,7 +272,7 @@ def _emptied_below_top(
     ]
 
 
-def _remove(
+def remove(
     draft: Draft, standby: Standby, *, keeps_copy: bool, by: OperationKind = OperationKind.RESTORE
 ) -> None:
     for copy in filter(None, (standby.copy, _untouched(draft, standby)) if keeps_copy else ()):

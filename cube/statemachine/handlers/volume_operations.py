@@ -16,6 +16,7 @@ from cube.model.job import JobType
 from cube.model.lifecycle import Desired, NodeStatus, TaskState
 from cube.model.major_upgrades import upgrade_tasks
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
+from cube.model.previews import room_for
 from cube.model.reasons import StopReason
 from cube.model.resources import NOTHING
 from cube.model.standby_backups import backup_node
@@ -47,6 +48,7 @@ from cube.model.storage.operations import (
 from cube.model.storage.standbys import Failover
 from cube.model.storage.volumes import volumes_of
 from cube.model.volume_claims import node_name, records_named, unassigned_copies
+from cube.model.volume_options import is_disposable_set
 from cube.model.volume_sets import (
     VolumeSet,
     have_stopped,
@@ -261,6 +263,8 @@ def _obstacle(state: ClusterState, request: StartVolumeOperation, volume_set: Vo
     missing = state.storage.missing(request.source, request.names)
     if missing and request.kind in (OperationKind.MOVE, OperationKind.BACKUP):
         return f"the data of volume {missing[0]} is missing; see `cube status`"
+    if request.kind is OperationKind.BACKUP and is_disposable_set(state, volume_set):
+        return f"volume {request.names[0]} belongs to a preview, and previews are not backed up"
     if request.kind is OperationKind.BACKUP:
         return str(READ_ONLY) if state.settings.volumes.is_read_only else ""
     if _relocates(request) and is_tied_to_node(state, volume_set):
@@ -437,7 +441,7 @@ def late_failure(state: ClusterState, request: StartVolumeOperation) -> VolumeFa
 def _shortage(state: ClusterState, volume_set: VolumeSet, target: Node) -> Obstacle | None:
     """Return the resource that the target node lacks for the volume set's tasks, if any."""
     needed = NOTHING
-    free = state.free(target)
+    free = room_for(state, *jobs_of_set(state, volume_set)).free(target)
     for task in tasks_of_set(state, volume_set):
         if task.desired is Desired.RUN:
             needed += task.resources

@@ -216,7 +216,7 @@ def _inherit_anonymous(draft: Draft, job: Job) -> None:
             continue
         if not record.is_dropped or is_due_back(draft.base, job, record):
             inherited = msgspec.structs.replace(
-                record, job_id=job.id, unmounted_in=0, is_dropped=False
+                record, job_id=job.id, unmounted_in=0, is_dropped=False, is_purged=False
             )
             taken.add(place)
             draft.drop_volume(record)
@@ -257,6 +257,7 @@ def _copy_record(draft: Draft, job: Job, volume: Volume, group: str, slot: int) 
                 target=target,
                 unmounted_in=0,
                 is_dropped=False,
+                is_purged=False,
             )
         )
 

@@ -9,7 +9,7 @@ import docker.errors
 
 from cube.drivers.docker.engine.engine import Client
 from cube.drivers.docker.labels import LABEL_APP, LABEL_CLUSTER, IsAdopted
-from cube.drivers.docker.storage.volumes import delete_volume
+from cube.drivers.docker.storage.volumes import delete_volume, is_created_for
 from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import FailureCode
 from cube.ports.volumes import VolumeUsage
@@ -82,17 +82,19 @@ class EngineVolumeDisk:
         if result.exit_code:
             raise VolumeFailed(FailureCode.TRANSFER, result.message)
 
-    async def remove(self, name: str) -> None:
+    async def remove(self, name: str, app: str = "") -> None:
         await self._toolbox.remove_leftovers()
-        await self._toolbox.call(partial(self._remove, name), REMOVE_TIMEOUT_MS)
+        await self._toolbox.call(partial(self._remove, name, app), REMOVE_TIMEOUT_MS)
 
     async def is_in_use(self, name: str) -> bool:
         users = await self._toolbox.call(lambda client: client.containers(filters={"volume": name}))
         return not all(is_tool(user) for user in users)
 
-    def _remove(self, name: str, client: Client) -> None:
+    def _remove(self, name: str, app: str, client: Client) -> None:
         try:
             labels = client.inspect_volume(name).get("Labels") or {}
+            if not is_created_for(app, name, labels):
+                return
             if labels.get(LABEL_CLUSTER) != self._toolbox.cluster_id and not self._is_adopted(name):
                 raise VolumeFailed(FailureCode.NAME_TAKEN, name)
             delete_volume(client, name, self._is_adopted)

@@ -16,6 +16,8 @@ from cube.model.storage.operations import (
     written_names,
 )
 from cube.model.volume_claims import records_named
+from cube.model.volume_options import is_disposable
+from cube.volumes.core.moves import app_of_volume
 
 
 class Leftover(msgspec.Struct, frozen=True):
@@ -27,13 +29,14 @@ class Leftover(msgspec.Struct, frozen=True):
 
     engine_name: str
     operation_id: str = ""
+    app: str = ""  # see VolumeDisk.remove
 
 
 def leftovers(state: ClusterState, node_id: NodeId, now_ms: int) -> list[Leftover]:
     """Return the node's Docker volumes to delete.
 
-    These are the volumes left by failed operations, the expired copies left by moves, and the
-    discarded copies of standbys.
+    These are the volumes left by failed operations, the expired copies left by moves, the
+    volumes of purged jobs, and the discarded copies of standbys.
     """
     found = [
         Leftover(engine_name(name, operation.id), operation.id)
@@ -45,11 +48,10 @@ def leftovers(state: ClusterState, node_id: NodeId, now_ms: int) -> list[Leftove
         if state.storage.data_of(node_id, name).copy_id != operation.id
     ]
     found += [
-        Leftover(copy.engine_name)
+        Leftover(copy.engine_name, app=_required_app(state, copy))
         for copy in state.storage.set_aside
         if copy.node_id == node_id
-        and copy.expires
-        and copy.at_ms + MOVED_COPY_KEEP_MS <= now_ms
+        and (copy.is_purged or (copy.expires and copy.at_ms + MOVED_COPY_KEEP_MS <= now_ms))
         and not _is_needed(state, copy)
     ]
     if discarded := [copy for copy in state.storage.discarded if copy.node_id == node_id]:
@@ -57,6 +59,11 @@ def leftovers(state: ClusterState, node_id: NodeId, now_ms: int) -> list[Leftove
         kept = {copy.engine_name for copy in state.storage.copies()}
         found += [Leftover(copy.engine_name) for copy in discarded if copy.engine_name not in kept]
     return found
+
+
+def _required_app(state: ClusterState, copy: SetAsideCopy) -> str:
+    """Return the application of a preview's volume, whose name an older volume may have had."""
+    return app_of_volume(state, copy.name) if is_disposable(state, copy.name) else ""
 
 
 def _is_needed(state: ClusterState, copy: SetAsideCopy) -> bool:

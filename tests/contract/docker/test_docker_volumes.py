@@ -76,6 +76,25 @@ async def test_volume_outlives_tasks_and_is_removed_only_on_request(rig: DockerR
                 rig.client.remove_volume(volume)
 
 
+@pytest.mark.parametrize("creator", ["", "shop", "shop-pr"])
+async def test_application_removes_only_a_volume_that_was_created_for_it(
+    rig: DockerRig, creator: str
+) -> None:
+    name = f"test-{new_task_id()}"
+    launch = msgspec.structs.replace(
+        rig.launch(new_task_id()),
+        mounts=(MountSpec(MountType.VOLUME, "/data", source=name),),
+        app=creator,
+        volume_claims={name: creator} if creator else {},
+    )
+    assert isinstance(rig.driver, VolumeStore)
+    await run(rig, launch)
+    await rig.driver.stop(launch.task_id, launch.attempt, "SIGKILL", 0)
+    await rig.driver.remove(launch.task_id, keep_logs=False)
+    assert await rig.driver.remove_volume(name, "shop-pr") is (creator == "shop-pr")
+    assert await rig.driver.remove_volume(name) is (creator != "shop-pr")
+
+
 async def test_container_kept_for_its_logs_does_not_block_the_removal_of_its_volume(
     rig: DockerRig,
 ) -> None:

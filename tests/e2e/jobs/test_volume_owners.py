@@ -1,4 +1,4 @@
-"""Tests that real agents do not copy a volume for a job that could not mount it."""
+"""Tests that real agents neither copy nor delete a volume for a job that could not mount it."""
 
 from __future__ import annotations
 
@@ -43,3 +43,36 @@ def test_volume_that_the_cluster_did_not_create_is_neither_moved_nor_backed_up(
     assert volume in cluster.cube("volume", "ls").stdout
     cluster.stop()
     engine.remove_volume(volume)
+
+
+def test_preview_gives_way_and_cannot_delete_an_older_volume(
+    docker_cluster: TestCluster, engine: docker.APIClient
+) -> None:
+    cluster = docker_cluster
+    cluster.is_secure = True
+    form_cluster(cluster, 2)
+    cluster.cube("app", "grant", "pr", "previews=pr-*.example.com", "registry=local")
+    token = cluster.cube_json("token", "create", "--role", "deployer", "--app", "pr")["token"]
+    node = cluster.nodes[0].get("/v1/nodes/n2")
+
+    def deploy(name: str, *options: str, memory_bytes: int = 1 << 26) -> None:
+        text = JOB.format(volume=f"{name}_data").replace("thief", name)
+        text += f"""stop_timeout = "1s"
+        resources = {{memory = "{memory_bytes >> 20}MiB"}}
+        placement.constraints = [{{attribute = "node.name", value = "n2"}}]
+        """
+        (cluster.directory / "job.toml").write_text(text)
+        cluster.cube("run", "job.toml", *options)
+
+    deploy("pr-1", "--token", token, memory_bytes=node["capacity"]["memory"])
+    deploy("shop")
+    labels = engine.inspect_volume("shop_data")["Labels"]
+    engine.create_volume("pr-2_data", labels=labels)
+    deploy("pr-2", "--token", token, "--detach")
+    wait_for("it is placed", lambda: "pr-2_data" in cluster.cube("volume", "ls").stdout)
+    for name in ("pr-1", "pr-2"):  # through n1, which passes the deletion on
+        cluster.cube("rm", name, "--purge", "--yes", "--token", token)
+    cluster.cube("rm", "shop", "--purge", "--yes")
+    names = {volume["Name"] for volume in engine.volumes()["Volumes"]}
+    assert names & {"pr-1_data", "pr-2_data", "shop_data"} == {"pr-2_data"}
+    engine.remove_volume("pr-2_data")

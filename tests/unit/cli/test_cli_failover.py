@@ -232,10 +232,10 @@ async def test_failover_to_a_closed_node_says_how_to_open_it(api: Served) -> Non
     assert "cube node uncordon n1" in (await cube(api, "volume failover data --dry-run")).err
 
 
-async def test_rm_without_purge_does_not_say_to_purge_again(api: Served) -> None:
+async def test_rm_suggests_a_purge_even_if_the_volumes_node_is_down(api: Served) -> None:
     mark(api.world, "n2")
     done = await cube(api, "rm shop --yes --detach")
-    assert "n2 is down; purge again when n2 is back" in done.err, done.err
+    assert "next: cube rm shop --purge" in done.err, done.err
 
 
 async def test_failover_states_the_loss_and_is_shown_until_acknowledged(api: Served) -> None:

@@ -17,14 +17,15 @@ from cube.model.errors import DriverFailed
 from cube.model.ids import JobId
 from cube.model.job import JobSpec, JobType
 from cube.model.lifecycle import NodeStatus
-from cube.model.outcome import Rejected
+from cube.model.outcome import Done, Rejected
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.security.trust import TokenRole, secret_hash
 from cube.model.storage.stored_values import FINGERPRINT_BYTES, StoredKind
+from cube.volumes.core.leftovers import Leftover, leftovers
 from tests.fakes.served import Served, served
 from tests.support.builders import TERM, Machine, World, job_spec
 from tests.support.command_line import cube
-from tests.support.volume_operations import complete
+from tests.support.volume_operations import complete, start
 from tests.unit.api.security.test_api_auth import SECRET, bearer
 from tests.unit.cli.images.test_cli_images import ONE, TWO, push
 
@@ -164,28 +165,42 @@ async def test_purge_that_cannot_delete_a_volume_fails_and_can_be_repeated(api: 
     assert left(api) == {"shop_old"}
 
 
-@pytest.mark.parametrize("is_late", [False, True])
-async def test_purge_fails_while_a_volume_is_on_a_node_that_is_down(
-    monkeypatch: pytest.MonkeyPatch, is_late: bool
+@pytest.mark.parametrize("moment", ["before", "confirm", "_new_obstacle"])
+async def test_purge_leaves_a_volume_to_its_node_if_that_goes_down(
+    monkeypatch: pytest.MonkeyPatch, moment: str
 ) -> None:
     world = World()
     with_shop(world)
+    n1 = world.state.node_names["n1"]
 
-    def lose_node(*_: object, **__: object) -> None:
-        world.do(c.SetNodeStatus(TERM, world.state.node_names["n1"], NodeStatus.DOWN))
+    def lose_node(*_: object, **__: object) -> str:
+        world.do(c.SetNodeStatus(TERM, n1, NodeStatus.DOWN))
+        return ""
 
-    if is_late:
-        monkeypatch.setattr(purge, "confirm", lose_node)
-    else:
+    if moment == "before":
         lose_node()
+    else:
+        monkeypatch.setattr(purge, moment, lose_node)
     async with served(world, "n2") as api:
         for _ in range(2):
             code, _out, err = await cube(api, "rm shop --purge --yes")
-            assert code == 1
-            assert "n1 is down" in err and "1 volume could not be deleted" in err
+            assert code == 0, err
+            assert "on n1 will be deleted when n1 is back" in err
+    assert leftovers(world.state, n1, world.now_ms) == [Leftover("shop_data")]
 
 
-def test_set_aside_copies_are_purged_and_a_volume_on_a_dead_node_stays() -> None:
+@pytest.mark.parametrize("is_removed_first", [False, True])
+async def test_purge_cancels_a_running_backup(api: Served, is_removed_first: bool) -> None:
+    if is_removed_first:
+        api.world.do(c.DeleteJob("shop"))
+    names = ("shop_data", "shop_old")
+    assert start(api.world, "backup", "n1", "n1", names) == Done()
+    code, _, err = await cube(api, "rm shop --purge --yes")
+    assert code == 0, err
+    assert "shop_data" not in left(api) and not api.world.state.storage.active()
+
+
+def test_set_aside_copies_are_purged_even_if_a_node_is_down() -> None:
     world = World()
     with_shop(world)
     complete(world, "move", "n1", "n2", ("shop_data", "shop_old"))
@@ -198,7 +213,7 @@ def test_set_aside_copies_are_purged_and_a_volume_on_a_dead_node_stays() -> None
     ]
     assert found == [
         ("shop_data", "n1", None),
-        ("shop_data", "n2", Kept.NODE_DOWN),
+        ("shop_data", "n2", None),
         ("shop_old", "n1", Kept.EXTERNAL),
         ("shop_old", "n2", Kept.EXTERNAL),
     ]
@@ -299,9 +314,19 @@ async def test_task_on_a_dead_node_is_not_reported_as_stopped(command: str) -> N
     world.do(c.SetNodeStatus(TERM, world.state.node_names["n2"], NodeStatus.DOWN))
     async with served(world) as api:
         code, _, err = await cube(api, command)
-    assert code == ("--purge" in command)
+    assert code == 0
     assert "all tasks of blog have stopped" not in err
     assert "blog.web.0 on n2" in err
+
+
+async def test_purge_does_not_wait_for_a_task_on_a_silent_node() -> None:
+    world = World()
+    world.running(blog(volume="posts"), "n2")
+    world.do(c.SetNodeStatus(TERM, world.state.node_names["n2"], NodeStatus.SUSPECT))
+    async with served(world) as api:
+        code, _, err = await cube(api, "rm blog --purge --yes --timeout 1s")
+    assert code == 0, err
+    assert "blog.web.0 on n2 may still be running" in err
 
 
 async def test_volume_that_the_node_does_not_own_is_not_reported_as_deleted(api: Served) -> None:

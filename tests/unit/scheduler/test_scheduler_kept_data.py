@@ -72,12 +72,12 @@ def test_task_waits_for_a_lost_volume_until_it_is_recovered(mount: MountSpec, to
     [explanation] = explain(cluster.state, cluster.now_ms, "web")
     assert explanation.summary == f"1 task cannot start: volume {mount.source} was lost with node c"
     assert not explanation.needs_quorum
-    assert len(lost_volume_warnings(load(dump(cluster.state)).volumes)) == 1
+    assert len(lost_volume_warnings(load(dump(cluster.state)).volumes, {})) == 1
 
     cluster.do(RelocateVolume(mount.source, node_id, *([cluster.node(to)] if to else [])))
     cluster.settle()
     assert cluster.where("web")[0] in (to or "ab")
-    assert lost_volume_warnings(cluster.state.volumes) == []
+    assert lost_volume_warnings(cluster.state.volumes, {}) == []
 
 
 @pytest.mark.parametrize("is_removed_first", [False, True])

@@ -63,9 +63,9 @@ def test_only_a_volume_that_a_preview_created_is_disposable(
 ) -> None:
     world = World()
     name = "shop-pr-1_db"
-    world.do(ChangeApp("shop-pr", AppAction.ASSIGN, ("job=shop-pr-1",)))
     if is_preview:
         world.do(ChangeApp("shop-pr", AppAction.GRANT, (GRANT,)))
+    world.do(ChangeApp("shop-pr", AppAction.ASSIGN, ("job=shop-pr-1",)))
     if is_assigned:
         world.do(ChangeApp("shop-pr", AppAction.ASSIGN, (f"volume={name}",)))
     world.running(submit("shop-pr-1", mounts=(volume(name),)).spec, "n1")
@@ -204,3 +204,53 @@ async def test_application_in_use_cannot_be_given_to_previews(api: Served, comma
     assert release in refused.err
     assert (await as_operator(api, release)).code == 0
     assert (await as_operator(api, command)).code == 0
+
+
+def test_state_machine_refuses_previews_for_an_application_in_use_with_a_short_hint() -> None:
+    machine = Machine()
+    names = tuple(f"job=shop-{number}" for number in range(10, 60))
+    machine.do(ChangeApp("shop", AppAction.ASSIGN, names))
+    outcome = machine.do(ChangeApp("shop", AppAction.GRANT, ("port=80", GRANT)))
+    assert isinstance(outcome, Rejected) and outcome.message.count("job=") == 5
+
+
+@pytest.mark.parametrize("name", ["job=shop", "volume=shop_db"])
+@pytest.mark.parametrize("fate", [c.Noop(), c.StopJob("shop"), c.DeleteJob("shop")])
+def test_production_cannot_be_assigned_to_previews(name: str, fate: c.Body) -> None:
+    world = World()
+    world.running(submit("shop", mounts=(volume("shop_db"),)).spec, "n1")
+    world.do(fate)
+    world.do(ChangeApp("shop-pr", AppAction.GRANT, (GRANT, "network=shop", "volume=shop_db")))
+    outcome = world.do(ChangeApp("shop-pr", AppAction.ASSIGN, (name,)))
+    assert isinstance(outcome, Rejected) and "only for previews" in outcome.message
+
+
+async def test_previews_token_deletes_only_volumes_that_were_created_for_it(api: Served) -> None:
+    create_token(api.world, "shop-pr", GRANT)
+    mounts = (volume("shop-pr-1_new"), volume("shop-pr-1_old", "/old"))
+    api.world.do(submit("shop-pr-1", mounts=mounts), actor=SHOP)
+    (task,) = api.world.assign("shop-pr-1", "web", [0], "n1")
+    api.world.report(task, "rejected", released=True)
+    api.local_tasks.volumes |= {"shop-pr-1_new": True, "shop-pr-1_old": True}
+    api.local_tasks.volume_apps["shop-pr-1_new"] = "shop-pr"
+    done = await as_shop(api, "rm shop-pr-1 --purge --yes")
+    assert done.code == 0, done.err
+    assert list(api.local_tasks.volumes) == ["shop-pr-1_old"]
+
+
+async def test_preview_deploys_productions_file_without_its_protection(api: Served) -> None:
+    create_token(api.world, "shop-pr", GRANT)
+    text = """
+        name = "shop-pr-1"
+        type = "service"
+        priority = 90
+        volumes.shop-pr-1_db = {standby = "postgres"}
+        [groups.db]
+        image = "postgres:17"
+        mounts = [{type = "volume", source = "shop-pr-1_db", target = "/var/lib/postgresql/data"}]
+    """
+    for _ in range(2):  # two nodes would be too few for the standby
+        done = await as_shop(api, "run --detach -", text)
+        assert done.code == 0, done.err
+    job = api.world.state.job_named("shop-pr-1")
+    assert job is not None and job.version == 1 and not job.spec.fails_over

@@ -76,7 +76,7 @@ class Agent:
     async def create(self, name: str, app: str = "") -> None:
         self.volumes.add(name)
 
-    async def remove(self, name: str) -> None:
+    async def remove(self, name: str, app: str = "") -> None:
         self.busy_removals -= 1
         if self.busy_removals >= 0:
             raise VolumeFailed(FailureCode.ENGINE, "in use")

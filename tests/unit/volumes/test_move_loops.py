@@ -126,7 +126,7 @@ class Moving:
     async def create(self, name: str, app: str = "") -> None:
         self.volumes.add(name)
 
-    async def remove(self, name: str) -> None:
+    async def remove(self, name: str, app: str = "") -> None:
         self._called("remove")
         self.volumes.discard(name)
 

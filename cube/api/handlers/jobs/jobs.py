@@ -44,6 +44,7 @@ from cube.model.job import COUNT_MAX, NAME_CHARS_MAX, JobSpec, JobType
 from cube.model.origin import API, is_origin
 from cube.model.outcome import Done, JobAccepted
 from cube.model.parsing.tree_text import JSON_BYTES_MAX, TEXT_BYTES_MAX, json_tree, toml_tree
+from cube.model.previews import as_preview, is_preview
 from cube.model.proxy_trust import is_operator
 from cube.model.security.apps import App, NameKind, owner_of
 from cube.model.spelling import COMPOSE, JOB_FILE, Spelling
@@ -337,6 +338,9 @@ def _job_of(call: Call, kind: str, data: bytes, state: ClusterState) -> _ReadJob
         if edited is not None:
             format_ = edited.versions[-1].format
             checkout = edited.versions[-1].checkout or checkout
+    # A preview's name is not claimed until its first version is accepted.
+    if state.apps.get(call.identity.app, App()).previews or is_preview(state.apps, spec.name):
+        spec = as_preview(spec)
     spec = replica_volumes.with_sharing(state, spec, format_, checkout)
     spelling = spec.spelling(format_, checkout.paths)
     if obstacle := project_plans.obstacle(state, spec, spelling):

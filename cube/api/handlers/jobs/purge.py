@@ -1,7 +1,7 @@
 """Handlers that list what a job leaves behind, and remove it together with the job.
 
-Volumes are not part of the purge request, because they can be deleted only after the tasks have
-stopped. Clients delete them one by one through /v1/nodes/{node}/volumes/{name}.
+The purge request only prepares the volumes, because they can be deleted only after the tasks have
+stopped. Clients then delete them one by one through /v1/nodes/{node}/volumes/{name}.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from cube.api.errors import Problem, invalid
 from cube.api.lookup import find_job, shown
 from cube.api.security.app_scope import may_delete_volume
 from cube.model import commands
-from cube.model.belongings import Belonging, Kept, Kind, app_of_job, belongings
+from cube.model.belongings import Belonging, Kept, Kind, app_of_job, belongings, is_away
 from cube.model.cluster import ClusterState
 from cube.model.images.repository import short
 from cube.model.job import NAME_CHARS_MAX
@@ -81,7 +81,6 @@ def _view(call: Call, state: ClusterState, item: Belonging) -> BelongingView:
         node=node,
         kept=kept,
         note=note,
-        unreachable=item.kept is Kept.NODE_DOWN,
     )
 
 
@@ -108,8 +107,6 @@ def _why_kept(call: Call, state: ClusterState, item: Belonging, node: str) -> st
             return "it is a site's certificate; `cube secret rm` removes it"
         case Kept.UNPROVEN:
             return f"it is linked to the job only by name; `cube {item.kind.value} rm` removes it"
-        case Kept.NODE_DOWN:
-            return f"{node} is down; purge again when {node} is back"
         case Kept.NODE_UNKNOWN:
             return f"{node} was removed" if node else "its nodes are unknown; see `cube volume ls`"
         case Kept.UNMANAGED if item.kind is Kind.BACKUP:
@@ -130,7 +127,10 @@ def _may_see(call: Call, state: ClusterState, job: str) -> bool:
 
 
 async def purge_job(call: Call) -> Reply[JobPurged]:
-    """Remove a job, and those of the listed secrets, configs and images that nothing else uses."""
+    """Remove a job, and those of the listed secrets, configs and images that nothing else uses.
+
+    The operations and standbys of the listed volumes are ended, so that they can be deleted.
+    """
     name = call.path("job")
     body, data = await read_json(call, PurgeBody)
     if len(name) > NAME_CHARS_MAX:
@@ -141,7 +141,15 @@ async def purge_job(call: Call) -> Reply[JobPurged]:
         raise invalid("keys", f"must be at most {KEYS_BYTES_MAX} bytes in total")
     proposed = await call.propose(commands.PurgeJob(name, body.version, body.keys), data)
     kept = tuple(key for key in body.keys if _exists(call.state, key))
-    return call.json(JobPurged(name=name, kept=kept, index=proposed.index))
+    state = call.whole_state
+    deferred = {
+        state.name_of_node(copy.node_id)
+        for copy in state.storage.set_aside
+        if copy.is_purged and is_away(state, copy.node_id)
+        if any(Belonging(Kind.VOLUME, one).key in body.keys for one in (copy.name, copy.reference))
+    }
+    purged = JobPurged(name=name, kept=kept, deferred=tuple(sorted(deferred)), index=proposed.index)
+    return call.json(purged)
 
 
 def _exists(state: ClusterState, key: str) -> bool:

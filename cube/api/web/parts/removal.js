@@ -22,7 +22,7 @@ async function deleteVolume(name, item, budget) {
       const now = await belongings(name);
       if (now.version) return `a new job ${name} exists`;
       const kept = now.items.find((one) => label(one) === label(item) && one.kept);
-      if (kept) return reason(kept);
+      if (kept) return kept.kept;
     } catch (problem) {
       if (problem.status !== 404) return problem.message;
     }
@@ -42,11 +42,10 @@ async function untilStopped(name, budget) {
 
 async function purge({ name, version, items }) {
   const doomed = items.filter((item) => !item.kept);
-  const volumes = doomed.filter((item) => item.kind === "volume");
-  const { kept } = await api.post(`/v1/jobs/${name}/purge`, { version, keys: doomed.filter((item) => item.kind !== "volume").map((item) => item.key) });
+  const { kept, deferred } = await api.post(`/v1/jobs/${name}/purge`, { version, keys: doomed.map((item) => item.key) });
+  const volumes = doomed.filter((item) => item.kind === "volume" && !deferred.includes(item.node));
   go("jobs");
   const left = doomed.filter((item) => kept.includes(item.key)).map((item) => `${label(item)}: it is now in use by something else`);
-  left.push(...items.filter((item) => item.unreachable).map((item) => `${label(item)}: ${item.kept}`));
   const budget = { tries: TRIES };
   if (volumes.length) {
     notice.value = { text: `Deleting the volumes of ${name} once its tasks have stopped. Keep this page open.` };

@@ -203,6 +203,7 @@ def redirect_names(client: Client, old: Collection[str], new: Collection[str]) -
             continue
         if foreign:
             client.take_over_records([site])
-        if foreign or not kept or not kept.issubset(new):
+        is_ready = kept and kept.issubset(new) and not foreign
+        if not (is_ready or site.preview):
             waiting.append(f"{site.name}: {site.message or 'its records have not changed yet'}")
     return waiting

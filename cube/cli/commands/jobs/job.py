@@ -120,14 +120,20 @@ def stop(settings: Settings, name: str, detach: bool) -> None:
     note(f"next: cube start {job}   cube rm {job}")
 
 
-def _wait_until_stopped(settings: Settings, job: JobView, desired: str = "") -> None:
+def _wait_until_stopped(
+    settings: Settings, job: JobView, desired: str = "", *, only_ready_nodes: bool = False
+) -> None:
     """Wait until the job's tasks have stopped.
 
     If `desired` is given, wait only for the tasks with that desired state (see `tasks_gone`).
     """
 
+    def away() -> set[str]:
+        nodes = settings.client.nodes() if only_ready_nodes else ()
+        return {node.id for node in nodes if node.status != "ready"}
+
     def are_gone() -> bool:
-        return tasks_gone(settings.client, job.name, desired)
+        return tasks_gone(settings.client, job.name, desired, away())
 
     retry_during_outages(settings, settings.client)
     timeout_s = settings.timeout_s or STOP_WAIT_S + stop_s(job)
@@ -141,7 +147,7 @@ def _wait_until_stopped(settings: Settings, job: JobView, desired: str = "") -> 
             f"timed out: some tasks of {job.name} have not stopped",
             hint=f"cube ps {job.name}",
         )
-    if lost := lost_tasks(settings.client, job.name, desired):
+    if lost := lost_tasks(settings.client, job.name, desired, away()):
         names = listed([f"{task.name} on {task.node_name}" for task in lost], LOST_NAMED_MAX)
         note(f"{names} may still be running; lost tasks are stopped when their node reconnects")
     else:
@@ -183,7 +189,7 @@ def rm(settings: Settings, job_name: str, is_purge: bool, yes: bool, detach: boo
             f"cube rm {job_name} --purge",
         )
     if is_purge:
-        purge(settings, job_name, lambda job: _wait_until_removed(settings, job), yes)
+        purge(settings, job_name, lambda job: _wait_for_purge(settings, job), yes)
         return
     client = settings.client
     view = client.job(job_name)
@@ -195,14 +201,14 @@ def rm(settings: Settings, job_name: str, is_purge: bool, yes: bool, detach: boo
     for line in kept_lines(left):
         note(line)
     if not detach:
-        _wait_until_removed(settings, view)
+        _wait_until_stopped(settings, view, desired="remove")
     is_purgeable = any(not item.kept for item in left)
     note(f"next: cube rm {job_name} --purge" if is_purgeable else "next: cube job ls")
 
 
-def _wait_until_removed(settings: Settings, job: JobView | None) -> None:
+def _wait_for_purge(settings: Settings, job: JobView | None) -> None:
     if job is not None:
-        _wait_until_stopped(settings, job, desired="remove")
+        _wait_until_stopped(settings, job, desired="remove", only_ready_nodes=True)
 
 
 @group("job")

@@ -11,7 +11,7 @@ from cube.cli.confirm import confirm
 from cube.cli.context import Settings
 from cube.cli.exits import FAILED, CommandError, clean
 from cube.cli.output import note, raw
-from cube.cli.waiting.rollout import lost_tasks, wait_until
+from cube.cli.waiting.rollout import wait_until
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
 from cube.model.units import plural
@@ -20,6 +20,15 @@ from cube.model.views.jobs import JobView
 
 RELEASE_WAIT_S = 20.0  # how long a node may take to remove the containers of ended tasks
 _NOT_FOUND = "it does not exist, or this cluster did not create it"
+_NODE_SILENT = ("node_unreachable", "outcome_unknown")
+
+
+class _Result(msgspec.Struct, frozen=True):
+    why_kept: str = ""  # empty if the volume has been deleted
+    is_failure: bool = False
+
+
+_DEFERRED = _Result("its node is away")
 
 
 def belongings_of(client: Client, job: str) -> Sequence[BelongingView]:
@@ -49,7 +58,6 @@ def purge(settings: Settings, name: str, wait: Callable[[JobView | None], None],
     job = client.job(name) if found.version else None
     doomed = [item for item in found.items if not item.kept]
     kept = [item for item in found.items if item.kept]
-    unreachable = [item for item in kept if item.unreachable]
     if job is not None or doomed:
         lines = [f"  {item.label}{item.note and f': {item.note}'}" for item in doomed]
         if job is not None:
@@ -63,21 +71,9 @@ def purge(settings: Settings, name: str, wait: Callable[[JobView | None], None],
     if settings.output == "json":
         result = {"name": name, "removed": removed, "kept": kept}
         raw(json.dumps(msgspec.to_builtins(result)).encode())
-    if failed := failed + len(unreachable):
-        down = sorted({item.node for item in unreachable})
-        raise CommandError(
-            FAILED,
-            f"{plural(failed, 'volume')} could not be deleted",
-            f"{', '.join(down)} cannot be reached" if down else "",
-            hint=f"cube rm {name} --purge",
-        )
-    if lost := lost_tasks(client, name, "remove"):
-        raise CommandError(
-            FAILED,
-            f"{plural(len(lost), 'task')} of {name} could not be removed yet",
-            "tasks on a node that is down are removed when it reconnects",
-            "cube node ls",
-        )
+    if failed:
+        what = f"{plural(failed, 'volume')} could not be deleted"
+        raise CommandError(FAILED, what, hint=f"cube rm {name} --purge")
     note("next: cube job ls")
 
 
@@ -102,52 +98,59 @@ def _remove(
             removed.append(item)
             note(clean(f"deleted {item.label}"))
 
-    stored = [item for item in doomed if item.kind != "volume"]
-    volumes = [item for item in doomed if item.kind == "volume"]
-    if version or stored:
-        purged = client.purge_job(name, version, [item.key for item in stored])
-        if version:
-            note(f"removed job {name}")
-        for item in stored:
+    if not (version or doomed):
+        return removed, 0
+    purged = client.purge_job(name, version, [item.key for item in doomed])
+    if version:
+        note(f"removed job {name}")
+    for item in doomed:
+        if item.kind != "volume":
             record(item, "something else now uses it" if item.key in purged.kept else "")
     wait()
     failed = 0
-    for item in volumes:
-        why_kept, is_failure = _delete_volume(client, name, item)
-        failed += is_failure
-        record(item, why_kept)
+    for item in (item for item in doomed if item.kind == "volume"):
+        result = _DEFERRED if item.node in purged.deferred else _delete_volume(client, name, item)
+        failed += result.is_failure
+        if result == _DEFERRED:
+            removed.append(item)
+            note(clean(f"{item.label} will be deleted when {item.node} is back"))
+        else:
+            record(item, result.why_kept)
     return removed, failed
 
 
-def _delete_volume(client: Client, job: str, item: BelongingView) -> tuple[str, bool]:
-    """Delete a volume. Return why it stays (or ""), and whether that is a failure."""
-    result = "", False
+def _delete_volume(client: Client, job: str, item: BelongingView) -> _Result:
+    result = _Result()
 
     def attempt() -> bool:
         nonlocal result
-        result = _new_obstacle(client, job, item)
-        if result[0]:
+        result = _Result(_new_obstacle(client, job, item))
+        if result.why_kept:
             return True
         try:
             client.remove_volume(item.node, item.name)
         except ApiProblem as problem:
-            result = (_NOT_FOUND, False) if problem.status == 404 else (problem.detail, True)
-            return problem.code != "refused"
+            result = _Result(_NOT_FOUND) if problem.status == 404 else _Result(problem.detail, True)
+            if problem.code not in _NODE_SILENT:
+                return problem.code != "refused"
+            # The node has failed since the purge began. The cluster will notice that shortly.
+            if item.node not in client.purge_job(job, 0, [item.key]).deferred:
+                return False
+            result = _DEFERRED
         return True
 
     wait_until(attempt, RELEASE_WAIT_S)
     return result
 
 
-def _new_obstacle(client: Client, job: str, item: BelongingView) -> tuple[str, bool]:
-    """Return why a volume must stay after all (or ""), and whether that is a failure.
+def _new_obstacle(client: Client, job: str, item: BelongingView) -> str:
+    """Return why a volume must stay after all, or "".
 
     The node refuses only if a slot has claimed the volume, not if a job merely mounts it.
     """
     now = _find(client, job)
     if now is None:
-        return "", False
+        return ""
     if now.version:
-        return f"a new job named {job} exists", False
-    same = (one for one in now.items if one.label == item.label)
-    return next(((one.kept, one.unreachable) for one in same), ("", False))
+        return f"a new job named {job} exists"
+    return next((one.kept for one in now.items if one.label == item.label), "")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Mapping
 
 import docker.errors
 import msgspec
@@ -177,14 +178,19 @@ def _is_kept(listed: Raw) -> bool:
     return is_named and LABEL_TASK in (listed.get("Labels") or {}) and listed["State"] != "running"
 
 
-def remove_volume(client: Client, node_labels: NodeLabels, name: str) -> bool:
+def is_created_for(app: str, name: str, labels: Mapping[str, str]) -> bool:
+    """Return True if `app` is empty or has created the volume. An anonymous volume has no label."""
+    return app in ("", labels.get(LABEL_APP)) or ANONYMOUS_NAME.fullmatch(name) is not None
+
+
+def remove_volume(client: Client, node_labels: NodeLabels, name: str, app: str) -> bool:
     """Remove one of this cluster's volumes. See cube.ports.volumes.VolumeStore.
 
     The engine itself rejects the removal if a container uses the volume.
     """
     try:
         labels = client.inspect_volume(name).get("Labels") or {}
-        if not node_labels.owns_volume(name, labels):
+        if not (node_labels.owns_volume(name, labels) and is_created_for(app, name, labels)):
             return False
         delete_volume(client, name, node_labels.is_adopted)
     except docker.errors.NotFound:

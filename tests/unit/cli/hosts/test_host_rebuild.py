@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from cube.agent.offline.recovery import make_order
 from cube.cli.commands.cluster.restore_repository import Original
-from cube.cli.commands.hosts import restoring
+from cube.cli.commands.hosts import health, restoring
 from cube.cli.commands.hosts.rebuilding import context_names, occupied
 from cube.cli.context import Settings
 from cube.cli.exits import CommandError
@@ -26,6 +26,7 @@ from cube.model.ids import NodeId
 from cube.model.outcome import Done
 from cube.model.security.apps import App
 from cube.model.storage.operations import data_key
+from cube.model.storage.volumes import RelocateVolume
 from cube.model.views.dns import DnsNameView, DnsStatus
 from cube.model.volume_claims import all_volumes, records_named
 from cube.volumes.core.cluster_backups import essentials
@@ -94,7 +95,9 @@ async def test_second_run_waits_for_the_restores_of_the_first(shop: Shop) -> Non
 
 def make_preview(shop: Shop) -> None:
     names = (f"volume={DB}", f"volume={FILES}")
-    previews = App(owned=names, granted=("previews=pr-*.example.com",), claimed=names)
+    previews = App(
+        owned=("job=shop", *names), granted=("previews=pr-*.example.com",), claimed=names
+    )
     shop.state = replace(shop.state, apps={"pr": previews})
 
 
@@ -111,6 +114,24 @@ async def test_preview_starts_empty_instead_of_failing_the_rebuild(shop: Shop) -
     shop.backups.clear()
     assert await restore(shop) == []
     assert not any(volume.lost_with for volume in all_volumes(shop.state))
+
+
+@pytest.mark.parametrize("is_preview", [True, False])
+async def test_rebuild_waits_only_for_productions_services(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, is_preview: bool
+) -> None:
+    for volume in all_volumes(shop.state):
+        shop.do(RelocateVolume(volume.name, volume.node_id))
+    if is_preview:
+        make_preview(shop)
+    awaited: list[str] = []
+    monkeypatch.setattr(restoring, "_use_repository", Mock())
+    monkeypatch.setattr(health, "wait_until_clear", lambda read, *_: awaited.extend(read()))
+    async with shop.api() as api:
+        with contextlib.closing(Settings()) as settings:
+            settings.take(addr=f"http://{api.address}")
+            await asyncio.to_thread(restoring.restore_projects, settings, Mock())
+    assert bool(awaited) != is_preview
 
 
 async def test_volume_without_a_backup_is_reported_and_the_others_are_restored(shop: Shop) -> None:

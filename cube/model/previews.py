@@ -1,0 +1,112 @@
+"""Decide what is a preview, and keep previews from affecting production.
+
+A *preview* is a job of an application with a `previews` grant, together with its cron runs and
+one-offs, which have its name. Every other job is *production*. The application owns the name, so a
+removed preview is still one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from msgspec.structs import asdict, replace
+
+from cube.model.cluster import ClusterState, Job, port_key
+from cube.model.derived import once_per_change
+from cube.model.ids import JobId
+from cube.model.job import STOP_TIMEOUT_MS, GroupSpec, JobSpec, OnPartition, VolumeOptions
+from cube.model.security.app_names import PRIORITY_MAX
+from cube.model.security.apps import App, NameKind
+from cube.model.standby_rules import groups_needing_lease
+
+PREVIEW_PRIORITY = 0  # below any that a file can give
+
+
+def is_preview(apps: dict[str, App], job: str) -> bool:
+    return NameKind.JOB.of(job) in _preview_names(apps)
+
+
+@once_per_change
+def _preview_names(apps: dict[str, App]) -> frozenset[str]:
+    return frozenset(name for app in apps.values() if app.previews for name in app.owned)
+
+
+@once_per_change
+def preview_ids(apps: dict[str, App], jobs: Mapping[JobId, Job]) -> frozenset[JobId]:
+    """Return the ids of the previews' jobs, including deleted jobs that still have tasks."""
+    if not _preview_names(apps):
+        return frozenset()
+    return frozenset(job.id for job in jobs.values() if is_preview(apps, job.name))
+
+
+def is_preview_site(apps: dict[str, App], host: str) -> bool:
+    return any(app.is_preview_site(host) for app in apps.values())
+
+
+def priority_of(state: ClusterState, job: Job) -> int:
+    return PREVIEW_PRIORITY if is_preview(state.apps, job.name) else job.spec.priority
+
+
+def as_preview(spec: JobSpec) -> JobSpec:
+    """Return the spec without the standbys, leases and priority that it has for production's sake.
+
+    Its tasks also stop promptly, because production may be waiting for their room.
+    """
+    groups = {
+        name: replace(
+            group,
+            stop_timeout_ms=min(group.stop_timeout_ms, STOP_TIMEOUT_MS),
+            shutdown_delay_ms=min(group.shutdown_delay_ms, STOP_TIMEOUT_MS),
+        )
+        for name, group in spec.groups.items()
+    }
+    for name in groups_needing_lease(spec):
+        if not groups[name].at_most_one:
+            lost_after_ms = GroupSpec().lost_after_ms
+            groups[name] = replace(
+                groups[name], on_partition=OnPartition.KEEP, lost_after_ms=lost_after_ms
+            )
+    volumes = {
+        name: replace(
+            options,
+            standby_ms=0,
+            max_loss_ms=0,
+            is_postgres=False,
+            failover_after_ms=VolumeOptions().failover_after_ms,
+        )
+        for name, options in spec.volumes.items()
+    }
+    priority = min(spec.priority, PRIORITY_MAX)
+    return replace(spec, groups=groups, volumes=volumes, priority=priority, max_loss_ms=0)
+
+
+class _ProductionState(ClusterState, frozen=True):
+    """The result of `without_preview_load`, or a changed copy, which must not be reduced again."""
+
+
+@once_per_change
+def without_preview_load(state: ClusterState) -> ClusterState:
+    """Return the state with the previews' resources and host ports free.
+
+    Use it to ask whether production has room. The scheduler stops the previews when it places the
+    tasks (see cube.scheduler.placement.preempt).
+    """
+    job_ids = preview_ids(state.apps, state.jobs)
+    if not job_ids or isinstance(state, _ProductionState):
+        return state
+    reserved = state.reserved
+    ports = state.ports
+    tasks = (state.tasks[id_] for job_id in job_ids for id_ in state.ids_of_job(job_id))
+    for task in (task for task in tasks if not task.released):
+        if task.node_id in reserved:
+            reserved = reserved.set(task.node_id, reserved[task.node_id] - task.resources)
+        for key in (port_key(port.host, port.protocol) for port in task.ports):
+            if task.address in ports and ports[task.address].get(key) == task.id:
+                ports = ports.set(task.address, ports[task.address].delete(key))
+    return _ProductionState(**asdict(state) | {"reserved": reserved, "ports": ports})
+
+
+def room_for(state: ClusterState, *jobs: Job) -> ClusterState:
+    """Return the state in which to look for room for the tasks of these jobs."""
+    has_preview = any(is_preview(state.apps, job.name) for job in jobs)
+    return state if has_preview else without_preview_load(state)
