@@ -18,6 +18,7 @@ from cube.model import exposure
 from cube.model.autoscaling import describe, describe_policy
 from cube.model.cluster import ClusterState, Job, JobVersion, Node
 from cube.model.cron_runs import RUNS_ACTIVE_MAX, RUNS_KEPT, Run
+from cube.model.database_accounts import account_changes
 from cube.model.diagnostics.explain import Explanation, Reason
 from cube.model.network.addressing import NetworkSettings, node_network
 from cube.model.previews import is_preview
@@ -143,13 +144,13 @@ def version_view(state: ClusterState, job: Job, version: JobVersion) -> JobVersi
         version.digests,
         name_of(state, version.actor),
         tuple(exposure.notices(job.spec, version.spec, job.spelling)),
-        reverts=reverted_secrets(state, job, version),
+        reverts=reverted_logins(state, job, version),
         rollback_target=version is job.rollback_target,
     )
 
 
-def reverted_secrets(state: ClusterState, job: Job, target: JobVersion) -> tuple[str, ...]:
-    """Return a warning for each manually set secret that a rollback to `target` would revert."""
+def reverted_logins(state: ClusterState, job: Job, target: JobVersion) -> tuple[str, ...]:
+    """Warn about the manually set secrets and database accounts that a rollback would revert."""
     changed = (
         state.stored.get(key)
         for key, current in sorted(job.versions[-1].uses.items())
@@ -160,7 +161,7 @@ def reverted_secrets(state: ClusterState, job: Job, target: JobVersion) -> tuple
         "gives the tasks its old value"
         for stored in changed
         if stored and stored.kind is StoredKind.SECRET and stored.newest.origin != FROM_FILES
-    )
+    ) + tuple(account_changes(state, target.spec, target.uses))
 
 
 def scaling_views(job: Job) -> tuple[ScalingView, ...]:

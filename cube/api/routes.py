@@ -136,7 +136,7 @@ _JOBS = (
     _route("GET", "/v1/jobs", _VIEWER, _PAGE, jobs.list_jobs, "type", "status", "prefix"),
     _route(
         "POST", "/v1/jobs", _DEPLOYER, _WRITE, jobs.submit_job, "format", "origin", "edit",
-        "image", "project", "adopt", "accept_defaults", "upgrade", versioned=True,
+        "image", "project", "adopt", "accept_defaults", "upgrade", "trust_roles", versioned=True,
         body=jobs.BODY, statuses=(201, 200),
     ),
     _route("POST", "/v1/jobs/validate", _VIEWER, _WRITE, jobs.validate_job, body=jobs.BODY),
@@ -146,7 +146,7 @@ _JOBS = (
     ),
     _route(
         "POST", "/v1/jobs/prepare", _VIEWER, _READ, plans.prepare_job, "project", "origin",
-        "format", "inputs_changed", body=jobs.BODY,
+        "format", "inputs_changed", "stored", body=jobs.BODY,
     ),
     _route("GET", "/v1/jobs/{job}", _VIEWER, _READ, jobs.show_job),
     _route("DELETE", "/v1/jobs/{job}", _DEPLOYER, _WRITE, jobs.delete_job, statuses=(202,)),

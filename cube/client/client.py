@@ -268,6 +268,7 @@ class Client(DnsClient, NotificationClient, VolumeClient):
         project: str = "",
         adopt: Sequence[str] = (),
         upgrade: bool = False,
+        trust_roles: str = "",
     ) -> JobChanged:
         """Create or update a job.
 
@@ -278,7 +279,7 @@ class Client(DnsClient, NotificationClient, VolumeClient):
         """
         headers = {"Content-Type": content_type, **_precondition(expected_version)}
         query = given(format=format_, origin=origin, project=project, adopt=",".join(adopt))
-        query |= given(upgrade="1" if upgrade else "")
+        query |= given(upgrade="1" if upgrade else "", trust_roles=trust_roles)
         return self._write("POST", "/v1/jobs", JobChanged, data, headers, query)
 
     def update(
@@ -334,13 +335,14 @@ class Client(DnsClient, NotificationClient, VolumeClient):
         project: str = "",
         format_: str = "",
         inputs_changed: bool = False,
+        stored: Sequence[str] = (),
     ) -> PreparedJob:
         """Return what to ask before submitting a job.
 
         With `project`, the nodes are searched for the data of that Docker Compose project.
         """
         query = given(origin=origin, project=project, inputs_changed="1" if inputs_changed else "")
-        query |= given(format=format_)
+        query |= given(format=format_, stored=",".join(stored))
         return self._plan("/v1/jobs/prepare", PreparedJob, data, content_type, query)
 
     def delete_job(self, name: str) -> JobChanged:

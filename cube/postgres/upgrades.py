@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from cube.asyncutil.timeouts import within
 from cube.model.cluster import ClusterState
+from cube.model.database_guests import has_had_guests
 from cube.model.errors import VolumeFailed
 from cube.model.ids import TaskId
 from cube.model.job import GroupSpec
@@ -17,11 +18,13 @@ from cube.model.lifecycle import TaskState
 from cube.model.major_upgrades import upgrade_tasks
 from cube.model.sessions import NOT_FOUND
 from cube.model.standby_rules import HOME
+from cube.model.standby_tasks import database_task
 from cube.model.storage.operations import FailureCode, engine_name
 from cube.model.units import whole_number
+from cube.model.volume_claims import records_named
 from cube.ports.volumes import CopyProgress
 from cube.postgres.adapters.task_shell import TaskShell
-from cube.postgres.core import upgrades
+from cube.postgres.core import scripts, upgrades
 from cube.postgres.core.upgrades import FoundDatabase, Image
 from cube.postgres.databases import NodeDatabases
 from cube.volumes.adapters.toolbox import VOLUMES, Tool, ToolMount
@@ -76,6 +79,7 @@ class Upgrade:
         if upgrades.is_dropped(image, new.wanted, self.operation.request.names[0], new.mounted_at):
             raise VolumeFailed(FailureCode.MOUNT_POINT, HOME)
         await check_space(disk, usage.size_bytes + data.tables_bytes + upgrades.WAL_BYTES)
+        await self._check_running_server()
         if not self.operation.request.may_upgrade:
             raise VolumeFailed(FailureCode.NEEDS_UPGRADE, f"{majors} {data.tables_bytes}")
         self._limit_s = copy_limit_s(usage.size_bytes)
@@ -121,6 +125,25 @@ class Upgrade:
         wanted = child.versions[0].spec.groups[task.group]
         return image and _Container(current, wanted, shell, mounted_at, image)
 
+    async def _check_running_server(self) -> None:
+        """Refuse untrusted roles before anything stops. The stopped data is checked in any case."""
+        request = self.operation.request
+        if task := database_task(self.operation.state, request.source, request.names[0]):
+            shell = self.databases.shell(task)
+            query = f"{upgrades.OWNERS}\\quit\n"  # the input stays open
+            output = ""
+            with contextlib.suppress(VolumeFailed):
+                output = await shell.run(scripts.PSQL, "cube_upgrade", stdin=query)
+            self._check_owners(shell, output)
+
+    def _check_owners(self, shell: TaskShell, output: str) -> None:
+        request = self.operation.request
+        state = self.operation.state
+        roles = upgrades.untrusted_roles(output, request.trusted_roles, shell.cause)
+        records = records_named(state, request.names[0])
+        if roles and any(has_had_guests(state, record) for record in records):
+            raise VolumeFailed(FailureCode.UNTRUSTED_ROLES, roles)
+
     async def _hold(self) -> None:
         request = self.operation.request
         await self.operation.hold()
@@ -146,7 +169,7 @@ class Upgrade:
             )
 
         await self._run_tool(upgrades.DUPLICATE, old.image.path, path, owner)
-        await run(old, upgrades.START_OLD)
+        self._check_owners(old.shell, await run(old, upgrades.START_OLD))
         reporting = asyncio.create_task(self._report(new.shell, data.tables_bytes))
         try:
             if table := await run(new, upgrades.TRANSFER, *options):

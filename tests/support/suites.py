@@ -111,6 +111,7 @@ FEATURES = {
     "major upgrades of PostgreSQL": (
         "tests/faults/data/test_postgres_upgrade.py::test_upgrade_keeps_everything_and_one_command_goes_back"
     ),
+    "changed passwords": "tests/e2e/jobs/test_database_passwords.py",
     "building images": "tests/faults/test_own_images.py::test_image_built_from_source_runs_on_every_host",
     "the single file": (
         "tests/e2e/test_onefile.py::test_single_file_runs_processes_and_containers_on_host_without_python"

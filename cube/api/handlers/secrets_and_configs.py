@@ -17,6 +17,7 @@ from cube.api.handlers.jobs import logins
 from cube.api.render import rfc3339
 from cube.model.cluster import ClusterState
 from cube.model.commands import RemoveStored, StoreVersion
+from cube.model.database_accounts import account_changes
 from cube.model.errors import BadPacket
 from cube.model.outcome import Done, StoredAccepted
 from cube.model.proxy_trust import is_operator
@@ -189,9 +190,12 @@ async def _store(
     spared = call.query.get("except", "")
     is_marked = query.flag(call.query, "confidential")
     command = StoreVersion(kind, name, data, len(value), fingerprint, expected, spared, is_marked)
+    before = call.state
     proposed = await call.propose(command, sent)
     outcome = proposed.outcome
     assert isinstance(outcome, StoredAccepted), outcome
+    jobs = filter(None, map(before.job_named, outcome.jobs))
+    uses = {StoredRef(kind, name).key: outcome.version}
     view = StoredChanged(
         name=name,
         version=outcome.version,
@@ -199,6 +203,7 @@ async def _store(
         jobs=outcome.jobs,
         job_count=outcome.job_count,
         index=proposed.index,
+        warnings=tuple(line for job in jobs for line in account_changes(before, job.spec, uses)),
     )
     is_new = outcome.changed and outcome.version == 1
     return call.json(view, status=201 if is_new else 200)

@@ -109,6 +109,7 @@ QUERIES: Mapping[str, tuple[str, Schema]] = {
         _FLAG,
     ),
     "upgrade": ("Upgrade a PostgreSQL database if its image has a newer major version.", _FLAG),
+    "trust_roles": ("Let that upgrade run these roles' functions: `NAME,NAME`.", _TEXT),
     "adopt": ("Take over these volumes from Docker Compose: `NAME,NAME`.", _TEXT),
     "prepare.format": ("Spell keys as in a file of this format.", enum_list_schema(["compose"])),
     "jobs.format": (

@@ -74,6 +74,8 @@ def _set_command(kind: str) -> click.Command:
             note(
                 "the value ends with a newline; to store it without one: printf %s … | cube secret set"
             )
+        for warning in changed.warnings:
+            note(clean(f"warning: {warning}"))
         if changed.jobs:
             more = changed.job_count - len(changed.jobs)
             others = f" and {more} more" if more else ""

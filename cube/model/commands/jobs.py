@@ -42,6 +42,7 @@ class SubmitJob(msgspec.Struct, frozen=True, tag="submit"):
     platforms: dict[str, tuple[str, ...]] = {}
     checkout: Checkout | None = None
     new_major: NewMajor = NewMajor.IGNORE
+    trusted_roles: tuple[str, ...] = ()  # see StartVolumeOperation
 
 
 class ScaleJob(msgspec.Struct, frozen=True, tag="scale"):

@@ -117,6 +117,12 @@ _TEXTS = {
         "the old copy is set aside, so an operator can go back with cube volume undo",
         "set the image in the job's file, and deploy it with cube run, which offers the upgrade",
     ),
+    FailureCode.UNTRUSTED_ROLES: (
+        "other projects have had access to the server, and these roles own objects in it: {detail}\n"
+        "an upgrade runs their functions as a superuser, so whoever has used them could take over",
+        "if you trust them, have an operator add --trust-roles {detail} to cube run\n"
+        "otherwise, move their data to another server, and drop their objects",
+    ),
     FailureCode.OLDER_IMAGE: (
         "{detail}, which cannot read it",
         "keep the current image\n"

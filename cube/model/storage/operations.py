@@ -127,6 +127,7 @@ class FailureCode(enum.StrEnum):
     OTHER_PART = "other_part"  # the name of the project's volume whose operation failed
     # These are for major upgrades.
     NEEDS_UPGRADE = "needs_upgrade"  # "DATA_MAJOR IMAGE_MAJOR BYTES"; the user has not agreed yet
+    UNTRUSTED_ROLES = "untrusted_roles"  # their names or OIDs, separated by commas
     OLDER_IMAGE = "older_image"  # "DATA_MAJOR IMAGE_MAJOR"
     MOUNT_POINT = "mount_point"  # the path at which the new image needs the volume
     TASK_FAILED = "task_failed"  # the message of the one-off that did not start
@@ -360,6 +361,7 @@ class StartVolumeOperation(msgspec.Struct, frozen=True, kw_only=True, tag="volum
     set_aside: str = ""
     until_ms: int = 0
     may_upgrade: bool = False  # the user has agreed that a check may become an upgrade
+    trusted_roles: tuple[str, ...] = ()  # names or OIDs; their functions may run as a superuser
     is_scheduled: bool = False  # Cube started this backup by itself
     project: str = ""
     batch: str = ""

@@ -13,6 +13,7 @@ until a job of that name mounts the volume again. When a node is removed, its re
 
 from __future__ import annotations
 
+import enum
 import re
 from collections.abc import Container, Sequence
 
@@ -21,6 +22,22 @@ import msgspec
 from cube.model.ids import JobId, NodeId
 from cube.model.job import DriverName, GroupSpec, JobSpec, MountSpec, MountType
 from cube.model.storage.filesystems import location_options
+
+
+class AccountKind(enum.StrEnum):
+    POSTGRES = "postgres"
+    MYSQL = "mysql"
+    MYSQL_ROOT = "mysql_root"
+    MONGO = "mongo"
+
+
+class Account(msgspec.Struct, frozen=True):
+    """A login that a database's image creates. The digest of an unset value is empty."""
+
+    kind: AccountKind
+    user: str  # for messages
+    user_digest: str
+    password_digest: str
 
 
 class Volume(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -47,6 +64,8 @@ class Volume(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     is_dropped: bool = False
     is_purged: bool = False  # it is about to be deleted, so no backup may start
     copied_from: tuple[str, ...] = ()  # the first and the last project from which it was restored
+    had_guests: bool = False  # see cube.model.database_guests
+    accounts: tuple[Account, ...] = ()  # those of its database when its job was last removed
 
     @property
     def is_retired(self) -> bool:

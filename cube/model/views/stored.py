@@ -53,6 +53,7 @@ class StoredChanged(msgspec.Struct, frozen=True, kw_only=True):
     jobs: tuple[str, ...]
     job_count: int
     index: int
+    warnings: tuple[str, ...] = ()
 
 
 class StoredRemoved(msgspec.Struct, frozen=True):

@@ -10,7 +10,7 @@ from __future__ import annotations
 import posixpath
 import re
 import shlex
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from cube.model.job import GroupSpec
@@ -18,6 +18,7 @@ from cube.model.major_upgrades import server_options
 from cube.model.standby_rules import HOME
 from cube.model.storage.anonymous import clean_path, is_within
 from cube.model.storage.copies import MANIFEST
+from cube.model.storage.operations import DETAIL_CHARS_MAX
 from cube.model.storage.volumes import volumes_of
 from cube.postgres.core.scripts import SESSION_OPTIONS
 from cube.postgres.core.servers import path_in_volume
@@ -79,6 +80,20 @@ def data_for(image: Image, output: str) -> FoundDatabase | None:
     """Return the directory in LOCATE's output that the image would use, or else the newest."""
     found = databases_in(output)
     return max(found, key=lambda one: (one.path == image.path, one.major), default=None)
+
+
+def untrusted_roles(output: str, trusted: Sequence[str], hide: Callable[[str], str]) -> str:
+    """List as many of the untrusted roles in the output of OWNERS as a failure has room for.
+
+    A role is listed by its OID if `hide` redacts its name.
+    """
+    roles = (line.partition(" ") for line in output.splitlines())
+    names = sorted(
+        name if hide(name) == name else oid
+        for oid, _, name in roles
+        if oid not in trusted and name not in trusted
+    )
+    return f"{','.join(names)},"[:DETAIL_CHARS_MAX].rpartition(",")[0]
 
 
 def changed_options(old: GroupSpec, new: GroupSpec) -> Sequence[str]:
@@ -167,12 +182,20 @@ _OPTIONS = (
     "-c max_worker_processes=0 -c autovacuum=off -c huge_pages=off -c shared_buffers=128MB",
     f"-c fsync=off -c full_page_writes=off -c max_wal_size={WAL_BYTES >> 20}MB",
 )
+# The roles that can act as the owner of an object without being superusers. pg_shdepend covers all
+# databases, but omits predefined roles such as pg_monitor, to which their members can give objects.
+OWNERS = """
+with owners(owner) as (
+    select refobjid from pg_shdepend where deptype = 'o' union select proowner from pg_proc
+    union select relowner from pg_class union select typowner from pg_type
+    union select oprowner from pg_operator)
+select distinct r.oid || ' ' || case when r.rolname ~ '^[A-Za-z_][A-Za-z0-9_.@-]*$'
+    then r.rolname::text else r.oid::text end
+from owners join pg_roles o on o.oid = owner, pg_roles r
+where not o.rolsuper and not r.rolsuper and pg_has_role(r.oid, o.oid, 'member');
+"""
 # An extension fills its own tables, so their rows may differ. But pg_dump can also leave them out.
-# The roles are compared too, because loading a dump runs users' functions as a superuser.
 _COUNTS = r"""
-select count(*) over () || md5(row(rolname, rolsuper, rolcreaterole, rolreplication, rolbypassrls)::text),
-    'pg_authid'
-from pg_authid where rolname !~ '^pg_' and current_database() = 'template1';
 select format(
     case when oid in (select objid from pg_depend where classid = c.tableoid and deptype = 'e')
         then 'select true, %L from only %s limit 1' else 'select count(*), %L from only %s' end,
@@ -222,28 +245,31 @@ start() {{
     tail -n 1 "$work/log$1" >&2
     exit 1
 }}
-"""
-START_OLD = f"""{_COMMON}
-printf %s "$options" >"$work/options"
-start 1 "$work/old" "$private -c ssl=off -c data_directory=$work/old"
-"""
-# $2, if given, replaces the old server's options. Print a table whose number of rows differs, if any.
-TRANSFER = f"""{_COMMON}
-options=${{2-$(cat "$work/options")}}
-template() {{ sql -p 1 -c "select $1 from pg_database where datname = 'template0'"; }}
 # Run the standard input in each database of the server with port $1.
 everywhere() {{
     cat >"$work/query"
     while IFS= read -r name; do PGDATABASE=$name sql -p "$1" <"$work/query"; done <"$work/databases"
 }}
+"""
+# Print OWNERS. This must not touch users' tables, because even planning a query can run a function.
+START_OLD = f"""{_COMMON}
+printf %s "$options" >"$work/options"
+start 1 "$work/old" "$private -c ssl=off -c data_directory=$work/old"
+sql -p 1 >"$work/afterwards" <<'END'{_OPEN_DATABASES}END
+sql -p 1 -c "select datname from pg_database where datname <> 'template0'" >"$work/databases"
+everywhere 1 >"$work/owners" <<'END'{OWNERS}END
+sort -u "$work/owners"
+"""
+# $2, if given, replaces the old server's options. Print a table whose number of rows differs, if any.
+TRANSFER = f"""{_COMMON}
+options=${{2-$(cat "$work/options")}}
+template() {{ sql -p 1 -c "select $1 from pg_database where datname = 'template0'"; }}
 if ! id -un >/dev/null 2>&1; then  # initdb needs a name for the user
     echo "postgres:x:$(id -u):$(id -g)::/:/bin/false" >"$work/passwd"
     export NSS_WRAPPER_PASSWD="$work/passwd" NSS_WRAPPER_GROUP=/etc/group LD_PRELOAD=libnss_wrapper.so
 fi
 [ -z "$(sql -p 1 -c 'select 1 from pg_prepared_xacts')" ] ||
     fail 'a dump would lose the transactions in pg_prepared_xacts; commit or roll them back first'
-sql -p 1 >"$work/afterwards" <<'END'{_OPEN_DATABASES}END
-sql -p 1 -c "select datname from pg_database where datname <> 'template0'" >"$work/databases"
 everywhere 1 >"$work/rows1" <<'END'{_HIDE_INTERNAL_OPTIONS}{_COUNTS}END
 PGUSER=$(sql -p 1 -c 'select rolname from pg_roles where oid = 10')
 role=$(sql -p 1 -c 'select quote_ident(current_user)')

@@ -15,6 +15,7 @@ import msgspec
 
 from cube.model import commands as c
 from cube.model.cluster import Job, JobVersion
+from cube.model.database_guests import routes_of
 from cube.model.deployment import (
     DEPLOYMENTS_MAX,
     Deployment,
@@ -48,6 +49,8 @@ def add_version(
     the earlier versions cannot read the job's data any more.
     """
     job, wanted = _settle(draft, job), autoscaling.with_current_counts(job, wanted)
+    if routes_of(job.spec) != routes_of(wanted.spec):
+        volumes.mark_guests(draft, job)
     if not may_go_back:
         unstable = (msgspec.structs.replace(item, stable=False) for item in job.versions)
         job = msgspec.structs.replace(job, versions=tuple(unstable))

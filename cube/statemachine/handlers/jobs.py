@@ -30,7 +30,13 @@ from cube.statemachine.handlers import (
 )
 from cube.statemachine.handlers.autoscaling import with_current_counts
 from cube.statemachine.handlers.tasks import set_desired
-from cube.statemachine.handlers.volumes import follow_spec, mark_external, retire
+from cube.statemachine.handlers.volumes import (
+    follow_spec,
+    keep_accounts,
+    mark_external,
+    mark_guests,
+    retire,
+)
 
 
 def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
@@ -112,7 +118,13 @@ def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
             f"remove the job first: cube rm {job.name}",
         )
     return _new_version(
-        draft, job, wanted, "submitted", may_restore_groups=True, new_major=body.new_major
+        draft,
+        job,
+        wanted,
+        "submitted",
+        may_restore_groups=True,
+        new_major=body.new_major,
+        trusted_roles=body.trusted_roles,
     )
 
 
@@ -141,13 +153,16 @@ def _new_version(
     may_restore_groups: bool = False,
     is_rollback: bool = False,
     new_major: c.NewMajor = c.NewMajor.REFUSE,
+    trusted_roles: tuple[str, ...] = (),
 ) -> Outcome:
     if refusal := versions.refusal(draft, job, wanted) or major_upgrades.supersede(draft, job):
         return refusal
     wanted = msgspec.structs.replace(wanted, actor=draft.actor, is_rollback=is_rollback)
     if new_major is not c.NewMajor.IGNORE:
         may_upgrade = new_major is c.NewMajor.UPGRADE
-        if outcome := major_upgrades.begin(draft, job, wanted, may_upgrade=may_upgrade):
+        if outcome := major_upgrades.begin(
+            draft, job, wanted, trusted_roles, may_upgrade=may_upgrade
+        ):
             return outcome
     return versions.commit(
         draft, job, wanted, kind, may_restore_groups=may_restore_groups, is_rollback=is_rollback
@@ -347,6 +362,8 @@ def delete(draft: Draft, body: c.DeleteJob) -> Outcome:
         return _missing(body.job)
     draft.put_job(msgspec.structs.replace(job, deleted=True, stopped=True), "deleted")
     mark_external(draft, job)
+    mark_guests(draft, job)
+    keep_accounts(draft, job)
     stored.disown_external(draft, job)
     retire(draft, draft.volumes_under(job.id))
     runs.forget_all(draft, job)

@@ -19,6 +19,7 @@ from cube.model.major_upgrades import (
     working_version,
 )
 from cube.model.outcome import Done, JobAccepted, Outcome, Rejected, RejectReason
+from cube.model.proxy_trust import is_operator
 from cube.model.security.apps import NameKind, owner_of
 from cube.model.standby_rules import postgres_major
 from cube.model.storage.operations import (
@@ -67,11 +68,15 @@ def supersede(draft: Draft, job: Job) -> Rejected | None:
     )
 
 
-def begin(draft: Draft, job: Job, wanted: JobVersion, *, may_upgrade: bool) -> Outcome | None:
+def begin(
+    draft: Draft, job: Job, wanted: JobVersion, trusted_roles: tuple[str, ...], *, may_upgrade: bool
+) -> Outcome | None:
     """Make the version wait for a check of its database. Return None if it need not wait."""
     changes = image_changes(draft.base, job, wanted)
     if not changes:
         return None
+    if trusted_roles and not is_operator(draft.trust, draft.actor):
+        return Rejected(RejectReason.FORBIDDEN, "only an operator may trust a database's roles")
     record = changes[0].volume
     if problem := _obstacle(draft, job, record, wanted):
         what = f"cannot change the major version of PostgreSQL in volume {record.name}: {problem}"
@@ -85,6 +90,7 @@ def begin(draft: Draft, job: Job, wanted: JobVersion, *, may_upgrade: bool) -> O
         source=record.node_id,
         target=record.node_id,
         may_upgrade=may_upgrade,
+        trusted_roles=trusted_roles,
     )
     volume_operations.add(draft, request)
     # The one-off's job keeps it as version 0, and thereby keeps its secrets, configs and images.

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from cube.model.cluster import ClusterState
+from cube.model.database_guests import has_had_guests
 from cube.model.job import JobSpec
 from cube.model.lifecycle import Desired
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
@@ -195,5 +196,6 @@ def _hand_over(draft: Draft, request: StartVolumeOperation) -> None:
                 created_at_ms=draft.now_ms,
                 target=record.target,
                 copied_from=(*record.copied_from[:1], request.project),
+                had_guests=has_had_guests(draft.base, record),
             )
         )

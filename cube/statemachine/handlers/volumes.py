@@ -13,10 +13,13 @@ import msgspec
 
 from cube.model.belongings import external_volumes
 from cube.model.cluster import Job, Node
+from cube.model.database_accounts import accounts_of
+from cube.model.database_guests import has_had_guests, is_guest
 from cube.model.dropped_volumes import is_due_back, is_due_to_drop, replaced_volumes
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, JobSpec
 from cube.model.lifecycle import Desired, TaskState
+from cube.model.major_upgrades import database_volumes
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.reasons import StopReason
 from cube.model.security.apps import App, NameKind
@@ -146,6 +149,27 @@ def mark_external(draft: Draft, job: Job) -> None:
     for record in records:
         if record.name in external and not record.is_external:
             draft.put_volume(msgspec.structs.replace(record, is_external=True))
+
+
+def mark_guests(draft: Draft, job: Job) -> None:
+    """Mark the job's databases that have guests, and those of which the job is a guest."""
+    state = draft.base
+    for host in (state.jobs[job_id] for job_id in state.volumes if job_id in state.jobs):
+        for known in database_volumes(state, host):
+            is_own = host.id == job.id
+            is_shared = has_had_guests(state, known) if is_own else is_guest(job, host, known.group)
+            if is_shared and (record := draft.volume(host.id, known.group, known.slot, known.name)):
+                draft.put_volume(msgspec.structs.replace(record, had_guests=True))
+
+
+def keep_accounts(draft: Draft, job: Job) -> None:
+    """Copy the accounts of the job's databases to their records, which outlive its versions."""
+    uses = job.versions[-1].uses
+    found = {name: list(accounts_of(draft.base, job.spec, name, uses)) for name in job.spec.groups}
+    for record in draft.volumes_under(job.id):
+        of_group = found.get(record.group, ())
+        if accounts := tuple(account for source, account in of_group if source == record.name):
+            draft.put_volume(msgspec.structs.replace(record, accounts=accounts))
 
 
 def _inherit(draft: Draft, job: Job) -> None:

@@ -24,6 +24,7 @@ TRAP = """create function trap() returns boolean language plpgsql as $$ begin
     if current_setting('server_version_num')::int > 180000 then {}; end if; return true; end $$;
 create table trapped (n int check (trap())); insert into trapped values (1)"""
 NO_TRAP = "drop table trapped; drop function trap"
+GUEST = f"name: blog\nservices: {{web: {{image: '{POSTGRES}', entrypoint: [sleep, 1d]}}}}"
 BUILT = """
 name: own
 services:
@@ -71,14 +72,13 @@ def test_refused_upgrade_does_not_stop_the_database(bank: Bank) -> None:
     [
         ("create extension adminpack", "drop extension adminpack", '"adminpack" is not available'),
         (TRAP.format("delete from public.ledger"), NO_TRAP, "public.ledger in database"),
-        (TRAP.format("create role thief superuser"), NO_TRAP, "pg_authid"),
         (
             f"alter system set hba_file = '{OLD_PATH}/pg_hba.conf'",
             "alter system reset hba_file",
             "pg_hba.conf",
         ),
     ],
-    ids=["missing extension", "lost rows", "new superuser", "path in the old mount"],
+    ids=["missing extension", "lost rows", "path in the old mount"],
 )
 def test_old_version_runs_again_after_a_failure(
     bank: Bank, cause: str, cure: str, message: str
@@ -166,6 +166,35 @@ def test_upgrade_keeps_everything_and_one_command_goes_back(bank: Bank) -> None:
     bank.wait_until_in_sync()
 
 
+def test_upgrade_with_a_former_guest_needs_trust_in_every_role_that_owns_objects(
+    bank: Bank,
+) -> None:
+    team = bank.team
+    team.cube("run", "--detach", "--format", "compose", "-", stdin=GUEST)
+    team.cube("rm", "--yes", "blog")
+    bank.sql(
+        "create role blog login; create role auditor login in role pg_read_all_data",
+        "create role team; create role writer login in role team",
+        "create role sneaky login in role pg_signal_backend",
+        "create database blog owner blog",
+        "create domain shared as int; alter domain shared owner to team",
+        # pg_shdepend does not record this owner, so only the stopped data shows it.
+        "create function hidden() returns int return 1",
+        "alter function hidden owner to pg_signal_backend",
+    )
+    started_at = bank.sql(STARTED)
+    assert "--trust-roles blog,team,writer to cube run" in bank.deploy(code=1)
+    assert bank.sql(STARTED) == started_at
+
+    def deploy(roles: str, code: int = 0) -> str:
+        return team.cube("run", "--yes", "--trust-roles", roles, "compose.yaml", code=code)
+
+    assert "--trust-roles pg_signal_backend,sneaky to" in deploy("blog,team,writer", code=1)
+    bank.wait("the old version runs again", lambda: bank.try_sql(MAJOR) == ["15"])
+    deploy("blog,team,writer,pg_signal_backend,sneaky")
+    assert bank.sql(MAJOR) == "18"
+
+
 def test_built_image_is_upgraded_without_a_standby(bank: Bank) -> None:
     team = bank.team
     team.command_host = 1
@@ -186,7 +215,7 @@ def test_built_image_is_upgraded_without_a_standby(bank: Bank) -> None:
         "-U",
         "Own User",
         "-c",
-        "create table kept as select 7",
+        "create role app; create table kept as select 7; alter table kept owner to app",
         "-c",
         "drop database postgres",
     )

@@ -36,6 +36,7 @@ from cube.jobfile.update import edits_of, reverted_edits
 from cube.model import commands, exposure, protection, replica_volumes
 from cube.model.checkouts import CHECKOUT_KEY, Checkout, within_limit
 from cube.model.cluster import ClusterState, Job, JobVersion
+from cube.model.database_accounts import account_changes
 from cube.model.deployment import deployment_id
 from cube.model.diagnostics.warnings import warnings
 from cube.model.errors import BadConfig
@@ -183,6 +184,7 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
         platforms=offered,
         checkout=checkout,
         new_major=_new_major(call),
+        trusted_roles=tuple(call.query.get("trust_roles", "").replace(",", " ").split()),
     )
     logins.check_job(call, spec, spelling)
     taken = await take_over(call, await find_compose_data(call, spec, project), body)
@@ -266,6 +268,8 @@ async def read_job(call: Call) -> _ReadJob:
         spelling = submitted.spelling
         known = state.job_named(spec.name)
         notices = [] if known is None else exposure.notices(known.spec, spec, spelling)
+        if not call.is_viewer:  # the answer would confirm a guess at a password
+            notices += account_changes(state, spec, {})
         if is_edit:
             newest = find_job(state, spec.name).versions[-1]
             edits = edits_of(newest.edits, newest.spec, spec)
@@ -480,7 +484,7 @@ async def roll_back_job(call: Call) -> Reply[JobChanged]:
     reverts: tuple[str, ...] = ()
     if job := call.state.job_named(name):
         target = job.entry_of(body.version) if body.version else job.rollback_target
-        reverts = render.reverted_secrets(call.state, job, target) if target else ()
+        reverts = render.reverted_logins(call.state, job, target) if target else ()
     proposed = await call.propose(commands.RollBackJob(name, body.version, expected), data)
     return _changed(call, name, proposed, _newly_public(call.state, name, proposed) + reverts)
 

@@ -28,6 +28,7 @@ from cube.jobfile.losses import prepare
 from cube.model import commands
 from cube.model.checkouts import Checkout, emptied_variables
 from cube.model.cluster import ClusterState, Job, JobVersion, Node
+from cube.model.database_accounts import account_changes
 from cube.model.diagnostics.dry_run import DryRun, GroupEffect, JobEffect, Move
 from cube.model.ids import JobId
 from cube.model.images.references import digest_in, pinned
@@ -148,8 +149,10 @@ def _replacement(
     origin = origin_of(call)
     job = call.state.job_named(spec.name)
     inputs_changed = query.flag(call.query, "inputs_changed")
+    state = _with_stored(call.state, call.query.get("stored", ""))
+    accounts = () if call.is_viewer else tuple(account_changes(state, spec, {}))
     if job is None:
-        return PreparedJob()
+        return PreparedJob(losses=accounts)
     view = render.job_view(call.state, job, call.api.slots.summary(call.state, job))
     records = [one for one in all_volumes(call.state) if one.job == job.name]
     copies = [call.state.storage.data_of(one.node_id, one.name) for one in records]
@@ -169,7 +172,7 @@ def _replacement(
         inputs_changed=inputs_changed,
         unchanged=unchanged,
     )
-    losses = prepared.losses
+    losses = prepared.losses + accounts
     # A viewer's specs look alike even if their values differ.
     if checkout and (spec != job.spec or inputs_changed or call.is_viewer):
         losses += tuple(emptied_variables(job.spec, job.versions[-1].checkout, spec, checkout))

@@ -71,6 +71,12 @@ from cube.model.views.volumes import TakeoverView
 @click.option("--cpu", metavar="CORES", help="Cores to reserve, such as 0.5.")
 @click.option("--detach", is_flag=True, help="Return immediately.")
 @click.option("--check-version", type=int, metavar="N", help="Fail unless the job is at version N.")
+@click.option(
+    "--trust-roles",
+    multiple=True,
+    metavar="ROLE,...",
+    help="Let a PostgreSQL upgrade run these roles' functions as a superuser.",
+)
 @click.option("-y", "--yes", is_flag=True, help="Replace a job or take over data without asking.")
 def run_command(
     settings: Settings,
@@ -90,6 +96,7 @@ def run_command(
     cpu: str | None,
     detach: bool,
     check_version: int | None,
+    trust_roles: tuple[str, ...],
     yes: bool,
 ) -> None:
     """Deploy a compose file or job file (- for standard input) and wait until it is healthy.
@@ -125,8 +132,10 @@ def run_command(
             _run_book_task(settings, client, read.data)
             return
         new = submission_of(files, read, is_built=is_built)
-        again = f"cube run --yes {'--build ' if is_built else ''}{files.words()}"
+        trust = "".join(f"--trust-roles {shlex.quote(roles)} " for roles in trust_roles)
+        again = f"cube run --yes {trust}{'--build ' if is_built else ''}{files.words()}"
         prepare = functools.partial(_prepare, settings, files, read, new, again, yes=yes)
+    new = new._replace(trust_roles=",".join(trust_roles))
     consent = None if yes else functools.partial(ask, again=again)
     changed = submit(client, new, check_version, consent, prepare)
     offer = functools.partial(offer_upgrade, client, new, changed.version, again, yes=yes)

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 GROUPS_SHOWN = 3  # maximum number of groups for which `cube update` is suggested
 # maximum number of attempts if the job keeps changing between the read and the write
 ATTEMPTS_MAX = 10
+STORED_NAMED_MAX = 40  # the changed secrets, and then configs, that fit into a request's URL
 
 _FILE = re.compile(r"(?!-)(?=.*[A-Za-z])\S*[./]\S*")
 
@@ -55,6 +56,7 @@ class Submission(NamedTuple):
     project: str = ""
     to_send: tuple[BundleToSend, ...] = ()
     deletions: tuple[str, ...] = ()  # see ReadJob
+    trust_roles: str = ""
 
 
 def submission_of(files: JobFiles, read: ReadJob, *, is_built: bool) -> Submission:
@@ -102,14 +104,15 @@ def review(client: Client, new: Submission) -> Review:
 
     tree = _tree(new)
     values = compare(client, new.to_store)
-    inputs_changed = new.is_built or any(item.is_changed for item in values)
+    changed = [item.value.ref.key for item in values if item.is_changed]
     found = client.prepare_job(
         new.data,
         new.content_type,
         origin=new.origin,
         project=new.project,
         format_=new.format_,
-        inputs_changed=inputs_changed,
+        inputs_changed=new.is_built or bool(changed),
+        stored=sorted(changed, reverse=True)[:STORED_NAMED_MAX],
     )
     job = found.job
     mistaken = found.signs_of_other_job
@@ -119,9 +122,9 @@ def review(client: Client, new: Submission) -> Review:
         old = _spec_of(job.spec) if job else None
         local += tuple(copy_conflicts(client, old, spec, values, new.to_send))
     if job is None:
-        return Review(
-            0, values, Loss("replace these values", local) if local else None, found.takeover
-        )
+        local = (*found.losses, *local)
+        loss = Loss("replace these values", local) if local else None
+        return Review(0, values, loss, found.takeover)
     if not new.is_named and not is_finished(job) and (program := _other_program(job.spec, tree)):
         mistaken += (f"the existing job runs {program}, and no --name was given",)
     sentences = (*mistaken, *found.losses, *local)
@@ -303,6 +306,7 @@ def submit(
             new.origin,
             project=new.project,
             adopt=adopt,
+            trust_roles=new.trust_roles,
         )
 
     return retry_on_conflict(read_and_write, expected)
@@ -330,6 +334,7 @@ def offer_upgrade(
         new.origin,
         project=new.project,
         upgrade=True,
+        trust_roles=new.trust_roles,
     )
 
 
