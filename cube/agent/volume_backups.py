@@ -26,6 +26,7 @@ from cube.model.task import Task
 from cube.ports.volumes import VolumeDisk, VolumeSnapshot
 from cube.volumes import backup_runners
 from cube.volumes.backup_schedule_loop import BackupScheduleLoop
+from cube.volumes.lock_loop import LockLoop
 from cube.volumes.operation_loop import Runner, RunningOperation
 from cube.volumes.standby_loop import StandbyLoop
 from cube.worker.frozen_tasks import when_thawed
@@ -51,6 +52,13 @@ class NodeBackups:
         self._toolbox = toolbox
         self._disk = disk
         self._creating = asyncio.Lock()
+        self._locks = LockLoop(
+            node_id=base.node_id,
+            state=base.state,
+            barrier=base.cluster.barrier,
+            clock=base.clock,
+            sweep=lambda: self.repository().sweep_locks(),
+        )
         self.standbys: StandbyLoop | None = None  # None until the loops have started
         self._watch: VolumeWatch | None = None
 
@@ -83,6 +91,7 @@ class NodeBackups:
             claim=lambda: self._claim(address, version),
             on_created=lambda id_: self._propose(RecordNewRepository(id_, version.fingerprint)),
             creating=self._creating,
+            locks=self._locks,
         )
 
     async def snapshots(self, name: str, id_: str = "") -> list[VolumeSnapshot]:
@@ -144,6 +153,7 @@ class NodeBackups:
         return {
             "volume backups": schedule.run_backups,
             "repository checks": schedule.run_checks,
+            "repository locks": partial(self._locks.run, outside.feed.caught_up),
             "backup leftovers": self._recover,
         }
 

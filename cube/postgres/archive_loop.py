@@ -101,7 +101,7 @@ class ArchiveLoop:
 
     @contextlib.contextmanager
     def reporting_stall(self, name: str) -> Iterator[None]:
-        """Record a failure if the block takes STALL_S. A dead host's lock lasts half an hour."""
+        """Record a failure if the block takes STALL_S. A lock can last half an hour."""
 
         async def report() -> None:
             while True:

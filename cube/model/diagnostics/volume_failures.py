@@ -180,7 +180,7 @@ _TEXTS = {
     ),
     FailureCode.WAL_STALLED: (
         "the repository is locked or too slow",
-        "wait; a lock that a dead host left behind expires after 30 minutes",
+        "wait; Cube removes its own abandoned locks, and others expire after 30 minutes",
     ),
     FailureCode.OTHER_MAJOR: (
         "the backup is from PostgreSQL {detail}, but the job's image has another major version",

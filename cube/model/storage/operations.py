@@ -167,6 +167,7 @@ class VolumeSettings(msgspec.Struct, frozen=True, kw_only=True):
     is_read_only: bool = False
     # Like is_read_only, but only a restore sets it. A copy sends no notifications or heartbeats.
     is_copy: bool = False
+    resumed_at_ms: int = 0  # when is_read_only was last cleared
 
     @property
     def makes_backups(self) -> bool:

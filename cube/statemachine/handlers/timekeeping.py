@@ -35,6 +35,7 @@ from cube.model.storage.operations import (
     SetAsideCopy,
     VolumeData,
     VolumeOperation,
+    VolumeSettings,
 )
 from cube.model.storage.standbys import Failover, Standby, StandbyCopy
 from cube.model.storage.state import Storage
@@ -75,6 +76,7 @@ STAMPS: dict[type, tuple[str, ...]] = {
     Volume: ("created_at_ms",),
     VolumeData: ("backup_tried_at_ms", "missing_since_ms", "contents_at_ms", "emptied_at_ms"),
     VolumeOperation: ("started_at_ms", "step_at_ms"),
+    VolumeSettings: ("resumed_at_ms",),
 }
 # Fields that hold a deadline in cluster time. A token's `expires_at_ms` is not listed, because it
 # moves with the token's creation time.
@@ -143,6 +145,7 @@ def corrected(state: ClusterState, entry: c.Entry, body: c.CorrectTime) -> Clust
         state,
         now_ms=entry.at_ms,
         rebalance_since_ms=shift.time(state.rebalance_since_ms),
+        settings=msgspec.structs.replace(state.settings, volumes=shift.of(state.settings.volumes)),
         trust=msgspec.structs.replace(trust, removed_nodes=removed),
         nodes=shift.map(state.nodes),
         jobs=jobs.finish(),

@@ -9,11 +9,13 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 
-from cube.model.errors import VolumeFailed
+from cube.host import entropy
+from cube.model.errors import Unavailable, VolumeFailed
 from cube.model.storage.operations import CLAIM_MS, FailureCode
 from cube.ports.volume_backups import StoredBackup
 from cube.ports.volumes import CopyProgress, OnProgress
 from cube.volumes.adapters.toolbox import (
+    INTERRUPTED,
     SCRATCH,
     VOLUMES,
     OnLine,
@@ -23,9 +25,11 @@ from cube.volumes.adapters.toolbox import (
     ToolMount,
 )
 from cube.volumes.core import restic_output as output
+from cube.volumes.core.locks import LEASED, has_ended, name_prefix
 from cube.volumes.core.restic_listing import ListedSnapshot, Listing
 from cube.volumes.core.restic_login import READ_VARIABLES, SET_UP_SSH
 from cube.volumes.core.tools import Purpose
+from cube.volumes.lock_loop import LockLoop
 
 OPEN_TIMEOUT_S = 25.0  # restic itself retries an unreachable repository for up to 15 minutes
 COMMAND_TIMEOUT_S = 120.0
@@ -36,7 +40,8 @@ STALL_S = 900.0  # a backup that makes no progress for this long fails
 UPLOADING_BYTES_MAX = 256 << 20  # restic reports no progress while it uploads its buffers
 CLAIM_POLL_S = 2.0
 LOCK_POLL_S = 10.0
-LOCK_WAIT_S = 35 * 60.0  # a dead process's lock becomes stale after 30 minutes
+LOCK_WAIT_S = 35 * 60.0  # restic regards any lock as stale after 30 minutes
+LOCKS_MAX = 1_000  # that one sweep reads
 # A lock is restic's first write, so give up early if the server keeps refusing it. After
 # FIRST_LOCK_S, restic is only renewing its lock, which is no reason to abandon its work.
 LOCK_REFUSALS_MAX = 3
@@ -49,6 +54,7 @@ SNAPSHOT_ID_CHARS = 64
 RESTORE_ROOT = "/tmp"
 
 _HELPERS = {"sftp": ("ssh", "base64"), "rclone": ("rclone",)}  # the programs that a backend needs
+_LOCKING = ("backup", "check", "forget", "prune")
 RUN = 'exec restic "$@" 2>&1'
 RUN_SILENTLY = 'exec restic "$@" 2>&1 >/dev/null'
 NO_ACCESS = Tool(purpose=Purpose.MANAGE_REPOSITORY)
@@ -70,6 +76,10 @@ class _ResticFailed(VolumeFailed):
         self.lacks_ssh_error = output.lacks_ssh_error(text)
 
 
+class _LeaseEnded(VolumeFailed):
+    """Raised when restic was stopped or not started, because the cluster granted no lease."""
+
+
 class Restic:
     """The implementation of cube.ports.volume_backups.BackupRepository.
 
@@ -77,6 +87,7 @@ class Restic:
     this node may initialise the repository now (see ClaimRepository). Without `claim`, the
     repository is never initialised. With `expected_id`, opening any other repository fails with
     REPOSITORY_GONE. `on_created` receives the id of a repository that this instance initialised.
+    Without `locks`, restic's processes have no leases, and their locks are not recognised later.
     """
 
     def __init__(
@@ -89,6 +100,7 @@ class Restic:
         claim: Claim | None = None,
         on_created: Callable[[str], Awaitable[object]] | None = None,
         creating: asyncio.Lock | None = None,
+        locks: LockLoop | None = None,
     ) -> None:
         """Initialise the adapter. All instances on one node must share the lock `creating`."""
         self._toolbox = toolbox
@@ -98,6 +110,7 @@ class Restic:
         self._claim = claim
         self._on_created = on_created
         self._creating = creating or asyncio.Lock()
+        self._locks = locks
 
     async def identify(self) -> str:
         """Open the repository and return its id, or "" if nothing is initialised at its address."""
@@ -279,6 +292,37 @@ class Restic:
     async def check(self) -> None:
         await self.run("check", access=_SCRATCH_ONLY)
 
+    async def sweep_locks(self) -> None:
+        """Remove the locks of this cluster's ended processes. May also raise Unavailable."""
+        assert self._locks is not None
+        listing = await self.run("list", "locks", "--no-lock", timeout_s=OPEN_TIMEOUT_S)
+        found = []
+        failure: VolumeFailed | Unavailable | None = None
+        for id_ in output.parse_ids(listing)[:LOCKS_MAX]:
+            try:
+                text = await self.run("cat", "lock", id_, "--no-lock", timeout_s=OPEN_TIMEOUT_S)
+                found.append(output.parse_lock(text))
+            except VolumeFailed as error:  # it is damaged, or its holder has just removed it
+                failure = error
+        running = await self._toolbox.names()
+        try:
+            expired = await self._locks.expired_nodes()
+        except Unavailable as error:  # this node's own locks need no quorum
+            expired = set()
+            failure = error
+        state = self._locks.state()
+        for lock in found:
+            if has_ended(lock, state, self._locks.node_id, running, expired):
+                await self._unlock(poses_as=lock.hostname)
+                _log.warning("repository_lock_removed holder=%s", lock.hostname)
+        if failure is not None:
+            raise failure
+
+    async def _unlock(self, poses_as: str = "") -> None:
+        """Remove the stale locks. restic has no other way to remove only some of the locks."""
+        access = dataclasses.replace(NO_ACCESS, poses_as=poses_as)
+        await self._run_once(self._tool(("unlock",), access, RUN), b"", COMMAND_TIMEOUT_S, None)
+
     async def run(
         self,
         *arguments: str,
@@ -292,23 +336,40 @@ class Restic:
         """Run restic, and return the tail of its combined stdout and stderr.
 
         `access` lists the volumes and directories that restic may use; its `argv` is ignored. If
-        the repository is locked, remove stale locks and retry for up to LOCK_WAIT_S.
+        the repository is locked or the lease ends, retry for up to LOCK_WAIT_S.
         """
         tool = self._tool(arguments, access, script)
         deadline_s = asyncio.get_running_loop().time() + LOCK_WAIT_S
         pause_s = 0.0
+        locks = self._locks if arguments[0] in _LOCKING else None
+        is_leased = True
         while True:
+            if locks is not None:
+                tool = _as_holder(tool, locks, is_leased=is_leased)
+            may_leave_lock = True
             try:
-                return await self._run_once(tool, stdin, timeout_s, on_line, on_output)
+                printed = await self._run_once(tool, stdin, timeout_s, on_line, on_output)
+                may_leave_lock = output.UNLOCK_FAILED in printed
+                return printed
+            except _LeaseEnded:
+                # Backups must go on without a quorum. No other node removes their lock then.
+                is_leased = arguments[0] != "backup"
+                if is_leased and asyncio.get_running_loop().time() > deadline_s:
+                    raise
+                await asyncio.sleep(LOCK_POLL_S if is_leased else 0)
+                continue
             except _ResticFailed as error:
+                may_leave_lock = not error.is_locked
                 if not error.is_locked or asyncio.get_running_loop().time() > deadline_s:
                     raise
+            finally:
+                if locks is not None and may_leave_lock:
+                    locks.failures += 1
             if not pause_s:
                 _log.warning("repository_locked command=%s", arguments[0])
             await asyncio.sleep(pause_s)
             pause_s = LOCK_POLL_S
-            unlock = self._tool(("unlock",), NO_ACCESS, RUN)
-            await self._run_once(unlock, b"", COMMAND_TIMEOUT_S, None)
+            await self._unlock()
 
     def _tool(self, arguments: Sequence[str], access: Tool, script: str) -> Tool:
         has_cache = access.has_scratch or any(mount.path == SCRATCH for mount in access.mounts)
@@ -369,6 +430,16 @@ class Restic:
                     raise _ResticFailed(retries[-1], secrets) from None
                 detail = f"no response within {timeout_s:g}s"
                 raise VolumeFailed(FailureCode.UNREACHABLE, detail) from None
+        if result.exit_code == INTERRUPTED and tool.may_lease:
+            raise _LeaseEnded(FailureCode.REPOSITORY, "the node lost contact with the cluster")
         if result.exit_code:
             raise _ResticFailed("\n".join(lines) or result.message, secrets)
         return result.stdout
+
+
+def _as_holder(tool: Tool, locks: LockLoop, *, is_leased: bool) -> Tool:
+    """Return the tool with a new name, by which cube.volumes.core.locks recognises its lock."""
+    name = name_prefix(locks.state().cluster_id, locks.node_id) + entropy.short_id()
+    if is_leased:
+        return dataclasses.replace(tool, name=name + LEASED, may_lease=locks.may_lease)
+    return dataclasses.replace(tool, name=name, may_lease=None)

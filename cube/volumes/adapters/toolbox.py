@@ -13,7 +13,7 @@ import json
 import logging
 import socket
 import urllib.parse
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeVar
@@ -38,14 +38,14 @@ from cube.model.ids import ClusterId, NodeId
 from cube.model.images.references import pinned
 from cube.model.storage.operations import DETAIL_CHARS_MAX, FailureCode
 from cube.volumes.adapters.toolbox_image import ToolsImage, ensure_image, plan_image
-from cube.volumes.core.tools import Mounts, Purpose, Trust
+from cube.volumes.core.locks import LEASE_S
+from cube.volumes.core.tools import NAME_PREFIX, Mounts, Purpose, Trust
 
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
 LABEL_TOOL = "cube.tool"  # marks a helper container; the value is the id of its node
-NAME_PREFIX = "cube-tool-"
 VOLUMES = "/volumes"
 SCRATCH = "/scratch"
 STDOUT_BYTES_MAX = 1 << 20
@@ -56,6 +56,8 @@ PROCESSES_MAX = 256  # includes threads
 REQUEST_TIMEOUT_S = 30.0
 IMPORT_TIMEOUT_MS = 120_000
 STOP_GRACE_S = 3  # restic needs this time to remove its lock from the repository
+RENEW_S = 4.0
+INTERRUPTED = 124  # the exit code of a command whose lease has ended
 # DAC_READ_SEARCH is left out, because it allows opening any file of the host by its handle.
 READ_CAPABILITIES = ("DAC_OVERRIDE",)
 # MKNOD lets a helper container copy a device file. Docker's device rules still forbid opening it.
@@ -64,18 +66,25 @@ ENVIRONMENT = ("PATH=/bin", "LD_LIBRARY_PATH=/lib", "HOME=/tmp", "LC_ALL=C", "TZ
 UPGRADE = {"Connection": "Upgrade", "Upgrade": "tcp"}
 ATTACH_QUERY = {"stream": 1, "stdin": 1, "stdout": 1, "stderr": 1}
 # Wait for a line with the input's size, run the command on that input, and interrupt it when the
-# agent's connection closes. Discard unread input before exiting, because Docker can hang for
-# minutes if a container exits while Docker is writing to it.
+# agent's connection closes, or if $limit ends the wait for a further line. Discard unread input
+# before exiting, because Docker can hang for minutes if a container exits while Docker is writing
+# to it.
 SUPERVISOR = f"""
-mkfifo /tmp/.input && read -r size || exit 125
+next_line() {{ $limit sh -c 'read -r line && echo "$line"'; }}
+mkfifo /tmp/.input || exit 125
+size=$(next_line) || exit {INTERRUPTED}
 exec 3<&0
 {{
-    head -c "$size" >/tmp/.input; cat >/dev/null
+    head -c "$size" >/tmp/.input; while next_line; do :; done
+    : >/tmp/.interrupted
     kill -INT -1; sleep {STOP_GRACE_S}; kill -KILL -1
 }} <&3 >/dev/null 2>&1 &
 {{ "$@"; code=$?; cat >/dev/null; }} </tmp/.input 3<&-
+[ $code = 0 ] || [ ! -e /tmp/.interrupted ] || code={INTERRUPTED}
 exit $code
 """
+# Use up the process ids that the command of another helper container can have had.
+_SKIP_PIDS = "i=0; while [ $((i += 1)) -le 100 ]; do (:); done"
 
 OnLine = Callable[[bytes], None]
 OnOutput = Callable[[bytes], None]
@@ -113,6 +122,10 @@ class Tool:
     - `host_directories`: existing directories of the host, which are writable at the same path.
     - `readable_directories`: existing host directories to mount read-only, by path in the container.
     - `image`: a job's image to run instead of Cube's, as `user` and without any capabilities.
+    - `name`: the container's name and host name, instead of a random one.
+    - `poses_as`: the name of an ended container, whose locks restic then regards as stale.
+    - `may_lease`: must return True before the command starts, and then at least every LEASE_S.
+      Otherwise the container ends with the code INTERRUPTED, even if the agent is stuck.
     """
 
     purpose: Purpose
@@ -127,6 +140,9 @@ class Tool:
     memory_bytes: int = MEMORY_BYTES
     image: str = ""
     user: str = ""
+    name: str = ""
+    poses_as: str = ""
+    may_lease: Callable[[], Awaitable[bool]] | None = None
 
     def __post_init__(self) -> None:
         purpose = self.purpose
@@ -182,7 +198,8 @@ async def _exit_code(waiting: Connection) -> int:
 class PreparedTool:
     """A running helper container whose command has not started yet. See Toolbox.prepare."""
 
-    def __init__(self, streams: Connection, waiting: Connection) -> None:
+    def __init__(self, tool: Tool, streams: Connection, waiting: Connection) -> None:
+        self._may_lease = tool.may_lease
         self._streams = streams
         self._waiting = waiting
         self.is_running = False
@@ -202,6 +219,8 @@ class PreparedTool:
         in pieces as it arrives. A non-zero exit code is not an error. Raise VolumeFailed with the
         code ENGINE after `timeout_s`, which may be None if the caller has its own limit.
         """
+        if self._may_lease is not None and not await self._may_lease():
+            return ToolResult(INTERRUPTED)
         self._streams.idle_timeout_s = None
         self.is_running = True
         # Write while reading, because the command may produce output before it has read its input.
@@ -236,6 +255,10 @@ class PreparedTool:
     async def _write(self, data: bytes) -> None:
         with contextlib.suppress(*STREAM_ERRORS):  # the exit code explains an early exit
             await self._streams.write(data)
+            while self._may_lease is not None:
+                await asyncio.sleep(RENEW_S)
+                if await self._may_lease():
+                    await self._streams.write(b"\n")
 
     async def _read(
         self, on_line: OnLine | None, on_output: OnOutput | None, bytes_max: int
@@ -321,15 +344,19 @@ class Toolbox:
 
     async def remove_leftovers(self) -> None:
         """Remove any helper containers left by the previous agent. Later calls do nothing."""
-        labels = [f"{key}={value}" for key, value in self._labels.items()]
         async with self._setup:
             if self._has_leftovers:
-                for found in await self.call(
-                    lambda client: client.containers(all=True, filters={"label": labels})
-                ):
-                    if is_tool(found):
-                        await self._remove(found["Id"])
+                for name in await self.names():
+                    await self._remove(name)
                 self._has_leftovers = False
+
+    async def names(self) -> list[str]:
+        """Return the names of this node's helper containers."""
+        labels = [f"{key}={value}" for key, value in self._labels.items()]
+        listed = await self.call(
+            lambda client: client.containers(all=True, filters={"label": labels})
+        )
+        return [found["Names"][0].removeprefix("/") for found in listed if is_tool(found)]
 
     async def image(self, *programs: str) -> str:
         """Return the name of the image that has these programs, importing it if necessary."""
@@ -379,10 +406,12 @@ class Toolbox:
         should `exec` a program that needs time to clean up.
         """
         async with contextlib.AsyncExitStack() as stack:
-            argv = ("sh", "-c", SUPERVISOR, "tool", *tool.argv)
+            limit = f"timeout {LEASE_S}" if tool.may_lease else ""
+            script = f"limit='{limit}'; {_SKIP_PIDS if tool.poses_as else ''}{SUPERVISOR}"
+            argv = ("sh", "-c", script, "tool", *tool.argv)
             name = await self._create(stack, tool, argv)
             streams = await self._request(stack, f"{name}/attach", ATTACH_QUERY, UPGRADE)
-            prepared = PreparedTool(streams, await self._start(stack, name))
+            prepared = PreparedTool(tool, streams, await self._start(stack, name))
             stack.push_async_callback(prepared.interrupt)
             yield prepared
 
@@ -426,12 +455,12 @@ class Toolbox:
         environment = () if tool.image else ENVIRONMENT
         with _engine_failures():
             is_remapped = (await self.engine.facts())["userns"] == "userns"
-        name = f"{NAME_PREFIX}{entropy.short_id()}"
+        name = tool.name or f"{NAME_PREFIX}{entropy.short_id()}"
         request = {
             "Image": image,
             # restic treats a lock as stale if it has the same host name and an unknown process id,
             # so each container needs a unique host name.
-            "Hostname": name,
+            "Hostname": tool.poses_as or name,
             "Entrypoint": list(argv),
             "User": tool.user,
             "Healthcheck": {"Test": ["NONE"]},

@@ -8,16 +8,19 @@ from collections.abc import Iterable, Mapping
 
 import msgspec
 
+from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import DETAIL_CHARS_MAX, FailureCode, VolumeFailure
 from cube.model.units import whole_number
 from cube.ports.volume_backups import Retention, StoredBackup
 from cube.ports.volumes import VolumeSnapshot
+from cube.volumes.core.locks import Lock
 from cube.volumes.core.restic_listing import ListedSnapshot
 
 HIDDEN = "***"
 SECRET_CHARS_MIN = 4  # hiding a shorter value would only garble the message
 BATCH_TAG = "batch:"
 RETRY = "returned error, retrying"
+UNLOCK_FAILED = b"error while unlocking"
 
 _EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 _VOLUME_TAG = re.compile(r"volume:([a-zA-Z0-9][a-zA-Z0-9_.-]*)@(.+)")
@@ -91,6 +94,19 @@ def parse_repository_id(output: bytes) -> str:
     """Return the id in the output of `restic cat config`, or "" if there is none."""
     match = _REPOSITORY_ID.search(output)
     return "" if match is None else match[1].decode()
+
+
+def parse_ids(output: bytes) -> list[str]:
+    """Return the ids in the output of `restic list`."""
+    return re.findall(r"(?m)^[0-9a-f]{64}$", output.decode(errors="replace"))
+
+
+def parse_lock(output: bytes) -> Lock:
+    """Parse the output of `restic cat lock`, which may have warnings, or raise VolumeFailed."""
+    try:
+        return msgspec.json.decode(output[output.rfind(b"{") : output.rfind(b"}") + 1], type=Lock)
+    except ValueError:
+        raise VolumeFailed(FailureCode.REPOSITORY, "restic printed no lock") from None
 
 
 def parse_message(line: bytes) -> Message | None:

@@ -12,6 +12,8 @@ import enum
 from cube.model.storage.copies import is_copy_name
 from cube.model.storage.operations import STAGING_PREFIX
 
+NAME_PREFIX = "cube-tool-"
+
 
 class Mounts(enum.Enum):
     """The data that a helper container may mount, besides a scratch volume and its repository."""

@@ -160,3 +160,12 @@ async def test_backup_secret_is_closed_to_deployers_and_jobs(api: Served, name: 
 async def test_backup_password_is_reported_as_exposed_by_a_compromised_node(api: Served) -> None:
     await cube(api, SET_REPOSITORY)
     assert exposed(api.world.state).backup_secrets == (PASSWORD_SECRET,)
+
+
+async def test_only_resuming_paused_backups_counts_as_taking_over(api: Served) -> None:
+    await cube(api, "cluster settings volume_backups=on")
+    assert api.world.state.settings.volumes.resumed_at_ms == 0
+    await cube(api, "cluster settings volume_backups=off")
+    paused_at_ms = api.world.state.now_ms
+    await cube(api, "cluster settings volume_backups=on")
+    assert api.world.state.settings.volumes.resumed_at_ms >= paused_at_ms > 0

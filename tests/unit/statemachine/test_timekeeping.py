@@ -16,6 +16,7 @@ from cube.model.network.certificates import Challenge, SiteCertificate
 from cube.model.outcome import Done, Rejected
 from cube.model.restarts import AnnounceRestart
 from cube.model.security.trust import GossipKey, TokenRecord, TokenRole, TrustState
+from cube.model.storage.operations import VolumeSettings
 from cube.model.storage.state import Storage
 from cube.model.storage.stored_values import Stored
 from cube.model.storage.volumes import Volume
@@ -245,6 +246,7 @@ def test_time_correction_covers_every_timestamp_field_in_the_state() -> None:
         Challenge,
         Repository,
         TrustState,
+        VolumeSettings,
     ):
         walk(msgspec.inspect.type_info(kind))
     assert found == listed | FOREIGN

@@ -141,7 +141,8 @@ async def change_settings(call: Call) -> Reply[SettingsChanged]:
     # other users' changes.
     await call.catch_up()
     working_address = call.state.settings.ingress.address if holder_of(call.state) else ""
-    proposed = await call.propose(_command(call.state.settings, body, repository_id), data)
+    command = _command(call.state.settings, body, repository_id, call.api.now_ms())
+    proposed = await call.propose(command, data)
     outcome = proposed.outcome
     assert isinstance(outcome, Done), outcome
     new_address = _floating_address(body.ingress_address or "")
@@ -178,7 +179,7 @@ async def _keep_or_restore(call: Call, address: str, previous: str) -> None:
 
 
 def _command(
-    current: ClusterSettings, body: SettingsBody, repository_id: str = ""
+    current: ClusterSettings, body: SettingsBody, repository_id: str = "", now_ms: int = 0
 ) -> commands.ChangeSettings:
     count = body.finished_per_slot
     if count is not None and not 1 <= count <= FINISHED_PER_SLOT_MAX:
@@ -198,7 +199,7 @@ def _command(
         _certificates(current.certificates, body),
         _ingress(current.ingress, body),
         _hold_level(body.level),
-        _volumes(current.volumes, body, repository_id),
+        _volumes(current.volumes, body, repository_id, now_ms),
     )
 
 
@@ -372,7 +373,7 @@ def _trusted_proxies(text: str) -> tuple[str, ...]:
 
 
 def _volumes(
-    current: VolumeSettings, body: SettingsBody, repository_id: str
+    current: VolumeSettings, body: SettingsBody, repository_id: str, now_ms: int
 ) -> VolumeSettings | None:
     changed = current
     if body.volume_repository is not None:
@@ -390,6 +391,8 @@ def _volumes(
         changed = msgspec.structs.replace(changed, bandwidth_bytes_per_s=rate)
     if body.volume_backups is not None:
         changed = msgspec.structs.replace(changed, is_read_only=not body.volume_backups)
+    if body.volume_backups and current.is_read_only:
+        changed = msgspec.structs.replace(changed, resumed_at_ms=now_ms)
     if body.volume_backups or not changed.repository:
         changed = msgspec.structs.replace(changed, is_copy=False)
     if body.volume_password_saved is not None:

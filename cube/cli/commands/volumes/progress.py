@@ -24,7 +24,7 @@ from cube.model.views.volumes import OperationView
 LOCKED = (
     "the backup is waiting for a lock on the repository\n"
     "  why: a check or prune (possibly Cube's weekly one) is running or was killed; "
-    "Cube removes a stale lock after 30 minutes\n"
+    "Cube removes its own abandoned locks in about a minute, and others after 30 minutes\n"
     "  try: restic unlock --remove-all    (only if no restic process is using the repository)"
 )
 POLL_S = 0.2
