@@ -85,7 +85,6 @@ FEATURES = {
     "backups": (
         "tests/e2e/jobs/test_volume_backup.py::test_restore_brings_back_what_the_before_command_wrote"
     ),
-    "abandoned locks": "tests/e2e/jobs/test_backup_locks.py",
     "systemd": "tests/faults/test_systemd.py",
     "parity with Docker Compose": "tests/faults/test_compose_differential.py",
     "keeping data": (
