@@ -505,6 +505,7 @@ def scheduler_plans(term: st.SearchStrategy[int]) -> st.SearchStrategy[c.Body]:
     )
 
 
+@cache
 def bodies() -> st.SearchStrategy[c.Body]:
     term = st.integers(1, 2)
     reports = st.builds(

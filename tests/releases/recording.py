@@ -21,7 +21,7 @@ from cube.statemachine.snapshot import dump
 from tests.property.histories import histories
 
 HISTORIES = 1_000  # number of histories to generate; about a tenth of them are kept
-SAMPLE_HISTORIES = 100
+SAMPLE_HISTORIES = 200
 
 
 class History(msgspec.Struct):
