@@ -293,7 +293,7 @@ class WorkerLoop:
         last_queued = self._last_queued
         shutdown = None if node is None else node.shutdown
         own = (standby for standby in state.storage.standbys if standby.source == self._node_id)
-        others = shutdown, state.level, [standby.names for standby in own if not standby.stream]
+        others = shutdown, [standby.names for standby in own if not standby.stream]
         last_projects, self._projects = self._projects, projects_of(state, tasks)
         self._seen_index = state.index
         if (

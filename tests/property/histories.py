@@ -505,7 +505,7 @@ def scheduler_plans(term: st.SearchStrategy[int]) -> st.SearchStrategy[c.Body]:
     )
 
 
-@cache
+@cache  # cached because strategies are slow to construct
 def bodies() -> st.SearchStrategy[c.Body]:
     term = st.integers(1, 2)
     reports = st.builds(

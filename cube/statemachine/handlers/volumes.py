@@ -208,7 +208,7 @@ def _inherit_anonymous(draft: Draft, job: Job) -> None:
     own, retired = draft.volumes_under(job.id), draft.volumes_under(retired_id(job.name))
     taken = {(record.group, record.slot, record.target) for record in own}
     # If two volumes claim one place, the newer one was taken over from Docker Compose on request.
-    for record in (*own, *sorted(retired, key=lambda one: -one.created_at_ms)):
+    for record in sorted(retired, key=lambda one: -one.created_at_ms):
         place = record.group, record.slot, record.target
         if place in taken or not _mounts_anonymous(job.spec, record):
             continue
