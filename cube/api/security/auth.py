@@ -270,8 +270,6 @@ def identify_by_ticket(
             hint="synchronize both with NTP",
         )
     record = _record(ticket.token, trust, now_ms)
-    if not record.key:
-        raise Problem("behind", "this node has not received this token yet", hint="try again")
     if access.signer is None or not presented.is_signed(access.signer, record.key):
         raise Problem("forbidden", "the ticket is not signed with the specified token")
     return _user(record, ticket.by, ticket.remote)

@@ -119,7 +119,7 @@ class TrustState(msgspec.Struct, frozen=True, kw_only=True):
     gossip_changed_index: int = 0  # index of the log entry that last changed the keys
     tokens: dict[str, TokenRecord] = {}
     removed_nodes: dict[NodeId, int] = {}
-    join_tokens: tuple[JoinTokenRecord, ...] = ()  # non-permanent tokens, oldest first
+    join_tokens: tuple[JoinTokenRecord, ...] = ()  # oldest first
     # id of the cluster key currently used for encryption; empty for the cluster's first key
     cluster_key_id: str = ""
     # the rotation of the CA and cluster key that is in progress, if any

@@ -25,7 +25,7 @@ from cube.api.security.tickets import (
 from cube.model import commands as c
 from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
-from cube.model.security.trust import TokenRole, secret_hash
+from cube.model.security.trust import TokenRole
 from cube.model.sessions import ExecCaller
 from cube.trust.adapters.tickets import Ed25519Tickets
 from tests.fakes.served import Served, served
@@ -161,18 +161,6 @@ async def test_forwarded_request_is_rejected_without_a_valid_node_certificate() 
         first.world.do(c.SetNodeStatus(TERM, first.cluster.id, NodeStatus.DOWN))
         first.world.do(c.RemoveNode(first.cluster.id))
         await second.problem("POST", path, 403, data=b'{"signal":"HUP"}', headers=headers)
-
-
-async def test_node_that_lacks_the_key_to_verify_a_forwarded_request_returns_retryable_503() -> (
-    None
-):
-    async with two_guarded() as (first, second, _):
-        [task] = first.world.running(job_spec(), "n2")
-        first.world.do(c.CreateToken("0000000f", secret_hash(SECRET), TokenRole.OPERATOR))
-        path = f"/v1/tasks/{task.id}/signal"
-        headers = ticket(first, second, path, token="0000000f")
-        found = await second.problem("POST", path, 503, data=b'{"signal":"HUP"}', headers=headers)
-        assert found["code"] == "behind"
 
 
 async def test_forwarded_exec_session_ends_when_the_forwarding_node_is_removed() -> None:

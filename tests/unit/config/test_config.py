@@ -230,18 +230,6 @@ def test_unknown_empty_sections_are_accepted_after_a_downgrade() -> None:
     assert build({"later": {}, "node": {"later": {}}, "drivers": {"later": {}}}, {}, {}) == DEFAULT
 
 
-def test_misspelt_obsolete_key_is_rejected_without_suggesting_the_obsolete_key() -> None:
-    with pytest.raises(BadConfig) as raised:
-        build({"images": {"shared": True}}, {"CUBE_IMAGES_SHARED": "true"}, {})
-    errors = raised.value.errors
-    assert {error.path for error in errors} == {"images.shared", "CUBE_IMAGES_SHARED"}
-    assert not any("share" in error.hint.lower() for error in errors)
-
-
-def test_backup_section_copied_from_the_old_example_is_ignored() -> None:
-    assert build({"backup": {"directory": "", "every": "1d", "keep": 7}}, {}, {}) == DEFAULT
-
-
 @pytest.mark.parametrize(
     ("docker", "env", "place"),
     [

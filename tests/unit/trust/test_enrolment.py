@@ -62,7 +62,7 @@ HOST = "10.0.0.2"
 class EnrolmentRig:
     """The enrolment service of one node.
 
-    The cluster has nodes n1 and n2, a CA and a permanent join token.
+    The cluster has nodes n1 and n2, a CA and its first join token.
     """
 
     def __init__(self) -> None:

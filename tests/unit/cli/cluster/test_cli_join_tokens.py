@@ -66,7 +66,7 @@ async def test_join_token_is_created_listed_and_removed(api: Served) -> None:
     assert code == 0, err
     assert out.startswith("CUBE_JOIN_TOKEN=CUBE-1-") and " cube agent install --join " in out
     assert "omit `install`" in err
-    [join_token] = api.world.state.trust.join_tokens
+    _, join_token = api.world.state.trust.join_tokens
     assert (join_token.uses, join_token.made_by) == (1, "token:0000abcd")
     assert f"join token {join_token.id}, for one node, until " in err
     code, out, _ = await cube(api, "cluster", "join-token", "ls")
@@ -74,12 +74,12 @@ async def test_join_token_is_created_listed_and_removed(api: Served) -> None:
     code, out, _ = await cube(api, "cluster", "join-token", "ls", "-o", "name")
     assert join_token.id in out.split()
     assert (await cube(api, "cluster", "join-token", "rm", join_token.id))[0] == 0
-    assert not api.world.state.trust.join_tokens
+    assert join_token not in api.world.state.trust.join_tokens
     code, out, _ = await cube(
         api, "cluster", "join-token", "--lifetime", "never", "--uses", "any", "-o", "json"
     )
     assert json.loads(out)["expires_at"] is None
-    [join_token] = api.world.state.trust.join_tokens
+    _, join_token = api.world.state.trust.join_tokens
     assert (join_token.uses, join_token.expires_at_ms) == (None, None)
 
 
