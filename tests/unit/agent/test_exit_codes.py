@@ -15,7 +15,7 @@ from cube.cluster.state_feed import StateFeed
 from cube.model.errors import TooOld
 from cube.model.ids import ClusterId, NodeId
 from cube.raft.log import EXIT_CODE_BUG
-from cube.trust.joining.record import RECORD, NodeRecord
+from cube.trust.joining.record import DATA_FORMAT, RECORD, NodeRecord
 
 
 def test_applying_a_raft_command_from_a_newer_release_reports_that_the_node_is_too_old() -> None:
@@ -69,7 +69,11 @@ def test_exit_code_allows_a_restart_if_the_host_address_is_missing_but_not_if_th
     monkeypatch.setattr(os, "environ", {})
     # The host had this address at its last start, so it is not that of a NAT router.
     record = NodeRecord(
-        node_id=NodeId("n"), raft_address="192.0.2.9:7701", cluster_id="c", is_behind_nat=False
+        node_id=NodeId("n"),
+        raft_address="192.0.2.9:7701",
+        cluster_id="c",
+        is_behind_nat=False,
+        data_format=DATA_FORMAT,
     )
     (tmp_path / RECORD).write_bytes(msgspec.json.encode(record))
     code = run(None, {"data_dir": str(tmp_path), **flags})
