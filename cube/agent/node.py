@@ -58,6 +58,7 @@ from cube.worker.local_tasks import DriverTasks
 from cube.worker.next_images import NextImages
 from cube.worker.node_gc import GarbageCollector
 from cube.worker.orphans import Orphans
+from cube.worker.port_checks import PortTests
 from cube.worker.volume_watch import VolumeWatch
 from cube.worker.worker_loop import WorkerLoop
 
@@ -304,6 +305,7 @@ class Node:
                 self._feed,
                 outside.drivers,
                 outside.values,
+                PortTests(outside.ports, outside.drivers),
                 outside.clock,
                 functools.partial(self.proposer.propose, actor="node"),
             ),

@@ -16,6 +16,7 @@ from cube.cluster.state_feed import until
 from cube.config import Switch
 from cube.drivers.docker.engine.settings import DockerSettings
 from cube.drivers.docker.labels import LABEL_APP, LABEL_CLUSTER
+from cube.model.cluster import ClusterState
 from cube.model.derived import once_per_change
 from cube.model.errors import DriverFailed, VolumeFailed
 from cube.model.ids import ClusterId
@@ -28,6 +29,7 @@ from cube.model.storage.operations import (
     engine_name,
     written_names,
 )
+from cube.model.task import Task
 from cube.model.views.volumes import ComposeVolume, SalvageView
 from cube.model.volume_options import options_of_set
 from cube.model.volume_sets import set_or_alone, tasks_of_set
@@ -46,6 +48,7 @@ from cube.volumes.shutdown import OrderlyShutdown
 from cube.volumes.standby_images import fetch_image
 from cube.volumes.standby_loop import StandbyLoop
 from cube.worker.image_prefetch import prefetch_image
+from cube.worker.port_checks import PortTests
 
 if TYPE_CHECKING:
     from cube.postgres.databases import NodeDatabases
@@ -301,10 +304,17 @@ class NodeVolumes:
 
     def _runners(self, node: Node, outside: Outside) -> dict[OperationKind, Runner]:
         pull_image = functools.partial(prefetch_image, node.id, outside.drivers, outside.values)
+        ports = PortTests(outside.ports, outside.drivers)
+
+        async def prepare(state: ClusterState, task: Task) -> str:
+            if group := state.group_of(task):
+                await ports.check_ahead(state, node.id, task, group)
+            return await pull_image(state, task)
+
         move = MoveRunner(
             disk=lambda: self.disk,
             transfer=self.transfers.receive,
-            pull_image=pull_image,
+            pull_image=prepare,
             clock=outside.time,
             promoter=lambda: self.databases.target,
         )

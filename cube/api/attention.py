@@ -74,7 +74,6 @@ from cube.model.job import DriverName, JobType, Overlap
 from cube.model.launch import DriverInfo
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.reasons import NodeReason
-from cube.model.resources import DISK_FACT, DISK_SHORT
 from cube.model.storage.copies import main_volume
 from cube.model.storage.operations import FailureCode
 from cube.model.task import Task
@@ -210,16 +209,12 @@ def _is_absent(state: ClusterState, node_id: NodeId) -> bool:
     return node is not None and node.status is not NodeStatus.READY
 
 
-def _is_short(info: DriverInfo) -> bool:
-    return info.attributes.get(DISK_FACT) == DISK_SHORT
-
-
 def _dead_drivers(state: ClusterState, node: Node) -> dict[str, DriverInfo]:
     """Return the node's drivers that have worked and no longer do, by name.
 
     A host without Docker has an unhealthy driver too, and so has one that is being taken apart.
     """
-    dead = {n: one for n, one in node.facts.drivers.items() if not (one.healthy or _is_short(one))}
+    dead = {n: one for n, one in node.facts.drivers.items() if not one.works}
     tasks = state.tasks_of_node(node.id) if dead else ()
     is_in_use = node.eligible and node.drain_deadline_ms is None
     used = {task.driver for task in tasks if is_in_use or not task.released}
@@ -250,7 +245,7 @@ def _of_nodes(
             why = "; ".join(info.reason for info in dead.values())
             since_ms = node.engine_down_at_ms
             yield EngineDown(node.name, names, detail=why, is_implied=is_absent, since_ms=since_ms)
-        short = (info.reason for _, info in sorted(node.facts.drivers.items()) if _is_short(info))
+        short = filter(None, map(node.low_disk, sorted(node.facts.drivers)))
         if why := next(short, node.facts.images_full):
             yield DiskFull(node.name, detail=why, is_implied=is_absent)
 

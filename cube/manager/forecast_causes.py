@@ -41,6 +41,7 @@ _FIXES: dict[str, str] = {
     Obstacle.CPU: _ROOM,
     Obstacle.MEMORY: _ROOM,
     Obstacle.DISK: _ROOM,
+    Obstacle.LOW_DISK: "free disk space on {node} (cube node gc {node})",
     Obstacle.HELD: _ROOM,
     Obstacle.KEPT: _ROOM,
     Obstacle.PORT: "add a node, or choose another host port in {ports}",

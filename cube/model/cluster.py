@@ -198,6 +198,11 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
         architecture = self.facts.attributes.get("node.arch", "")
         return processor_of({} if engine is None else engine.attributes, architecture)
 
+    def low_disk(self, driver: str) -> str:
+        """Return which disk of this driver is nearly full, or "" if none is."""
+        info = self.facts.drivers.get(driver)
+        return info.reason if info is not None and info.is_low_on_disk else ""
+
     def all_labels(self) -> dict[str, str]:
         return {**self.facts.labels, **self.labels}
 

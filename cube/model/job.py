@@ -514,6 +514,11 @@ class GroupSpec(msgspec.Struct, frozen=True):
         return self.checks != old.checks or bool(self.ingress and not old.ingress)
 
     @property
+    def is_checked_ahead(self) -> bool:
+        """Return True if only a node can tell whether a task could start. See next_images."""
+        return bool(self.image) or any(port.host or port.publish for port in self.ports.values())
+
+    @property
     def forbids_overlap(self) -> bool:
         """Return True if a slot's old and new tasks cannot run at the same time.
 

@@ -12,6 +12,7 @@ from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.job import CheckSpec, DockerOptions, MountSpec, Protocol, Ulimit
 from cube.model.lifecycle import Health
 from cube.model.reasons import TaskReason
+from cube.model.resources import DISK_FACT, DISK_SHORT
 from cube.model.storage.operations import Contents
 from cube.model.storage.stored_values import StoredRef
 
@@ -151,6 +152,7 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     # If True, the job must prove to the registry that it may pull the image, and cannot rely on the
     # node's cached images or logins.
     must_prove_access: bool = False
+    low_disk: str = ""  # if set, the reason why the node must not pull the image
     # if True, the labels that the container inherits from its image are set to empty values
     clears_image_labels: bool = False
     # Maps each volume name to an application. The volume must have been created for that
@@ -270,6 +272,15 @@ class DriverInfo(msgspec.Struct, frozen=True):
     healthy: bool
     reason: str = ""
     attributes: dict[str, str] = {}
+
+    @property
+    def is_low_on_disk(self) -> bool:
+        return self.attributes.get(DISK_FACT) == DISK_SHORT
+
+    @property
+    def works(self) -> bool:
+        """Return True if the driver can start tasks, although its disk may be too low for new work."""
+        return self.healthy or self.is_low_on_disk
 
     @property
     def responds(self) -> bool:

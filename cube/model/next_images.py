@@ -6,6 +6,9 @@ pulls have succeeded. If the replacement will run on another node or belongs to 
 scheduler chooses the node and requests the pull when the task's turn comes. Both the request and
 the result are kept in `Task.next_image`.
 
+The node is asked even if the image is unchanged, because it may have been removed. The same step
+checks that no other program has the new task's fixed ports.
+
 Secrets and configs need no such step, because they are part of the state, which every node has.
 """
 
@@ -14,8 +17,8 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from cube.model.cluster import ClusterState, Job
+from cube.model.diagnostics.refusals import LOW_DISK, PORT_TAKEN
 from cube.model.ids import JobId, NodeId
-from cube.model.images.references import digest_in
 from cube.model.reasons import StopReason
 from cube.model.task import NextImage, Task
 
@@ -38,33 +41,33 @@ def wanted_pull(state: ClusterState, task: Task) -> Pull | None:
     """Return the pull whose result the task is waiting for, if any."""
     job = state.jobs.get(task.job_id)
     found = task.next_image
-    if job is not None and awaits_image(state, job, task) and failed_pull(job, task) is None:
+    if job is not None and awaits_image(job, task) and failed_pull(job, task) is None:
         return Pull(task.node_id, job.id, task.group, job.version)
     if found is not None and task.awaits_pull:
         return Pull(found.node_id, task.job_id, found.group, found.version)
     return None
 
 
-def awaits_image(state: ClusterState, job: Job, task: Task) -> bool:
+def awaits_image(job: Job, task: Task) -> bool:
     """Return True if the task serves, and its node has yet to pull the image that replaces it."""
     if task.version == job.version or not (task.live and task.serving):
         return False
     deployment = job.deployment
     group = job.spec.groups.get(task.group)
-    if deployment is None or deployment.holds or group is None or not group.image:
+    if deployment is None or deployment.holds or group is None or not group.is_checked_ahead:
         return False
     found = task.next_image
     if found is not None and found.version == job.version and (found.node_id or not found.code):
         return False
-    if job.same_container(task.group, task.version, job.version):
+    return not job.same_container(task.group, task.version, job.version)
+
+
+def is_refused_in_place(task: Task, version: int) -> bool:
+    """Return True if the version cannot start on the task's own node, but might on another."""
+    found = task.next_image
+    if found is None or found.version != version:
         return False
-    old = job.group_of(task)
-    digest = digest_in(group.image) or job.versions[-1].digests.get(group.image, "")
-    if old is None or old.image != group.image or digest != task.image_digest:
-        return True
-    if old.docker.platform != group.docker.platform:
-        return True
-    return not digest and group.docker.pull == "always"
+    return found.node_id not in ("", task.node_id) or found.code in (LOW_DISK, PORT_TAKEN)
 
 
 def node_with_image(task: Task, group: str, version: int) -> NodeId | None:

@@ -167,7 +167,7 @@ class Agenda:
         """
         assert self._state is not None
         cost_units = len(self._state.ids_of_job(job.id)) * RECONCILE_COST
-        if work.misplaced:  # every node was checked for a better placement
+        if work.misplaced or work.blocked:  # every node was checked for a better placement
             cost_units += len(self._state.nodes) * RECONCILE_COST
         cost_units += sum([len(request.slots) for request in work.requests]) // SLOTS_PER_COST_UNIT
         self._budget_of(job).requests -= len(work.requests)

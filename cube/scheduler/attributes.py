@@ -32,7 +32,7 @@ def attribute(node: Node, name: str) -> str | None:
         if info is None:
             return None
         if key in ("", "healthy"):
-            return "true" if info.healthy else "false"
+            return "true" if info.works else "false"
         return info.attributes.get(key)
     return node.facts.attributes.get(name)
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from cube.model.cluster import ClusterState, Job
 from cube.model.deployment import Deployment, DeploymentStatus, DeploymentStep
-from cube.model.diagnostics.refusals import NODE_ERRORS
+from cube.model.diagnostics.refusals import LOW_DISK, NODE_ERRORS
 from cube.model.diagnostics.volume_standbys import stream_cause
 from cube.model.dropped_volumes import is_being_given_up
 from cube.model.images.references import pinned
@@ -19,7 +19,7 @@ from cube.model.standby_tasks import database_task, is_checked
 from cube.model.task import Task
 from cube.model.units import format_duration
 from cube.model.volume_sets import set_or_alone
-from cube.scheduler import dependencies
+from cube.scheduler import dependencies, filters
 from cube.scheduler.closed_ports import misdirected
 from cube.scheduler.failures import FAILED_STATES, crash_loop_ms, failures_of, status_message
 from cube.scheduler.group_pass import GroupPass
@@ -44,6 +44,7 @@ NO_END_MS = 1 << 62  # a far-future time, used to suspend a deployment's progres
 # Maximum time by which one image pull may extend the progress deadline. The driver itself aborts
 # and reports a stalled pull.
 PULL_MS_MAX = 3_600_000
+BLOCKED_MS = 10_000  # the progress deadline of an update whose next task has no place
 DATABASE_POLL_MS = 1_000  # a home's verdict on its server does not wake the scheduler
 
 
@@ -264,6 +265,8 @@ def _failure(group_pass: GroupPass, since_ms: int, loop_ms: int) -> str:
             if failures[task.slot] >= failure_limit:
                 return f"{task.name} failed: {status_message(task)}"
             continue
+        if task.reason == LOW_DISK and failure_limit == 1:  # it fitted on no other node
+            return f"{task.name} was rejected: {status_message(task)}"
         rejections[task.slot] = rejections.get(task.slot, 0) + 1
         # Any node that has not been tried may have what the others lack.
         rejections_max = max(REJECTIONS_MAX, nodes if task.reason in NODE_ERRORS else 0)
@@ -338,7 +341,20 @@ def _watch_deadline(
     state = draft.state
     job = draft.job
     tasks = [state.tasks[task_id] for task_id in state.ids_of_job(job.id)]
-    due_ms = deadline_ms(job, progress_ms(state, job, tasks))
+    progressed_ms = progress_ms(state, job, tasks)
+    due_ms = deadline_ms(job, progressed_ms)
+    stuck = [one for one in draft.blocked if one.successor.reason is not StopReason.DRAIN]
+    is_starting = any(task.live and not task.serving for task in writers)
+    if due_ms is not None and stuck and not is_starting:
+        blocked = min(stuck, key=lambda one: one.is_passing)
+        if deployment.may_go_back and not blocked.is_passing:
+            due_ms = min(due_ms, max(deployment.clock_at_ms, progressed_ms) + BLOCKED_MS)
+        if draft.now_ms >= due_ms:
+            why = filters.describe_nodes(blocked.nodes)
+            name = blocked.successor.task.name
+            message = f"{name} was left running, because its replacement cannot start: {why}"
+            _fail(draft, deployment, message, [blocked.successor.spec])
+            return
     if due_ms is not None and draft.now_ms >= due_ms:
         due_ms = deadline_ms(job, untried_until_ms(draft))
     if due_ms is None or draft.now_ms < due_ms:

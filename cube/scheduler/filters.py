@@ -17,7 +17,7 @@ from typing import assert_never
 import msgspec
 
 from cube.model.cluster import ClusterState, Job, Node, port_key
-from cube.model.diagnostics.explain import Obstacle, Reason
+from cube.model.diagnostics.explain import NodeExplanation, Obstacle, Reason
 from cube.model.ids import NodeId
 from cube.model.images.platforms import mismatch
 from cube.model.job import Constraint, DriverName, GroupSpec, Protocol
@@ -33,10 +33,12 @@ from cube.model.security.privileges import (
     required_process_privileges,
 )
 from cube.model.task import Task
-from cube.model.units import format_cores, format_duration, format_size
+from cube.model.units import format_cores, format_duration, format_size, listed
 from cube.scheduler.attributes import attribute, format_condition, satisfies, unsatisfiable_reason
 from cube.scheduler.ports import awaited_port
 from cube.scheduler.work import PlacementRequest
+
+NAMED_MAX = 3  # maximum number of nodes that a message names for each obstacle
 
 
 class Context(msgspec.Struct, frozen=True):
@@ -44,6 +46,7 @@ class Context(msgspec.Struct, frozen=True):
 
     `on_node` maps each node to the number of the group's unfinished tasks on it. `avoid_until_ms`
     lists the nodes that recently rejected this task. `platforms` comes from state.platforms_of().
+    A task `is_in_place` if its slot already belongs on the node, so that it is not new work there.
     """
 
     state: ClusterState
@@ -52,11 +55,14 @@ class Context(msgspec.Struct, frozen=True):
     on_node: Mapping[NodeId, int] = {}
     avoid_until_ms: Mapping[NodeId, int] = {}
     platforms: tuple[str, ...] = ()
+    is_in_place: bool = False
 
 
 def context_of(state: ClusterState, request: PlacementRequest, now_ms: int) -> Context:
     platforms = state.platforms_of(request.job, request.spec, request.version)
-    return Context(state, request.spec, now_ms, request.on_node, request.avoid, platforms)
+    return Context(
+        state, request.spec, now_ms, request.on_node, request.avoid, platforms, request.is_in_place
+    )
 
 
 class NodeSelector(msgspec.Struct, frozen=True):
@@ -71,9 +77,12 @@ class NodeSelector(msgspec.Struct, frozen=True):
     constraints: tuple[Constraint, ...]
     platforms: tuple[str, ...] = ()  # those of the image, if they are known
     wanted_platform: str = ""
+    is_in_place: bool = False
 
 
-def selector_of(group: GroupSpec, platforms: tuple[str, ...] = ()) -> NodeSelector:
+def selector_of(
+    group: GroupSpec, platforms: tuple[str, ...] = (), is_in_place: bool = False
+) -> NodeSelector:
     permissions: tuple[str, ...] = ()
     if group.driver is DriverName.PROCESS:
         permissions = required_process_privileges(group.user)
@@ -85,6 +94,7 @@ def selector_of(group: GroupSpec, platforms: tuple[str, ...] = ()) -> NodeSelect
         group.placement.constraints,
         platforms,
         group.docker.platform,
+        is_in_place,
     )
 
 
@@ -118,13 +128,15 @@ def draining(context: Context, node: Node) -> Reason | None:
 
 
 def driver(selector: NodeSelector, node: Node) -> Reason | None:
-    """Reject a node on which the group's driver is missing or unhealthy."""
+    """Reject a node on which the group's driver is missing, unhealthy or low on disk space."""
     name = selector.driver
     info = node.facts.drivers.get(name)
     if info is None:
         hint = f'to enable it, set [drivers.{name}] enabled = "on" on the node'
         return Reason(Obstacle.DRIVER, f"no {name} driver: {hint}", name, "none")
-    if info.healthy:
+    if info.is_low_on_disk and not selector.is_in_place:
+        return Reason(Obstacle.LOW_DISK, f"disk is nearly full: {info.reason}")
+    if info.works:
         return None
     return Reason(
         Obstacle.DRIVER, f"driver {name} is not healthy: {info.reason}", name, "unhealthy"
@@ -242,7 +254,7 @@ def _is_known(node: Node, name: str) -> bool:
     if not name.startswith("driver."):
         return True
     info = node.facts.drivers.get(name.split(".")[1])
-    return info is None or info.healthy
+    return info is None or info.works
 
 
 def may_ever_take(group: GroupSpec, node: Node, platforms: tuple[str, ...], since_ms: int) -> bool:
@@ -362,7 +374,7 @@ def reasons(
     capacity_filters: tuple[Filter, ...] = CAPACITY_FILTERS,
 ) -> Iterator[Reason]:
     """Yield every reason why the node cannot take one more task, in filter order."""
-    selector = selector_of(context.group, context.platforms)
+    selector = selector_of(context.group, context.platforms, context.is_in_place)
     results = itertools.chain(
         (check(context, node) for check in accepting),
         (check(selector, node) for check in STATIC_FILTERS),
@@ -380,6 +392,18 @@ def summary(code: Obstacle, count: int, total: int) -> str:
     return describe_obstacle(code, f"{count} of {total} nodes", count)
 
 
+def describe_nodes(nodes: Iterable[NodeExplanation]) -> str:
+    """Describe the nodes' obstacles by name, such as `not enough memory on n1, n2; n3 is cordoned`."""
+    names: dict[str, list[str]] = {}
+    for entry in nodes:
+        for code in dict.fromkeys(reason.code for reason in entry.reasons):
+            names.setdefault(code, []).append(entry.node)
+    return "; ".join(
+        describe_obstacle(Obstacle(code), listed(found, NAMED_MAX), len(found))
+        for code, found in names.items()
+    )
+
+
 def describe_obstacle(code: Obstacle, nodes: str, count: int = 1) -> str:
     """Describe a placement problem on `count` nodes, to which the text refers as `nodes`."""
     are = "is" if count == 1 else "are"
@@ -390,6 +414,8 @@ def describe_obstacle(code: Obstacle, nodes: str, count: int = 1) -> str:
             return f"not enough memory on {nodes}"
         case Obstacle.DISK:
             return f"not enough disk space on {nodes}"
+        case Obstacle.LOW_DISK:
+            return f"disk nearly full on {nodes}"
         case Obstacle.PORT:
             return f"port in use on {nodes}"
         case Obstacle.PORT_RANGE:

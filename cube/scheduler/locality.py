@@ -225,7 +225,7 @@ def _container_homes(
     tasks += by_group.get(request.group, ())
     last = {task.slot: task for task in sorted(tasks, key=lambda task: task.fence)}
     context = filters.context_of(
-        draft.state, msgspec.structs.replace(request, avoid={}), draft.now_ms
+        draft.state, msgspec.structs.replace(request, avoid={}, is_in_place=True), draft.now_ms
     )
     return {
         slot: node.id
@@ -266,6 +266,7 @@ def pin_request(request: PlacementRequest, at: Sequence[tuple[int, NodeId]]) -> 
         avoid={},
         failed_on=(),
         failing_nodes=(),
+        is_in_place=True,
     )
 
 

@@ -51,10 +51,12 @@ def move_obstacles(
     """
     state = _without_own_ports(state, volume_set, node)
     found = list(_accepting(state, node, now_ms))
+    is_home = bool(volume_set.names) and node.id == volume_set.node_id
     needed = NOTHING
     counts: Counter[tuple[JobId, str]] = Counter()
     for job, name, group in slots_in_use(state, volume_set):
-        context = filters.Context(state, group, now_ms, platforms=state.platforms_of(job, group))
+        platforms = state.platforms_of(job, group)
+        context = filters.Context(state, group, now_ms, platforms=platforms, is_in_place=is_home)
         if not _needs_task(job, group):
             empty = msgspec.structs.replace(state, reserved=immutables.Map())
             context = msgspec.structs.replace(context, state=empty)

@@ -37,16 +37,18 @@ def node_for(state: ClusterState, job: Job, name: str, slot: int) -> Node | str:
             return f"its volume {volumes[0].name} was lost with node {volumes[0].lost_with}"
         return _ready(state, volumes[0].node_id) or describe_location(state, volumes[:1])
     usual = next((task.node_id for task in tasks if task.group == name), None)
+    used = {task.node_id for task in state.tasks_under(job)}
     nodes = [
         node
         for node in state.nodes.values()
         if node.accepts_tasks
         and not filters.unsuited(group, node)
         and (driver := node.facts.drivers.get(group.driver)) is not None
-        and driver.healthy
+        and driver.works
+        and (driver.healthy or node.id in used)
     ]
     if not nodes:
-        return "no available node has the group's driver and meets its constraints"
+        return "no available node has the group's driver and free disk space, and meets its constraints"
     platforms = state.platforms_of(job, group)
     able = [node for node in nodes if filters.can_run_image(group, node, platforms)]
     if not able:

@@ -1,7 +1,7 @@
-"""Put off stopping a serving task until its replacement's image is on the node.
+"""Put off stopping a serving task until its replacement has a place, and its image is there.
 
-See cube.model.next_images. Start-first replacements and rebalancing need none of this, because the
-old task serves until the new one does. A volume move pulls the images before it copies.
+See successors.py and cube.model.next_images. Start-first replacements and rebalancing need none of
+this, because the old task serves until the new one does. A volume move checks before it copies.
 """
 
 from __future__ import annotations
@@ -9,18 +9,19 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
-from cube.model.cluster import ClusterState, Job
+from cube.model.cluster import ClusterState, Job, Node
 from cube.model.commands import PlannedPull
 from cube.model.ids import NodeId, TaskId
-from cube.model.job import GroupSpec, JobType
-from cube.model.next_images import STOPS_AFTER_PULL, awaits_image, failed_pull
+from cube.model.job import JobType
+from cube.model.next_images import STOPS_AFTER_PULL, awaits_image, failed_pull, is_refused_in_place
 from cube.model.reasons import StopReason
 from cube.model.task import PULLING, NextImage, Task
-from cube.scheduler import filters, rollout
+from cube.scheduler import filters
 from cube.scheduler.failures import last_resorts
 from cube.scheduler.locality import local_volumes
-from cube.scheduler.restart import REJECTING_NODES_MAX, up_to_date
-from cube.scheduler.work import AwaitedPull, PlacementRequest, PullRequest, WorkDraft
+from cube.scheduler.restart import REJECTING_NODES_MAX
+from cube.scheduler.successors import home_of, successor_of, with_place
+from cube.scheduler.work import AwaitedPull, PlacementRequest, PullRequest, Successor, WorkDraft
 
 RETRY_MS = 30_000  # after every candidate has failed to pull, they are asked again this much later
 FRESH_MS = 600_000  # an older result does not count, because the image may have been collected
@@ -36,13 +37,27 @@ def awaited_pulls(state: ClusterState, job: Job, tasks: Iterable[Task]) -> list[
     waiting: list[Task] = []
     foreign: dict[str, list[Task]] = {}
     for task in tasks:
-        if awaits_image(state, job, task) and (node := state.nodes.get(task.node_id)) is not None:
+        if awaits_image(job, task) and (node := state.nodes.get(task.node_id)) is not None:
             group = job.spec.groups[task.group]
+            if _is_passed_over(state, job, task, node):
+                continue
             if filters.is_suitable_for(group, node, state.platforms_of(job, group)):
                 waiting.append(task)
             elif not filters.unsuited(group, node):
                 foreign.setdefault(task.group, []).append(task)
     return waiting + [task for name in foreign for task in _tied(state, job, name, foreign[name])]
+
+
+def _is_passed_over(state: ClusterState, job: Job, task: Task, node: Node) -> bool:
+    """Return True if the task's node cannot answer, or has refused what another node may accept."""
+    group = job.spec.groups[task.group]
+    info = node.facts.drivers.get(group.driver)
+    if info is not None and not info.works:
+        return True
+    if not is_refused_in_place(task, job.version) or home_of(state, job, task.group, task):
+        return False
+    context = filters.Context(state, group, state.now_ms, platforms=state.platforms_of(job, group))
+    return any(other is not node and filters.fits(context, other) for other in state.nodes.values())
 
 
 def _tied(state: ClusterState, job: Job, name: str, tasks: list[Task]) -> list[Task]:
@@ -59,7 +74,7 @@ def _tied(state: ClusterState, job: Job, name: str, tasks: list[Task]) -> list[T
 
 
 def wait_for_images(draft: WorkDraft, tasks: Sequence[Task]) -> None:
-    """Withdraw the draft's stops of tasks whose replacements would have to wait for an image.
+    """Withdraw the draft's stops of tasks whose replacements lack a place or an image.
 
     `tasks` holds all of the job's tasks. A stop at a drain's deadline is never withdrawn.
     """
@@ -83,9 +98,10 @@ def wait_for_images(draft: WorkDraft, tasks: Sequence[Task]) -> None:
             AwaitedPull(task, task.group, job.version, task.node_id, failed_pull(job, task))
             for task in pulls
         ]
-    for task, reason in stops:
-        if task.id not in held and _must_wait(draft, task, reason, tasks):
-            held.add(task.id)
+    successors = (successor_of(draft, *stop) for stop in stops if stop[0].id not in held)
+    due = list(filter(None, successors))
+    ready = [one for one in with_place(draft, due, tasks) if not _must_wait(draft, one, tasks)]
+    held |= {one.task.id for one in due} - {one.task.id for one in ready}
     # A task that shares another's network can only move after it.
     staying = {(task.group, task.slot) for task, _ in stops if task.id in held}
     for task, _ in stops:
@@ -94,23 +110,18 @@ def wait_for_images(draft: WorkDraft, tasks: Sequence[Task]) -> None:
     draft.stops = [stop for stop in draft.stops if stop[0] not in held]
 
 
-def _must_wait(draft: WorkDraft, task: Task, reason: StopReason, tasks: Sequence[Task]) -> bool:
+def _must_wait(draft: WorkDraft, successor: Successor, tasks: Sequence[Task]) -> bool:
     """Return True unless the replacement's node has the image. Request a pull if none is under way."""
     job = draft.job
     now_ms = draft.now_ms
-    name = draft.successors.get(task.group, task.group)
-    if name not in job.spec.groups:
+    task = successor.task
+    reason = successor.reason
+    name = successor.group
+    group = successor.spec
+    version = successor.version
+    if not group.is_checked_ahead:
         return False
-    phase = rollout.phase_of(job, name)
-    group = job.spec.groups[name]
-    version = job.version
-    is_move = reason in (StopReason.DRAIN, StopReason.NOT_ELIGIBLE)
-    if is_move and phase.base is not None and not up_to_date(job, task):
-        group = phase.base
-        version = phase.base_version
-    if not group.image or (is_move and (group.partner or job.spec.is_everywhere(group))):
-        return False
-    home = None if is_move else _home(draft, task, name, group)
+    home = successor.home or _own_node(draft, successor)
     pull = task.next_image
     if pull is not None and (pull.version, pull.group) != (version, name):
         pull = None
@@ -160,18 +171,21 @@ def _must_wait(draft: WorkDraft, task: Task, reason: StopReason, tasks: Sequence
     return True
 
 
-def _home(draft: WorkDraft, task: Task, name: str, group: GroupSpec) -> NodeId | None:
-    """Return the node on which the updated task will run, or None if one has to be chosen."""
+def _own_node(draft: WorkDraft, successor: Successor) -> NodeId | None:
+    """Return the old task's node if the successor will run there, or None if one has to be chosen."""
     state = draft.state
-    job = draft.job
-    if volumes := local_volumes(state, job, name, group, task.slot):
-        return volumes[0].node_id
+    task = successor.task
+    group = successor.spec
     node = state.nodes.get(task.node_id)
-    if node is None or group.partner or job.spec.is_everywhere(group):
-        return task.node_id
-    context = filters.Context(state, group, draft.now_ms, platforms=state.platforms_of(job, group))
+    is_move = successor.reason in (StopReason.DRAIN, StopReason.NOT_ELIGIBLE)
+    has_refused = successor.group == task.group and is_refused_in_place(task, successor.version)
+    if node is None or is_move or has_refused:
+        return None
+    platforms = state.platforms_of(draft.job, group)
+    context = filters.Context(state, group, draft.now_ms, platforms=platforms, is_in_place=True)
     # A removed group makes room by stopping as many of its tasks as it takes.
-    has_room = name != task.group or group.resources.fits_in(state.free(node) + task.resources)
+    is_renamed = successor.group != task.group
+    has_room = is_renamed or group.resources.fits_in(state.free(node) + task.resources)
     is_refused = any(filters.reasons(context, node, capacity_filters=()))
     return node.id if has_room and not is_refused else None
 

@@ -16,14 +16,16 @@ from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, JobType
 from cube.model.reasons import StopReason
 from cube.model.task import Task
-from cube.scheduler import cron, filters, peers, removed_groups
+from cube.scheduler import cron, filters, peers, removed_groups, rollout
 from cube.scheduler.deployments import evaluate_deployment
 from cube.scheduler.failures import last_resorts
 from cube.scheduler.group_pass import NEW, GroupPass, Vacancy, count_by_node, placed_reason
 from cube.scheduler.locality import pin_to_containers, pin_to_partners, pin_to_volumes
+from cube.scheduler.low_disks import stay_on_low_disks
 from cube.scheduler.one_offs import reconcile_one_off
 from cube.scheduler.projects import pin_to_project
 from cube.scheduler.pulls import wait_for_images
+from cube.scheduler.restart import up_to_date
 from cube.scheduler.restores import wait_for_restore
 from cube.scheduler.slots import Slot, reap_surplus, reap_unwanted_slot, slots_of
 from cube.scheduler.volume_drains import spare_moving_tasks
@@ -88,6 +90,7 @@ def reconcile(
     pin_to_containers(draft, by_group)
     pin_to_project(draft)
     pin_to_partners(draft, groups, by_group)
+    stay_on_low_disks(draft, tasks_of_job)
     peers.spread(draft)
     removed_groups.free_capacity(draft)
     wait_for_images(draft, tasks_of_job)
@@ -210,6 +213,8 @@ def _reconcile_everywhere(
         if number not in slots:
             if node.accepts_tasks:
                 fresh.append(number)
+        elif _awaits_node(draft, node, slots[number]):
+            draft.wake(rollout.drain_deadline_ms(draft.job, node))
         elif node.accepts_tasks or slots[number].live:
             known.append(number)
     group_pass.canaries = frozenset(sorted([*known, *fresh])[: group.canaries])
@@ -225,6 +230,13 @@ def _reconcile_everywhere(
     if group_pass.may_start():
         _place_everywhere(draft, group_pass, node_of)
     return group_pass
+
+
+def _awaits_node(draft: WorkDraft, node: Node, slot: Slot) -> bool:
+    """Return True if an update leaves the slot alone, because its node is closed to new tasks."""
+    is_closed = not node.eligible or rollout.is_draining(node)
+    is_outdated = any(task.serving and not up_to_date(draft.job, task) for task in slot.live)
+    return is_closed and is_outdated and not rollout.drain_due(draft.job, node, draft.now_ms)
 
 
 def _slots_of_nodes(tasks: Sequence[Task], nodes: Sequence[Node]) -> dict[NodeId, int]:
@@ -282,5 +294,6 @@ def _place_everywhere(
                 on_node=count_by_node(group_pass.tasks),
                 only_on=tuple(node_of[number] for number in sorted(numbers)),
                 reason=reason,
+                is_in_place=reason is not StopReason.NONE,
             )
         )

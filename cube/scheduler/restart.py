@@ -333,7 +333,7 @@ def _after_loss(last: Task, node: Node | None, now_ms: int) -> SlotHistory:
     if last.is_given_up:
         # Its node resumes it as soon as it can, with the files that a new task would lack.
         info = node.facts.drivers.get(last.driver)
-        avoid = {node.id: now_ms + RETURNED_WAIT_MS} if info is not None and info.healthy else {}
+        avoid = {node.id: now_ms + RETURNED_WAIT_MS} if info is not None and info.works else {}
         return SlotHistory(Next.PLACE, avoid=avoid, last=last)
     until_ms = node.status_at_ms + RETURNED_WAIT_MS
     if until_ms > now_ms and node.status_at_ms > last.state_at_ms:

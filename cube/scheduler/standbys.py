@@ -42,7 +42,7 @@ _SOURCE_FAULTS = (
     FailureCode.NOT_ASSIGNED,
 )
 # These usually pass by themselves, so the target has REPLACE_AFTER_MS to recover.
-_PASSING = (Obstacle.NOT_READY, Obstacle.DRIVER)
+_PASSING = (Obstacle.NOT_READY, Obstacle.DRIVER, Obstacle.LOW_DISK)
 HICCUP_MS = 120_000  # covers a restart of Docker, and the longest delay before the next attempt
 REBOOT_MS = 60_000
 COPY_BYTES_PER_MS = 10_000  # a cautious guess at the speed of a first round

@@ -10,7 +10,7 @@ import msgspec
 from cube.model.cluster import ClusterState, Job
 from cube.model.commands import PlannedPull, RunEnd, RunStep
 from cube.model.deployment import DeploymentStep
-from cube.model.diagnostics.explain import Reason
+from cube.model.diagnostics.explain import NodeExplanation, Reason
 from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.job import GroupSpec
 from cube.model.reasons import StopReason
@@ -44,6 +44,7 @@ class PlacementRequest(msgspec.Struct, frozen=True, kw_only=True):
     - `only_on`: for system jobs and slots with volumes, slots[i] can go only to node only_on[i].
     - `version`: the job version to place, or 0 for the newest.
     - `replaces`: the live task that slots[i] takes over from.
+    - `is_in_place`: the slots already belong on the nodes in `only_on`, even if a disk is low.
     """
 
     job: Job
@@ -59,6 +60,7 @@ class PlacementRequest(msgspec.Struct, frozen=True, kw_only=True):
     replaces: tuple[TaskId, ...] = ()
     reason: str = ""
     peers: Peers | None = None
+    is_in_place: bool = False
 
 
 class WaitCause(enum.StrEnum):
@@ -109,6 +111,31 @@ class Misplaced(msgspec.Struct, frozen=True):
     is_stuck: bool = False
 
 
+class Successor(msgspec.Struct, frozen=True):
+    """The task that will replace `task` once it has stopped for `reason`.
+
+    `home` is the only node that it can run on, or None if the scheduler may choose.
+    """
+
+    task: Task
+    reason: StopReason
+    group: str
+    spec: GroupSpec
+    version: int
+    home: NodeId | None
+
+
+class Blocked(msgspec.Struct, frozen=True):
+    """A successor that none of the `nodes` can take, so that its task keeps running.
+
+    It `is_passing` if one of them is likely to recover without help.
+    """
+
+    successor: Successor
+    nodes: tuple[NodeExplanation, ...]
+    is_passing: bool
+
+
 class AwaitedPull(msgspec.Struct, frozen=True):
     """The pull of the image for the replacement of a task, which keeps running meanwhile.
 
@@ -126,7 +153,7 @@ class AwaitedPull(msgspec.Struct, frozen=True):
 class PullRequest(msgspec.Struct, frozen=True):
     """A pull to add to the plan. If it has no node yet, it goes to the best node for `placement`.
 
-    If no node has room, there is nothing to wait for, and the task is stopped for `reason`.
+    If a node has room only after a preemption, the task is stopped for `reason` instead.
     """
 
     pull: PlannedPull
@@ -154,6 +181,7 @@ class JobWork(msgspec.Struct, frozen=True):
     misplaced: tuple[Misplaced, ...] = ()
     pulls: tuple[AwaitedPull, ...] = ()
     pull_requests: tuple[PullRequest, ...] = ()
+    blocked: tuple[Blocked, ...] = ()
 
     @property
     def sleeps(self) -> bool:
@@ -168,6 +196,7 @@ class JobWork(msgspec.Struct, frozen=True):
             or self.run_ends
             or self.run_steps
             or self.pull_requests
+            or self.blocked
         )
 
     @property
@@ -282,6 +311,7 @@ class WorkDraft:
         self.misplaced: list[Misplaced] = []
         self.pulls: list[AwaitedPull] = []
         self.pull_requests: list[PullRequest] = []
+        self.blocked: list[Blocked] = []
         # maps a removed group to the group for which its tasks must make way
         self.successors: dict[str, str] = {}
 
@@ -303,4 +333,5 @@ class WorkDraft:
             tuple(self.misplaced),
             tuple(self.pulls),
             tuple(self.pull_requests),
+            tuple(self.blocked),
         )

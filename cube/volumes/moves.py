@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from cube.asyncutil.timeouts import within
 from cube.cluster.state_feed import States
 from cube.model.cluster import ClusterState
+from cube.model.diagnostics.refusals import PORT_TAKEN
 from cube.model.errors import DriverFailed, VolumeFailed
 from cube.model.failovers import is_out_of_reach, usable_copy
 from cube.model.ids import NodeId
@@ -168,7 +169,8 @@ async def pulling() -> AsyncIterator[None]:
         async with asyncio.timeout(PULL_TIMEOUT_S):
             yield
     except DriverFailed as error:
-        raise VolumeFailed(FailureCode.IMAGE, error.message) from error
+        code = FailureCode.TARGET_UNFIT if error.code == PORT_TAKEN else FailureCode.IMAGE
+        raise VolumeFailed(code, error.message) from error
     except TimeoutError:
         raise VolumeFailed(FailureCode.IMAGE, "the pull timed out") from None
 

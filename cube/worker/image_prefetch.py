@@ -12,7 +12,13 @@ from cube.model.job import DockerOptions
 from cube.model.task import Task
 from cube.ports.driver import Driver
 from cube.trust.stored_values import StoredValues
-from cube.worker.core.launch import LaunchRefused, LocalNode, build_launch, with_app_limits
+from cube.worker.core.launch import (
+    LaunchRefused,
+    LocalNode,
+    build_launch,
+    with_app_limits,
+    with_low_disk,
+)
 
 
 async def prefetch_image(
@@ -39,4 +45,5 @@ async def prefetch_image(
     # Without mounts and a network, prepare() creates nothing but the image.
     docker = DockerOptions(pull=launch.docker.pull, platform=launch.docker.platform)
     launch = msgspec.structs.replace(launch, mounts=(), files=(), network=None, docker=docker)
+    launch = with_low_disk(launch, state, task.driver)
     return await driver.prepare(values.with_login(with_app_limits(launch, state.apps)))

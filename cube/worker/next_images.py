@@ -22,6 +22,7 @@ from cube.ports.clock import Clock
 from cube.ports.driver import Driver
 from cube.trust.stored_values import StoredValues
 from cube.worker.image_prefetch import prefetch_image
+from cube.worker.port_checks import PortTests
 
 RETRIES_MAX = 3  # after this many retries, a transient failure is reported
 ATTEMPTS_MAX = 20  # after this many, a pull rests until the state changes
@@ -42,6 +43,7 @@ class NextImages:
         states: States,
         drivers: Mapping[str, Driver],
         values: StoredValues,
+        ports: PortTests,
         clock: Clock,
         propose: Callable[[ReportImage], Awaitable[object]],
     ) -> None:
@@ -49,6 +51,7 @@ class NextImages:
         self._states = states
         self._drivers = drivers
         self._values = values
+        self._ports = ports
         self._clock = clock
         self._propose = propose
         self._wanted: dict[Pull, Task] = {}
@@ -99,7 +102,7 @@ class NextImages:
         self._wanted.pop(pull, None)  # so that the next change of the state starts it anew
 
     async def _pull(self, pull: Pull, task: Task) -> str:
-        """Pull the image and return its digest.
+        """Check the ports, pull the image and return its digest.
 
         If the task moves here, also pull the images of the groups that share its network.
         """
@@ -110,6 +113,7 @@ class NextImages:
         digests = {}
         for name, group in ({} if spec is None else spec.groups).items():
             if name == pull.group or (is_moving and group.partner == pull.group):
+                await self._ports.check_ahead(state, self._node_id, task, group)
                 successor = msgspec.structs.replace(
                     task, group=name, version=pull.version, driver=group.driver, ports=()
                 )

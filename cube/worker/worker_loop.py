@@ -45,7 +45,7 @@ from cube.worker.core import instructions as do
 from cube.worker.core.endings import why_stopping
 from cube.worker.core.health import may_await_ports
 from cube.worker.core.holds import CUT_OFF_HOLD
-from cube.worker.core.launch import with_app_limits
+from cube.worker.core.launch import with_app_limits, with_low_disk
 from cube.worker.core.lease import lease_changes, leased_attempts
 from cube.worker.core.local_task import LocalTask
 from cube.worker.core.machine import Worker
@@ -608,6 +608,7 @@ class WorkerLoop:
             case do.Prepare():
                 launch = self._networks.complete(instruction.launch)
                 launch = with_app_limits(launch, self._states.state.apps)
+                launch = with_low_disk(launch, self._states.state, instruction.driver)
                 if self._volumes is not None and launch.volume_claims:
                     launch = await self._volumes.before_launch(launch, is_start=False)
                 return await driver.prepare(self._values.with_login(launch))
@@ -644,7 +645,7 @@ class WorkerLoop:
         if self._volumes is not None:
             launch = await self._volumes.before_launch(launch, is_start=True)
         if instruction.test_ports:
-            await self._port_tests.check(launch, instruction.driver)
+            await self._port_tests.check(launch.ports, instruction.driver)
         launch = await self._networks.ready(launch)
         if launch.is_outdated(self._clock.monotonic_ms()):
             raise lease_expired()

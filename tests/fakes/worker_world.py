@@ -28,6 +28,8 @@ from cube.worker.core.machine import Worker
 from cube.worker.core.settings import WorkerSettings
 from cube.worker.failure_archive import FailureArchive
 from cube.worker.launch_networks import LaunchNetworks
+from cube.worker.next_images import NextImages
+from cube.worker.port_checks import PortTests
 from cube.worker.worker_loop import WorkerLoop
 from tests.fakes.driver import FakeDriver, FakeHost
 from tests.fakes.failures import FakeFailures
@@ -140,6 +142,15 @@ class World:
             propose=self._propose,
             ports=self.ports,
             values=self.values,
+            next_images=NextImages(
+                NODE,
+                self.states,
+                drivers,
+                self.values,
+                PortTests(self.ports, drivers),
+                clock,
+                self._propose_image,
+            ),
             networks=LaunchNetworks(
                 node_id=NODE, states=self.states, loop=None, parent_of=lambda _number: ""
             ),
@@ -147,6 +158,9 @@ class World:
         self._agent = asyncio.get_running_loop().create_task(self.loop.run())
         archiving = asyncio.get_running_loop().create_task(archive.run())
         self._agent.add_done_callback(lambda _: archiving.cancel())
+
+    async def _propose_image(self, report: c.ReportImage) -> None:
+        self.states.do(report)
 
     async def kill_agent(self) -> None:
         """Kill the agent abruptly, leaving its current work unfinished."""

@@ -22,6 +22,7 @@ from cube.model.deployment import DeploymentStatus
 from cube.model.exposure import public_ports_of
 from cube.model.job import JobType
 from cube.model.lifecycle import NodeStatus
+from cube.model.reasons import StopReason
 from cube.model.storage.operations import OperationKind, VolumeOperation
 from cube.model.task import Task
 from cube.model.views.dry_runs import VolumeSetView
@@ -29,6 +30,7 @@ from cube.model.views.jobs import DeploymentView
 from cube.model.views.nodes import DrainView
 from cube.model.views.tasks import TaskView
 from cube.scheduler.group_pass import moves_when_drained
+from cube.scheduler.reconcile import reconcile
 
 # How long a task or a volume may lack a place after the drain's last step. A slot usually gets a
 # new task within a second after its old task has stopped.
@@ -63,9 +65,11 @@ def drain_view(
     with_volumes = {name for volume_set in moving_sets for name in volume_set.tasks}
     here = [task for task in state.tasks_of_node(node.id) if not task.ended]
     held = _held_by_rollouts(state, here)
+    blocked = _blocked(state, here, now_ms) - with_volumes
     moving = {
         task.name: task
         for task in here
+        if task.name not in blocked
         if task.name not in held and (task.name in with_volumes or not _stays(state, task))
     }
     staying = {task.name: task for task in here if task.name not in moving}
@@ -93,7 +97,7 @@ def drain_view(
         finishing=tuple(sorted(task.name for task in here if _ends_by_itself(state, task))),
         starting=tuple(sorted(starting)),
         moved=tuple(sorted(replaced - starting)),
-        unplaced=tuple(sorted(unplaced)),
+        unplaced=tuple(sorted(unplaced | blocked)),
         finished=tuple(sorted(finished)),
         moving_volumes=tuple(name for volume_set in moving_sets for name in volume_set.volumes),
         staying_volumes=tuple(staying_sets),
@@ -101,6 +105,17 @@ def drain_view(
         tasks=tuple(_row_view(state, rows[name]) for name in sorted(rows)),
         seen=seen,
     )
+
+
+def _blocked(state: ClusterState, here: Sequence[Task], now_ms: int) -> set[str]:
+    """Return the names of the tasks that keep running because no other node can take their group."""
+    groups = {
+        (job_id, one.successor.group)
+        for job_id in {task.job_id for task in here}
+        for one in reconcile(state, state.jobs[job_id], now_ms).blocked
+        if one.successor.reason is StopReason.DRAIN and not one.is_passing
+    }
+    return {task.name for task in here if task.live and (task.job_id, task.group) in groups}
 
 
 def _volume_sets(

@@ -44,7 +44,7 @@ from cube.drivers.docker.engine.settings import DockerSettings, OwnRegistry
 from cube.drivers.docker.labels import Raw
 from cube.drivers.docker.logins import header_for, look_up_header
 from cube.drivers.docker.request import check_paths
-from cube.model.diagnostics.refusals import IMAGE_ABSENT, IMAGE_PLATFORM
+from cube.model.diagnostics.refusals import IMAGE_ABSENT, IMAGE_PLATFORM, LOW_DISK
 from cube.model.errors import DriverFailed
 from cube.model.images.manifests import Platform
 from cube.model.images.platforms import Processor, mismatch, normalized, processor_of, runs_on
@@ -299,6 +299,8 @@ class Images:
                 f"cannot pull {image} from this cluster: [images] port is 0 in this node's configuration",
                 transient=False,
             )
+        if launch.low_disk:
+            return await self._without_pull(launch, reference, source)
         async with self._pulls:
             # Another task may have pulled the same image during the wait.
             found = await self._find(reference) if may_use_local else None
@@ -309,6 +311,20 @@ class Images:
             _ = self._present.pop(reference, None)
             _ = await self._find(reference)  # this lookup validates and caches the pulled image
         return digest
+
+    async def _without_pull(self, launch: Launch, reference: str, source: str) -> str:
+        """Return the registry's digest for the image if that is here already, or raise DriverFailed."""
+        try:
+            digest = "" if source else await self.digest_of(reference, launch.login)
+        except DriverFailed as failure:
+            if failure.code == MISSING and launch.image_digest:
+                raise  # the caller falls back to the tag
+            digest = ""
+        found = await self._find(pinned(launch.image, digest)) if digest else None
+        if found is not None and found.is_for(normalized(launch.docker.platform)):
+            return digest
+        message = f"cannot pull {launch.image} onto a nearly full disk: {launch.low_disk}"
+        raise DriverFailed(LOW_DISK, message, transient=False)
 
     async def digest_of(self, image: str, login: str, *, is_anonymous: bool = False) -> str:
         """Resolve an image name to a digest using its registry. See cube.ports.images.ImageStore."""

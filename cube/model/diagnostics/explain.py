@@ -23,7 +23,8 @@ class Obstacle(enum.StrEnum):
     MAX_PER_NODE = "max_per_node"
     CPU = "cpu"
     MEMORY = "memory"
-    DISK = "disk"
+    DISK = "disk"  # too little is unreserved
+    LOW_DISK = "low_disk"  # too little is actually free
     PORT = "port"
     PORT_RANGE = "port_range"
     HELD = "held"

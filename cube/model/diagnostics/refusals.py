@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 PORT_TAKEN = "port_taken"
+LOW_DISK = "low_disk"  # the node lacks the image, and the space to pull it
 CONTAINER_HUNG = "container_hung"  # the engine responds, but not about this container
 
 # Known transient errors. The start is retried indefinitely with backoff, and the error does not
@@ -11,6 +12,7 @@ CONTAINER_HUNG = "container_hung"  # the engine responds, but not about this con
 TRANSIENT = frozenset(
     {
         CONTAINER_HUNG,
+        LOW_DISK,
         PORT_TAKEN,
         "disk_full",
         "engine_busy",
@@ -105,6 +107,7 @@ SELF_EXPLANATORY = frozenset(
         "init_missing",
         CONTAINER_HUNG,
         IMAGE_ABSENT,
+        LOW_DISK,
         VOLUME_MISSING,
     }
 )

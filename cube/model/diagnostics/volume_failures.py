@@ -22,6 +22,7 @@ _UNFIT = {
     Obstacle.CPU.value: "has too little unreserved CPU for the tasks",
     Obstacle.MEMORY.value: "has too little unreserved memory for the tasks",
     Obstacle.DISK.value: "has too little unreserved disk space for the tasks",
+    Obstacle.LOW_DISK.value: "has a nearly full disk",
     Obstacle.CONSTRAINT.value: "does not meet the job's constraints",
     Obstacle.PLATFORM.value: "has an architecture that the job's image is not built for",
     Obstacle.PORT.value: "has no free port for the tasks",

@@ -90,8 +90,9 @@ class DrainView(msgspec.Struct, frozen=True, kw_only=True):
     A task on the node is `moving`, or `staying` until the deadline. Of the latter, `finishing` may
     end by themselves, and others wait for a user to continue a deployment in `held_by`. A task that
     has left is `starting` until it is as healthy as it was, and then `moved`. Without a
-    replacement, it is `unplaced`, or `finished` if it needs none. `tasks` has the details of each
-    moving task, or of its replacement. Send `seen` with the next request.
+    replacement, it is `unplaced`, or `finished` if it needs none. A task that stays because it fits
+    nowhere else is `unplaced` too. `tasks` has the details of each moving task, or of its
+    replacement. Send `seen` with the next request.
     """
 
     draining: bool

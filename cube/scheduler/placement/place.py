@@ -60,7 +60,7 @@ class Placer:
         group = request.spec
         platforms = self._mirror.state.platforms_of(request.job, group, request.version)
         return Demand(
-            filters.selector_of(group, platforms),
+            filters.selector_of(group, platforms, request.is_in_place),
             group.resources,
             score.policy_of(group, self._default),
         )

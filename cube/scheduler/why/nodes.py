@@ -10,7 +10,6 @@ from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
 from cube.model.ids import NodeId
 from cube.model.launch import DriverInfo
 from cube.model.lifecycle import NodeStatus, TaskState
-from cube.model.resources import DISK_FACT, DISK_SHORT
 from cube.model.restarts import restarting
 from cube.model.task import Task
 from cube.model.units import plural
@@ -57,7 +56,7 @@ def _unhealthy_drivers(nodes: Mapping[NodeId, Node]) -> list[tuple[Node, DriverI
         for node in nodes.values()
         if node.status is NodeStatus.READY  # other nodes are already reported elsewhere
         for info in node.facts.drivers.values()
-        if not info.healthy and info.attributes.get(DISK_FACT) != DISK_SHORT
+        if not info.works
     ]
 
 

@@ -20,13 +20,14 @@ from cube.model.units import exact_size, listed
 from cube.model.volume_claims import records_named
 from cube.model.volume_sets import set_of
 from cube.scheduler.failures import current_failure, failures_of, flaps, restart_cause
+from cube.scheduler.filters import describe_nodes
 from cube.scheduler.locality import local_volumes
 from cube.scheduler.move_targets import best_target
 from cube.scheduler.restart import up_to_date
 from cube.scheduler.why import empty_slots
 from cube.scheduler.why.group import FAILURES_MAX, GroupView, task_count
 from cube.scheduler.why.volumes import holding_move
-from cube.scheduler.work import AwaitedPull, JobWork
+from cube.scheduler.work import AwaitedPull, Blocked, JobWork
 
 TASKS_MAX = 5  # maximum number of tasks listed individually
 
@@ -189,7 +190,9 @@ def outdated(view: GroupView, work: JobWork) -> Iterator[Explanation]:
         return
     stopping_ids = {task_id for task_id, _ in work.stops}
     held = [t for t in view.live() if not up_to_date(view.job, t) and t.id not in stopping_ids]
-    if pulls := [pull for pull in work.pulls if pull.group == view.name]:
+    if blocked := [one for one in work.blocked if one.successor.group == view.name]:
+        yield _blocked(view, blocked)
+    elif pulls := [pull for pull in work.pulls if pull.group == view.name]:
         yield _pulling(view, pulls)
     elif held:
         summary, hints = _why_not_yet(view, held)
@@ -203,6 +206,20 @@ def outdated(view: GroupView, work: JobWork) -> Iterator[Explanation]:
         )
 
 
+def _blocked(view: GroupView, blocked: list[Blocked]) -> Explanation:
+    """Explain that the tasks keep running because no node can take their replacements."""
+    first = blocked[0]
+    until = " until the drain's deadline" if first.successor.reason is StopReason.DRAIN else ""
+    why = f"its replacement cannot start: {describe_nodes(first.nodes)}"
+    return view.make(
+        sorted(one.successor.task.slot for one in blocked),
+        ExplanationKind.UNPLACED,
+        f"{first.successor.task.name} keeps running{until}, because {why}",
+        nodes=first.nodes,
+        since_ms=0,
+    )
+
+
 def _pulling(view: GroupView, pulls: list[AwaitedPull]) -> Explanation:
     """Explain that the tasks keep running until the nodes of their replacements have the image."""
     failed = [pull for pull in pulls if pull.failure]
@@ -210,9 +227,13 @@ def _pulling(view: GroupView, pulls: list[AwaitedPull]) -> Explanation:
     names = {view.state.name_of_node(pull.node_id) for pull in failed or pulls if pull.node_id}
     nodes = listed(sorted(names), TASKS_MAX) if names else "another node"
     image = (view.job.spec_of(first.version) or view.job.spec).groups[view.name].image
-    pulling = f"pulling {image} on {nodes}"
+    old = view.job.group_of(first.task)
+    is_there = old is not None and old.image == image and first.node_id == first.task.node_id
+    pulling = Reason(PULLING, f"pulling {image} on {nodes}")
+    if not image or (is_there and view.group.docker.pull != "always"):
+        pulling = Reason("checking", f"checking that the new task can start on {nodes}")
     kept = "the old version" if first.reason is StopReason.UPDATE else first.task.name
-    summary = f"{pulling}; {kept} keeps running in the meantime"
+    summary = f"{pulling.message}; {kept} keeps running in the meantime"
     if first.failure:
         until = " until the drain's deadline" if first.reason is StopReason.DRAIN else ""
         summary = f"{kept} keeps running{until}; on {nodes}: {first.failure.message}"
@@ -222,7 +243,7 @@ def _pulling(view: GroupView, pulls: list[AwaitedPull]) -> Explanation:
         sorted(pull.task.slot for pull in pulls),
         ExplanationKind.WAITING,
         summary,
-        reasons=[*list(dict.fromkeys(failures))[:FAILURES_MAX], Reason(PULLING, pulling)],
+        reasons=[*list(dict.fromkeys(failures))[:FAILURES_MAX], pulling],
         since_ms=pulled.at_ms if pulled and pulled.node_id else view.job.versions[-1].created_at_ms,
     )
 

@@ -19,7 +19,7 @@ from cube.model.job import Constraint, GroupSpec, JobType, Operator
 from cube.model.launch import DriverInfo
 from cube.model.levels import LEVEL
 from cube.model.lifecycle import NodeStatus
-from cube.model.resources import DISK_FACT, DISK_SHORT, Resources
+from cube.model.resources import Resources
 from cube.model.security.privileges import ALLOW, AS_USER, allow_setting
 from cube.model.task import Task
 from cube.model.units import exact_size, format_cores
@@ -139,7 +139,7 @@ class _Search:
 
     def drivers(self) -> Iterator[Remedy]:
         name = self.group.driver.value
-        for node in self.only(Obstacle.DRIVER)[:PER_KIND_MAX]:
+        for node in (self.only(Obstacle.DRIVER) + self.only(Obstacle.LOW_DISK))[:PER_KIND_MAX]:
             info = node.facts.drivers.get(name)
             drivers = {**node.facts.drivers, name: DriverInfo(name, True)}
             description = f"repair the {name} driver on {node.name}"
@@ -147,7 +147,7 @@ class _Search:
                 description = (
                     f'in the agent configuration of {node.name}: [drivers.{name}] enabled = "on"'
                 )
-            if info is not None and info.attributes.get(DISK_FACT) == DISK_SHORT:
+            if node.low_disk(name):
                 description = f"free disk space on {node.name}"
             yield Remedy(_facts(node, drivers=drivers), description, (REPAIR, 0))
 

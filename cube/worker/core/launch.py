@@ -8,6 +8,7 @@ from types import MappingProxyType
 import msgspec
 
 from cube.jobfile.stored import DIRECTORY, VARIABLE
+from cube.model.cluster import ClusterState
 from cube.model.ids import ClusterId, NodeId
 from cube.model.job import (
     DockerOptions,
@@ -175,6 +176,12 @@ def with_app_limits(launch: Launch, apps: dict[str, App]) -> Launch:
         clears_image_labels=bool(app) and not apps[app].may_use(NameKind.ALLOW.of("labels")),
         volume_claims=claims,
     )
+
+
+def with_low_disk(launch: Launch, state: ClusterState, driver: str) -> Launch:
+    """Forbid pulling the launch spec's image if its node's disk is nearly full."""
+    node = state.nodes.get(launch.node_id)
+    return msgspec.structs.replace(launch, low_disk=node.low_disk(driver) if node else "")
 
 
 def _env_from(group: GroupSpec, uses: Mapping[str, int]) -> dict[str, LaunchValue]:

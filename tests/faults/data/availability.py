@@ -20,7 +20,7 @@ import subprocess
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -40,6 +40,7 @@ from tests.support.servers.receivers import Inbox, webhook
 EVENTS = (
     *("clean_exit", "crash_loop", "dependency_away", "slow_start", "slow_upgrade"),
     *("migration", "other_checkout", "engine_restart", "agent_pause", "host_pause"),
+    *("full_disk_deploy", "full_disk_restart"),
 )
 SIDES = ("compose", "cube")
 PROBE_INTERVAL_S, STATUS_INTERVAL_S = 0.2, 1
@@ -54,6 +55,7 @@ UPGRADE_S = 25  # long enough to be unhealthy for the ten seconds that Cube watc
 AWAY_S = 23
 AGENT_PAUSE_S, HOST_PAUSE_S = 25, 7.5
 ORDERS_PORT = 7000
+DISK_ALARM = "nearly full"
 EXIT_SIGNAL, CRASH_SIGNAL = signal.SIGUSR1, signal.SIGUSR2
 PROGRAM = f"""
 tell() {{ echo $1 $NAME | nc -w 5 {CLIENTS} {ORDERS_PORT}; }}
@@ -258,6 +260,18 @@ class Project(histories.Project):
             for host in hosts:
                 network.set_plugged(host, True)
 
+    def _full_disk_deploy(self) -> None:
+        """Deploy a release with a migration while every disk is nearly full."""
+        self._schema += 1
+        for service in self.services[1:]:
+            service.revision += 1
+        with _nearly_full_disks(self.cluster):
+            self._deploy()
+
+    def _full_disk_restart(self) -> None:
+        with _nearly_full_disks(self.cluster):
+            self._command(["up", "--detach", "--force-recreate"], ["restart", self.name])
+
     def _shaped(self) -> list[Service]:
         return [service for service in self.services if isinstance(service, Service)]
 
@@ -357,7 +371,11 @@ class Project(histories.Project):
             outages = self._clients[side, name].outages()
             return [outage.length_s for outage in outages if outage.ended_s >= began_s]
 
+        def unexpected(alarms: Iterable[str]) -> list[str]:
+            return [text for text in alarms if not (DISK_ALARM in text and "full_disk" in event)]
+
         messages = [(began_s, body) for _, body in self.inbox.messages[first_message:]]
+        alarms = observer.Round([], messages=messages).alarms()
         return Observed(
             event,
             self.name,
@@ -366,8 +384,8 @@ class Project(histories.Project):
                 for service in self.services
             },
             crashed=[name for side, name in list(self._orders.crashed) if side == "cube"],
-            notifications=[text for _, text in observer.Round([], messages=messages).alarms()],
-            problems=list(self._problems.values()),
+            notifications=unexpected(text for _, text in alarms),
+            problems=unexpected(self._problems.values()),
             lost_files=["/".join(record) for record in lost],
             undone=list(self._undone),
         )
@@ -472,6 +490,27 @@ def _stopped(pids: Sequence[int]) -> Iterator[None]:
         send(signal.SIGCONT)
 
 
+@contextlib.contextmanager
+def _nearly_full_disks(cluster: Networked) -> Iterator[None]:
+    """Raise the agents' threshold above the free space, which is safer than filling a disk."""
+
+    def configure(text: str, *, is_low: bool) -> None:
+        def is_reported() -> bool:
+            nodes = cluster.agents[0].get("/v1/nodes")["items"]
+            return all(node["drivers"]["docker"]["healthy"] is not is_low for node in nodes)
+
+        Path(cluster.environment["CUBE_CONFIG"]).write_text(text)
+        for agent in cluster.agents:
+            agent.signal(signal.SIGHUP)
+        cluster.wait_for("every node reports its disk", is_reported)
+
+    configure('[gc]\ndisk_free_min = "900TiB"\n', is_low=True)
+    try:
+        yield
+    finally:
+        configure("", is_low=False)
+
+
 def restart_engines(cluster: Networked) -> None:
     """Restart Docker on all hosts at once, as unattended upgrades do."""
 
@@ -488,6 +527,9 @@ def two_sides() -> Iterator[tuple[Networked, Inbox]]:
     """Yield three hosts with Cube's default settings, a fourth for Compose, and the notifications."""
     with empty_hosts(COMPOSE_HOST) as cluster, contextlib.ExitStack() as stack:
         del cluster.environment["CUBE_CLUSTER_NODE_GRACE"]
+        config = cluster.directory / "agent.toml"
+        config.touch()
+        cluster.environment["CUBE_CONFIG"] = str(config)
         restart_engines(cluster)
         for host in (*CUBE_HOSTS, COMPOSE_HOST):
             add_server(cluster.network.engine(host))

@@ -105,7 +105,10 @@ class Project(LedWorld):
     def runs_of(self, service: str) -> list[str]:
         """Return the VERSION of each attempt that the service's tasks have been prepared for."""
         launches = (launch for launch in self.host.prepared if launch.group == service)
-        return list({(it.task_id, it.attempt): it.env["VERSION"] for it in launches}.values())
+        versions: dict[tuple[str, int], str] = {}
+        for launch in launches:  # a later one only fetches the image of the task's replacement
+            versions.setdefault((launch.task_id, launch.attempt), launch.env["VERSION"])
+        return list(versions.values())
 
 
 def in_project(scenario: Callable[[Project], Awaitable[None]]) -> None:

@@ -76,11 +76,12 @@ def test_update_stops_nothing_until_every_node_has_the_image(changes: dict[str, 
     }
 
 
-@pytest.mark.parametrize(("pull", "waits"), [("missing", False), ("always", True)])
-def test_update_with_the_same_image_waits_only_if_it_always_pulls(pull: str, waits: bool) -> None:
+@pytest.mark.parametrize(("pull", "step"), [("missing", "checking "), ("always", "pulling app ")])
+def test_update_with_the_same_image_waits_until_the_node_confirms_it(pull: str, step: str) -> None:
     docker = DockerOptions(pull=pull)
     cluster, old = updating(app("app", docker=docker), app("app", docker=docker, command=("two",)))
-    assert are_running(cluster, old) is waits
+    assert are_running(cluster, old)
+    assert summaries(cluster)[0].startswith(step)
 
 
 def test_pull_pins_the_version_to_its_digest() -> None:
@@ -286,14 +287,6 @@ def test_drain_asks_another_node_when_the_one_that_pulls_dies() -> None:
     cluster.down(first)
     cluster.settle()
     assert {first, answer(cluster, old)} == {"b", "c"}
-
-
-def test_drain_does_not_wait_for_a_task_that_fits_nowhere() -> None:
-    cluster, old = running_on_a(app("app:1"))
-    cluster.down("b")
-    cluster.down("c")
-    drain_a(cluster)
-    assert not are_running(cluster, [old])
 
 
 def test_drain_spreads_the_pulls_of_several_jobs() -> None:

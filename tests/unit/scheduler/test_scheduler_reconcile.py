@@ -272,13 +272,13 @@ def test_rollout_halts_when_new_version_keeps_failing() -> None:
     assert sum(task.version == 1 for task in cluster.live("web").values()) == 2
 
 
-def test_rollout_stops_only_one_task_when_no_node_has_room_for_the_new_version() -> None:
+def test_rollout_stops_no_task_when_no_node_has_room_for_the_new_version() -> None:
     cluster = Cluster("a", "b", "c")
     cluster.submit(web(3))
     cluster.settle()
     cluster.submit(web(3, resources=Resources(1_000_000, 0, 0)))
     cluster.settle()
-    assert len(cluster.live("web")) == 2
+    assert [task.version for task in cluster.live("web").values()] == [1, 1, 1]
 
 
 def test_update_replaces_tasks_that_never_passed_their_checks() -> None:

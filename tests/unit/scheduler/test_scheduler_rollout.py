@@ -152,6 +152,7 @@ def test_fixed_port_and_singleton_tasks_are_always_stopped_before_being_replaced
     for changes in cases:
         cluster = running(Cluster("a", "b", "c"), update=START_FIRST, **changes)
         cluster.submit(web(update=START_FIRST, command=("two",), **changes))
+        cluster.advance_tasks()  # the nodes check the ports
         plan = cluster.plan()
         assert plan.command is not None
         assert len(plan.command.stops) == 1

@@ -199,9 +199,12 @@ def node_drain(settings: Settings, name: str, deadline: str, yes: bool, detach: 
     if unplaced:
         those = "that task" if len(unplaced) == 1 else "those tasks"
         hint = f"cube plan drain {name}\ncube node drain --yes {name}"
-        confirm(f"drain {name} and stop {those}", [unplaced_message(unplaced)], yes=yes, hint=hint)
+        found = (one for job in plan.jobs for one in job.explanations if one.kind == "unplaced")
+        lines = [unplaced_message(unplaced)]
+        lines += [f"{one.job}/{one.group}: {clean(one.summary)}" for one in found][:NAMED_MAX]
+        confirm(f"drain {name} and stop {those}", lines, yes=yes, hint=hint)
         if yes:
-            note(unplaced_message(unplaced))
+            note("\n".join(lines))
     node = plan.node
     if detach:
         _start(settings, node, deadline)

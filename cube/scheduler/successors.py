@@ -1,0 +1,189 @@
+"""Keep a serving task running unless some node could take its replacement once it has stopped.
+
+This checks what the state knows. The node itself then checks the image and the ports of other
+programs (see pulls.py). A volume move makes the same checks in move_targets.py.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter
+from collections.abc import Iterable, Sequence
+
+from msgspec.structs import replace
+
+from cube.model.cluster import ClusterState, Job, Node, port_key
+from cube.model.diagnostics.explain import NodeExplanation, Reason
+from cube.model.ids import NodeId
+from cube.model.job import GroupSpec
+from cube.model.lifecycle import NodeStatus
+from cube.model.next_images import is_refused_in_place
+from cube.model.reasons import StopReason
+from cube.model.resources import NOTHING
+from cube.model.task import Task
+from cube.scheduler import filters, rollout
+from cube.scheduler.locality import local_volumes
+from cube.scheduler.placement.preempt import PRIORITY_GAP_MIN
+from cube.scheduler.removed_groups import has_place
+from cube.scheduler.restart import up_to_date
+from cube.scheduler.work import Blocked, Successor, WorkDraft
+
+
+def successor_of(draft: WorkDraft, task: Task, reason: StopReason) -> Successor | None:
+    """Return what replaces a task that stops for `reason`, or None if it leads to no new task.
+
+    A task that leaves its node to follow its partner has no successor of its own.
+    """
+    job = draft.job
+    name = draft.successors.get(task.group, task.group)
+    if name not in job.spec.groups:
+        return None
+    group = job.spec.groups[name]
+    version = job.version
+    if reason not in (StopReason.DRAIN, StopReason.NOT_ELIGIBLE):
+        return Successor(task, reason, name, group, version, home_of(draft.state, job, name, task))
+    phase = rollout.phase_of(job, name)
+    if phase.base is not None and not up_to_date(job, task):
+        group = phase.base
+        version = phase.base_version
+    return None if _is_tied(job, group) else Successor(task, reason, name, group, version, None)
+
+
+def home_of(state: ClusterState, job: Job, name: str, task: Task) -> NodeId | None:
+    """Return the only node on which the group `name` can replace the task, or None if any will do."""
+    group = job.spec.groups[name]
+    if volumes := local_volumes(state, job, name, group, task.slot):
+        return volumes[0].node_id
+    return task.node_id if _is_tied(job, group) else None
+
+
+def _is_tied(job: Job, group: GroupSpec) -> bool:
+    return bool(group.partner) or job.spec.is_everywhere(group)
+
+
+def with_place(
+    draft: WorkDraft, due: Sequence[Successor], tasks: Sequence[Task]
+) -> list[Successor]:
+    """Return the successors that have a place if the tasks of all of them stop together.
+
+    Record the others in `draft.blocked`. `tasks` holds all of the job's tasks.
+    """
+    if any(has_place(draft, request) for request in draft.requests):
+        # The tasks that this plan places may take the free room, so the next plan decides.
+        due = [one for one in due if one.spec.resources.fits_in(one.task.resources)]
+    while due:
+        places = _Places(draft, due, tasks)
+        found = [(one, places.take(one)) for one in due]
+        placed = [(one, place) for one, place in found if isinstance(place, Node)]
+        if len(placed) == len(due):
+            for one, node in placed:
+                if one.reason is StopReason.DRAIN:
+                    draft.promised.add(one.task, node.id)
+            break
+        draft.blocked += [place for _, place in found if isinstance(place, Blocked)]
+        # The others may have counted on the room of a task that now keeps running.
+        due = [one for one, _ in placed]
+    return list(due)
+
+
+def _gives_way(state: ClusterState, job: Job, task: Task) -> bool:
+    """Return True if the task is preempted when one of the job's tasks needs its room."""
+    is_lower = state.jobs[task.job_id].spec.priority <= job.spec.priority - PRIORITY_GAP_MIN
+    return state.settings.preemption and is_lower
+
+
+class _Places:
+    """The room on the nodes after some of a job's tasks have stopped."""
+
+    def __init__(self, draft: WorkDraft, due: Sequence[Successor], tasks: Sequence[Task]) -> None:
+        self._draft = draft
+        self._state = draft.state
+        self._freed: set[str] = set()
+        self._on_node: dict[str, Counter[NodeId]] = {
+            name: Counter() for name in draft.job.spec.groups
+        }
+        self._free(one.task for one in due)
+        # removed_groups.free_capacity() stops these when a new task needs their room.
+        self._free(task for task in tasks if task.group not in draft.job.spec.groups)
+        stopping = [task for task in tasks if task.ending and not task.ended]
+        self._free(stopping)
+        for task in tasks:
+            if task.live and task.id not in self._freed:
+                self._on_node[task.group][task.node_id] += 1
+        filled = {(task.group, task.slot) for task in tasks if task.live}
+        for task in stopping:
+            is_awaited = (task.group, task.slot) not in filled
+            earlier = successor_of(draft, task, task.stop_reason)
+            if earlier and is_awaited and earlier.reason is StopReason.UPDATE:
+                self.take(earlier)
+
+    def take(self, successor: Successor) -> Node | Blocked:
+        """Reserve room for the successor and return its node, or return why there is none."""
+        job = self._draft.job
+        refusals = []
+        for node in self._candidates(successor):
+            if self._obstacles(successor, node):
+                others = self._state.tasks_of_node(node.id)
+                self._free(task for task in others if _gives_way(self._state, job, task))
+            if reasons := self._obstacles(successor, node):
+                refusals.append(NodeExplanation(node.id, node.name, reasons))
+                continue
+            # Several tasks of removed groups may make way for the same successor.
+            if successor.reason is not StopReason.GROUP_REMOVED:
+                used = self._state.reserved.get(node.id, NOTHING) + successor.spec.resources
+                self._state = replace(self._state, reserved=self._state.reserved.set(node.id, used))
+                self._on_node[successor.group][node.id] += 1
+            return node
+        is_passing = any(self._may_recover(successor, one.node_id) for one in refusals)
+        return Blocked(successor, tuple(sorted(refusals, key=lambda one: one.node)), is_passing)
+
+    def _candidates(self, successor: Successor) -> Iterable[Node]:
+        """Return the nodes that the successor may go to, the likeliest first."""
+        nodes = self._state.nodes
+        if successor.home is not None:
+            return [nodes[successor.home]] if successor.home in nodes else []
+        pull = successor.task.next_image
+        first = pull.node_id if pull and pull.node_id else successor.task.node_id
+        others = (node_id for node_id in sorted(nodes) if node_id != first)
+        return (nodes[node_id] for node_id in itertools.chain([first], others) if node_id in nodes)
+
+    def _obstacles(self, successor: Successor, node: Node) -> tuple[Reason, ...]:
+        job = self._draft.job
+        task = successor.task
+        state = self._state
+        if successor.reason is StopReason.DRAIN:
+            promised = self._draft.promised.on(node.id, job.id, successor.group)
+            used = state.reserved.get(node.id, NOTHING) + promised
+            state = replace(state, reserved=state.reserved.set(node.id, used))
+        is_refused = successor.group == task.group and is_refused_in_place(task, successor.version)
+        stays = node.id == task.node_id and not is_refused
+        context = filters.Context(
+            state,
+            successor.spec,
+            self._draft.now_ms,
+            self._on_node[successor.group],
+            platforms=state.platforms_of(job, successor.spec, successor.version),
+            is_in_place=stays or node.id == successor.home,
+        )
+        return tuple(filters.reasons(context, node))
+
+    def _may_recover(self, successor: Successor, node_id: NodeId) -> bool:
+        """Return True if the node is in a state that usually ends by itself."""
+        node = self._state.nodes[node_id]
+        is_moving = node_id == successor.home and rollout.is_draining(node)
+        return is_moving or node.status is NodeStatus.SUSPECT or bool(node.engine_down_at_ms)
+
+    def _free(self, tasks: Iterable[Task]) -> None:
+        """Count the tasks' resources and ports as free."""
+        for task in tasks:
+            if task.released or task.id in self._freed:
+                continue
+            self._freed.add(task.id)
+            reserved = self._state.reserved
+            ports = self._state.ports
+            used = reserved.get(task.node_id, NOTHING) - task.resources
+            for key in (port_key(port.host, port.protocol) for port in task.ports):
+                if key in ports.get(task.address, ()):
+                    ports = ports.set(task.address, ports[task.address].delete(key))
+            reserved = reserved.set(task.node_id, used)
+            self._state = replace(self._state, reserved=reserved, ports=ports)
