@@ -179,7 +179,7 @@ class LogSection(msgspec.Struct, frozen=True, kw_only=True):
 class GcSection(msgspec.Struct, frozen=True, kw_only=True):
     """The [gc] section.
 
-    The node accepts no new tasks while less than `disk_free_min_bytes` is free (0 disables the
+    The node accepts no new work while less than `disk_free_min_bytes` is free (0 disables the
     check). Unused images are removed when the engine's disk usage reaches `image_disk_percent` (100
     means never). `finished_per_slot` and `finished_for_ms` apply only when the cluster is created,
     as with SchedulerSection.

@@ -1,4 +1,4 @@
-"""Mark a node's drivers as unhealthy when a disk is nearly full, so the node gets no new tasks."""
+"""Mark a node's drivers as unhealthy when a disk is nearly full, so the node gets no new work."""
 
 from __future__ import annotations
 

@@ -241,6 +241,7 @@ class AgentCluster(abc.ABC, Generic[N]):
     is_secure: bool = False
     token: str = ""  # join token, set only in a secure cluster
     program: Path = ROOT  # directory from which new agents import the `cube` package
+    config: Path | None = None  # the configuration file of new agents
 
     @abc.abstractmethod
     def add(self, name: str) -> N:
@@ -272,6 +273,7 @@ class AgentCluster(abc.ABC, Generic[N]):
         command += ["--http", str(node.http), "--raft", str(node.raft)]
         command += ["--gossip", str(node.gossip), *arguments]
         command += self._address_arguments(node)
+        command += ["--config", str(self.config)] if self.config else []
         for other in join:
             command += ["--join", other.address]
         environment = os.environ | self._default_environment(node)
@@ -288,6 +290,13 @@ class AgentCluster(abc.ABC, Generic[N]):
                 env=environment | self.environment,
             )
         return node
+
+    def configure(self, text: str) -> None:
+        """Replace the agents' configuration file. The first call must come before they start."""
+        self.config = self.directory / "agent.toml"
+        self.config.write_text(text)
+        for node in self.running():
+            node.signal(Signals.SIGHUP)
 
     def form(self, count: int) -> None:
         """Form a cluster of `count` ready nodes. The first node creates the cluster and the others join."""

@@ -174,6 +174,25 @@ async def test_driver_notices_when_images_are_manually_pulled_retagged_or_remove
     assert await prepared() == second
 
 
+async def test_driver_on_a_low_disk_uses_the_images_that_it_has_and_pulls_none(
+    rig: DockerRig, store: Registry
+) -> None:
+    image = f"{store.address}/app:1"
+
+    async def prepared(**changes: str) -> str:
+        return await rig.driver.prepare(launch_with_image(rig, image, low_disk="full", **changes))
+
+    first = store.push("app", "1", "one")
+    await rig.driver.prepare(launch_with_image(rig, image))
+    assert await prepared() == await prepared(pull="always") == first
+    assert await prepared(image_digest=f"sha256:{'0' * 64}") == first  # a digest that is gone
+    second = store.push("app", "1", "two")
+    for changes in ({"pull": "always"}, {"image_digest": second}):
+        with pytest.raises(DriverFailed, match="onto a nearly full disk: full") as failed:
+            await prepared(**changes)
+        assert failed.value.code == "low_disk"
+
+
 async def test_driver_falls_back_to_tag_when_pinned_digest_was_deleted(
     rig: DockerRig, store: Registry
 ) -> None:

@@ -499,9 +499,7 @@ def _nearly_full_disks(cluster: Networked) -> Iterator[None]:
             nodes = cluster.agents[0].get("/v1/nodes")["items"]
             return all(node["drivers"]["docker"]["healthy"] is not is_low for node in nodes)
 
-        Path(cluster.environment["CUBE_CONFIG"]).write_text(text)
-        for agent in cluster.agents:
-            agent.signal(signal.SIGHUP)
+        cluster.configure(text)
         cluster.wait_for("every node reports its disk", is_reported)
 
     configure('[gc]\ndisk_free_min = "900TiB"\n', is_low=True)
@@ -527,9 +525,7 @@ def two_sides() -> Iterator[tuple[Networked, Inbox]]:
     """Yield three hosts with Cube's default settings, a fourth for Compose, and the notifications."""
     with empty_hosts(COMPOSE_HOST) as cluster, contextlib.ExitStack() as stack:
         del cluster.environment["CUBE_CLUSTER_NODE_GRACE"]
-        config = cluster.directory / "agent.toml"
-        config.touch()
-        cluster.environment["CUBE_CONFIG"] = str(config)
+        cluster.configure("")
         restart_engines(cluster)
         for host in (*CUBE_HOSTS, COMPOSE_HOST):
             add_server(cluster.network.engine(host))

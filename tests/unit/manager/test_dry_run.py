@@ -73,15 +73,14 @@ def test_dry_run_predicts_rejection_when_a_node_runs_an_older_version(
 
 
 def test_dry_run_reports_where_an_update_would_stall() -> None:
-    """The first new task cannot be placed, so the remaining tasks are not replaced."""
+    """The first new task cannot be placed, so no task is replaced."""
     cluster = Cluster("a", "b")
     cluster.submit(web(3))
     cluster.settle()
     effect = only_effect(plan(cluster, web(3, resources=Resources(5000, 1, 0))))
     assert effect.groups == {"g": GroupEffect(unplaced=1)}
-    assert effect.displaced == 1
-    assert [move.node for move in effect.moves] == [""]
-    assert {one.kind for one in effect.explanations} == {"unplaced", "waiting"}
+    assert (effect.displaced, effect.moves) == (0, ())
+    assert {one.kind for one in effect.explanations} == {"unplaced"}
 
 
 def test_dry_run_reports_that_a_rollout_would_fail_and_roll_back() -> None:
@@ -94,7 +93,7 @@ def test_dry_run_reports_that_a_rollout_would_fail_and_roll_back() -> None:
     large = web(3, resources=Resources(5000, 1, 0))
     effect = only_effect(plan(cluster, large))
     assert effect.groups == {"g": GroupEffect(unplaced=1)}
-    assert "no new task became healthy within 5m" in effect.fails
+    assert "not enough CPU on a, b" in effect.fails
     assert effect.fails.endswith("back to version 1")
     assert only_effect(plan(cluster, web(3, command=("two",)))).fails == ""
 

@@ -105,6 +105,14 @@ def updated(count: int = 1, **changes: Any) -> Cluster:
     return world
 
 
+def too_large() -> Cluster:
+    world = healthy()
+    world.fail(world.live("web")[0])
+    world.submit(web(1, resources=Resources(100, 1 << 50, 0)))
+    world.roll(0)
+    return world
+
+
 def upgrading() -> Cluster:
     world = healthy()
     check = CheckSpec("ready", CheckType.EXEC, command=("true",))
@@ -246,7 +254,7 @@ CASES: dict[FindingCode, tuple[Callable[[], Machine], str, str]] = {
         "run 1 of nightly has not finished: it has been running for 2m, and later runs are skipped",
     ),
     CODE.TASKS_UNPLACED: (
-        lambda: updated(resources=Resources(100, 1 << 50, 0)), "web", "web.g.0 cannot be placed",
+        too_large, "web", "web.g.0 cannot be placed",
     ),
     CODE.TASKS_UNHEALTHY: (
         lambda: reported("running", health=Health.UNHEALTHY), "web", "web.g.0 is unhealthy",

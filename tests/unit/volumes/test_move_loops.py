@@ -212,6 +212,7 @@ async def test_move_does_not_interrupt_a_batch_task() -> None:
             DriverFailed("image_missing", "no such image", transient=False),
             FailureCode.IMAGE,
         ),
+        ("pull", DriverFailed("port_taken", "in use", transient=False), FailureCode.TARGET_UNFIT),
         ("live", VolumeFailed(FailureCode.TRANSFER), FailureCode.TRANSFER),
         ("live", ValueError("an answer that no parser expects"), FailureCode.TRANSFER),
         ("final", VolumeFailed(FailureCode.NO_SPACE), FailureCode.NO_SPACE),

@@ -170,8 +170,17 @@ async def test_drain_command_reports_tasks_that_cannot_be_placed_elsewhere_befor
         err_lines = err.splitlines()
         assert code == 3
         assert err_lines[0].startswith("1 task cannot be placed elsewhere: shop.web.")
+        assert "per-node task limit reached" in err_lines[1]
         assert err_lines[-3] == f"error: {err_lines[0]}"
         assert err_lines[-1].strip() == "cube node undrain n1"
+
+
+def test_drain_is_done_when_the_remaining_task_fits_nowhere_else() -> None:
+    world = World()
+    world.running(job_spec("shop", web={"placement": {"constraints": ["node.name == n1"]}}), "n1")
+    found = progress(world, start_drain(world))
+    assert found.done
+    assert found.staying == found.unplaced == ("shop.web.0",)
 
 
 async def test_node_removal_lists_the_volumes_that_are_lost() -> None:
