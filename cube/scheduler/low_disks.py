@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-import msgspec
+from msgspec.structs import replace
 
 from cube.model.ids import NodeId
 from cube.model.task import Task
@@ -33,10 +33,12 @@ def stay_on_low_disks(draft: WorkDraft, tasks: Sequence[Task]) -> None:
         homes = {} if request.only_on else _homes(draft, request, low)
         if not homes or has_place(draft, request):
             continue
-        old = dict(zip(request.slots, request.replaces, strict=False))
-        replaces = tuple(old[slot] for slot in homes if slot in old)
         pinned = pin_request(request, list(homes.items()))
-        draft.requests[at] = msgspec.structs.replace(pinned, replaces=replaces)
+        if request.replaces:  # a pinned request cannot skip one of the tasks that it replaces
+            slot = pinned.slots[0]
+            old = request.replaces[request.slots.index(slot)]
+            pinned = replace(pin_request(request, [(slot, homes[slot])]), replaces=(old,))
+        draft.requests[at] = pinned
 
 
 def _homes(draft: WorkDraft, request: PlacementRequest, low: Sequence[Task]) -> dict[int, NodeId]:
@@ -44,10 +46,8 @@ def _homes(draft: WorkDraft, request: PlacementRequest, low: Sequence[Task]) -> 
     if request.spec.one_shot:  # a deploy may add a migration, which its services wait for
         homes = dict.fromkeys(request.slots, low[-1].node_id)
     else:
-        groups = draft.job.spec.groups
-        homes = {
-            t.slot: t.node_id for t in low if t.group == request.group or t.group not in groups
-        }
+        others = draft.job.spec.groups.keys() - {request.group}  # a group may have been renamed
+        homes = {task.slot: task.node_id for task in low if task.group not in others}
     return {
         slot: homes[slot]
         for slot in request.slots

@@ -121,7 +121,7 @@ def _must_wait(draft: WorkDraft, successor: Successor, tasks: Sequence[Task]) ->
     version = successor.version
     if not group.is_checked_ahead:
         return False
-    home = successor.home or _own_node(draft, successor)
+    home = successor.home
     pull = task.next_image
     if pull is not None and (pull.version, pull.group) != (version, name):
         pull = None
@@ -169,25 +169,6 @@ def _must_wait(draft: WorkDraft, successor: Successor, tasks: Sequence[Task]) ->
     draft.pull_requests.append(PullRequest(planned, placement, reason))
     draft.pulls.append(AwaitedPull(task, name, version, planned.node_id, None, reason))
     return True
-
-
-def _own_node(draft: WorkDraft, successor: Successor) -> NodeId | None:
-    """Return the old task's node if the successor will run there, or None if one has to be chosen."""
-    state = draft.state
-    task = successor.task
-    group = successor.spec
-    node = state.nodes.get(task.node_id)
-    is_move = successor.reason in (StopReason.DRAIN, StopReason.NOT_ELIGIBLE)
-    has_refused = successor.group == task.group and is_refused_in_place(task, successor.version)
-    if node is None or is_move or has_refused:
-        return None
-    platforms = state.platforms_of(draft.job, group)
-    context = filters.Context(state, group, draft.now_ms, platforms=platforms, is_in_place=True)
-    # A removed group makes room by stopping as many of its tasks as it takes.
-    is_renamed = successor.group != task.group
-    has_room = is_renamed or group.resources.fits_in(state.free(node) + task.resources)
-    is_refused = any(filters.reasons(context, node, capacity_filters=()))
-    return node.id if has_room and not is_refused else None
 
 
 def _is_recent_failure(draft: WorkDraft, pull: NextImage) -> bool:

@@ -13,13 +13,13 @@ from collections.abc import Iterable, Sequence
 from msgspec.structs import replace
 
 from cube.model.cluster import ClusterState, Job, Node, port_key
-from cube.model.diagnostics.explain import NodeExplanation, Reason
+from cube.model.diagnostics.explain import NodeExplanation, Obstacle, Reason
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec
 from cube.model.lifecycle import NodeStatus
 from cube.model.next_images import is_refused_in_place
 from cube.model.reasons import StopReason
-from cube.model.resources import NOTHING
+from cube.model.resources import NOTHING, Resources
 from cube.model.task import Task
 from cube.scheduler import filters, rollout
 from cube.scheduler.locality import local_volumes
@@ -66,7 +66,8 @@ def with_place(
 ) -> list[Successor]:
     """Return the successors that have a place if the tasks of all of them stop together.
 
-    Record the others in `draft.blocked`. `tasks` holds all of the job's tasks.
+    Those that can stay on their task's node get it as their `home`. Record the others in
+    `draft.blocked`. `tasks` holds all of the job's tasks.
     """
     if any(has_place(draft, request) for request in draft.requests):
         # The tasks that this plan places may take the free room, so the next plan decides.
@@ -79,17 +80,31 @@ def with_place(
             for one, node in placed:
                 if one.reason is StopReason.DRAIN:
                     draft.promised.add(one.task, node.id)
-            break
+            return [
+                replace(one, home=node.id) if node.id == one.task.node_id else one
+                for one, node in placed
+            ]
         draft.blocked += [place for _, place in found if isinstance(place, Blocked)]
         # The others may have counted on the room of a task that now keeps running.
         due = [one for one, _ in placed]
-    return list(due)
+    return []
 
 
 def _gives_way(state: ClusterState, job: Job, task: Task) -> bool:
     """Return True if the task is preempted when one of the job's tasks needs its room."""
     is_lower = state.jobs[task.job_id].spec.priority <= job.spec.priority - PRIORITY_GAP_MIN
     return state.settings.preemption and is_lower
+
+
+def _may_recover(successor: Successor, node: Node) -> bool:
+    """Return True if the node is in a state that usually ends by itself."""
+    is_moving = node.id == successor.home and rollout.is_draining(node)
+    return is_moving or node.status is NodeStatus.SUSPECT or bool(node.engine_down_at_ms)
+
+
+def _with_reserved(state: ClusterState, node_id: NodeId, more: Resources) -> ClusterState:
+    used = state.reserved.get(node_id, NOTHING) + more
+    return replace(state, reserved=state.reserved.set(node_id, used))
 
 
 class _Places:
@@ -119,23 +134,30 @@ class _Places:
 
     def take(self, successor: Successor) -> Node | Blocked:
         """Reserve room for the successor and return its node, or return why there is none."""
-        job = self._draft.job
-        refusals = []
-        for node in self._candidates(successor):
-            if self._obstacles(successor, node):
-                others = self._state.tasks_of_node(node.id)
-                self._free(task for task in others if _gives_way(self._state, job, task))
-            if reasons := self._obstacles(successor, node):
-                refusals.append(NodeExplanation(node.id, node.name, reasons))
-                continue
-            # Several tasks of removed groups may make way for the same successor.
-            if successor.reason is not StopReason.GROUP_REMOVED:
-                used = self._state.reserved.get(node.id, NOTHING) + successor.spec.resources
-                self._state = replace(self._state, reserved=self._state.reserved.set(node.id, used))
-                self._on_node[successor.group][node.id] += 1
-            return node
-        is_passing = any(self._may_recover(successor, one.node_id) for one in refusals)
-        return Blocked(successor, tuple(sorted(refusals, key=lambda one: one.node)), is_passing)
+        node = self._first_fit(successor)
+        if node is None:
+            job = self._draft.job
+            nodes = list(self._candidates(successor))
+            others = (task for node in nodes for task in self._state.tasks_of_node(node.id))
+            self._free([task for task in others if _gives_way(self._state, job, task)])
+            node = self._first_fit(successor)
+        if node is None:
+            nodes.sort(key=lambda node: node.name)
+            why = (
+                NodeExplanation(one.id, one.name, self._obstacles(successor, one)) for one in nodes
+            )
+            return Blocked(
+                successor, tuple(why), any(_may_recover(successor, one) for one in nodes)
+            )
+        # Several tasks of removed groups may make way for the same successor.
+        if successor.reason is not StopReason.GROUP_REMOVED:
+            self._state = _with_reserved(self._state, node.id, successor.spec.resources)
+            self._on_node[successor.group][node.id] += 1
+        return node
+
+    def _first_fit(self, successor: Successor) -> Node | None:
+        nodes = self._candidates(successor)
+        return next((node for node in nodes if not self._obstacles(successor, node)), None)
 
     def _candidates(self, successor: Successor) -> Iterable[Node]:
         """Return the nodes that the successor may go to, the likeliest first."""
@@ -153,25 +175,21 @@ class _Places:
         state = self._state
         if successor.reason is StopReason.DRAIN:
             promised = self._draft.promised.on(node.id, job.id, successor.group)
-            used = state.reserved.get(node.id, NOTHING) + promised
-            state = replace(state, reserved=state.reserved.set(node.id, used))
-        is_refused = successor.group == task.group and is_refused_in_place(task, successor.version)
-        stays = node.id == task.node_id and not is_refused
+            state = _with_reserved(state, node.id, promised)
+        is_own = node.id == task.node_id
         context = filters.Context(
             state,
             successor.spec,
             self._draft.now_ms,
             self._on_node[successor.group],
             platforms=state.platforms_of(job, successor.spec, successor.version),
-            is_in_place=stays or node.id == successor.home,
+            is_in_place=is_own or node.id == successor.home,
         )
-        return tuple(filters.reasons(context, node))
-
-    def _may_recover(self, successor: Successor, node_id: NodeId) -> bool:
-        """Return True if the node is in a state that usually ends by itself."""
-        node = self._state.nodes[node_id]
-        is_moving = node_id == successor.home and rollout.is_draining(node)
-        return is_moving or node.status is NodeStatus.SUSPECT or bool(node.engine_down_at_ms)
+        reasons = tuple(filters.reasons(context, node))
+        has_refused = successor.group == task.group and is_refused_in_place(task, successor.version)
+        if is_own and has_refused and successor.home is None:
+            return reasons or (Reason(Obstacle.REJECTED_HERE, "node has refused the new version"),)
+        return reasons
 
     def _free(self, tasks: Iterable[Task]) -> None:
         """Count the tasks' resources and ports as free."""
@@ -179,11 +197,9 @@ class _Places:
             if task.released or task.id in self._freed:
                 continue
             self._freed.add(task.id)
-            reserved = self._state.reserved
             ports = self._state.ports
-            used = reserved.get(task.node_id, NOTHING) - task.resources
             for key in (port_key(port.host, port.protocol) for port in task.ports):
                 if key in ports.get(task.address, ()):
                     ports = ports.set(task.address, ports[task.address].delete(key))
-            reserved = reserved.set(task.node_id, used)
-            self._state = replace(self._state, reserved=reserved, ports=ports)
+            state = replace(self._state, ports=ports)
+            self._state = _with_reserved(state, task.node_id, NOTHING - task.resources)

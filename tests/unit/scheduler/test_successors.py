@@ -125,6 +125,15 @@ def test_update_with_a_constraint_that_no_node_meets_stops_nothing() -> None:
     assert are_running(cluster, old)
 
 
+def test_update_whose_port_is_taken_waits_for_the_image_on_another_node() -> None:
+    cluster, [old] = started("b", g=app("app"))
+    cluster.running(job("other", {"g": app("x", **PORT)}), "a")
+    cluster.pulls = False
+    cluster.submit(job("web", {"g": app("app", **PORT)}))
+    assert [answer(cluster, old), answer(cluster, old)] == ["a", "b"]
+    assert cluster.where("web") == {0: "b"}
+
+
 def test_two_groups_may_swap_their_ports_and_their_room() -> None:
     first = PORT | memory(6)
     second = {"ports": {"http": PortSpec(host=8081)}} | memory(1)
