@@ -24,11 +24,10 @@ from cube.host.file_disk import FileDisk, sync_path, write_atomically
 from cube.host.system_clock import SystemClock
 from cube.model.cluster import ClusterState
 from cube.model.commands import Body, CreateToken
-from cube.model.commands.cluster import ChangeSettings, RaiseLevel
+from cube.model.commands.cluster import ChangeSettings
 from cube.model.encoding.saved_state import SavedHeader, check_signature
 from cube.model.errors import BadPacket, TooOld
 from cube.model.ids import ClusterId, NodeId
-from cube.model.levels import COPY_LEVEL
 from cube.model.paths import OPERATOR_TOKEN_FILE
 from cube.model.security.rotation import RotationPhase
 from cube.model.security.trust import (
@@ -48,7 +47,7 @@ from cube.trust.adapters.envelope import open_envelope
 from cube.trust.joining.bootstrap import make_api_token
 from cube.trust.joining.certificates import CA, CA_KEY_PURPOSE, CERTIFICATE, KEY
 from cube.trust.joining.keyring import KEYS, cluster_gossip_keys, open_sealed
-from cube.trust.joining.record import RECORD, NodeRecord, write_record
+from cube.trust.joining.record import DATA_FORMAT, RECORD, NodeRecord, write_record
 
 # prefix of the timestamped directory that keeps the previous contents
 OLD_DATA_PREFIX = "before-restore-"
@@ -175,6 +174,7 @@ def restore(
             cluster_name=saved.state.cluster_name,
             created=True,
             insecure=is_insecure,
+            data_format=DATA_FORMAT,
         )
         write_record(disk, record)
         return aside
@@ -284,11 +284,8 @@ def _stop_backups(state: ClusterState) -> tuple[Body, ...]:
     """Pause the backups and the notifications, since this may be only a drill."""
     if not state.settings.volumes.repository:
         return ()
-    volumes = msgspec.structs.replace(state.settings.volumes, is_read_only=True)
-    if state.level < COPY_LEVEL and state.settings.hold_level:
-        return (ChangeSettings(volumes=volumes),)
-    volumes = msgspec.structs.replace(volumes, is_copy=True)
-    return (RaiseLevel(COPY_LEVEL), ChangeSettings(volumes=volumes))
+    volumes = msgspec.structs.replace(state.settings.volumes, is_read_only=True, is_copy=True)
+    return (ChangeSettings(volumes=volumes),)
 
 
 def _stop_attracting_visitors(state: ClusterState) -> tuple[Body, ...]:
