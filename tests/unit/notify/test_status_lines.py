@@ -107,7 +107,8 @@ def updated(count: int = 1, **changes: Any) -> Cluster:
 
 def too_large() -> Cluster:
     world = healthy()
-    world.fail(world.live("web")[0])
+    world.do(c.StopJob("web"))
+    world.roll(0)
     world.submit(web(1, resources=Resources(100, 1 << 50, 0)))
     world.roll(0)
     return world

@@ -177,7 +177,8 @@ async def test_drain_command_reports_tasks_that_cannot_be_placed_elsewhere_befor
 
 def test_drain_is_done_when_the_remaining_task_fits_nowhere_else() -> None:
     world = World()
-    world.running(job_spec("shop", web={"placement": {"constraints": ["node.name == n1"]}}), "n1")
+    on_n1 = {"constraints": [{"attribute": "node.name", "value": "n1"}]}
+    world.running(job_spec("shop", web={"placement": on_n1}), "n1")
     found = progress(world, start_drain(world))
     assert found.done
     assert found.staying == found.unplaced == ("shop.web.0",)
