@@ -137,12 +137,12 @@ class _Places:
         node = self._first_fit(successor)
         if node is None:
             job = self._draft.job
-            nodes = list(self._candidates(successor))
+            nodes = self._candidates(successor)
             others = (task for node in nodes for task in self._state.tasks_of_node(node.id))
             self._free([task for task in others if _gives_way(self._state, job, task)])
             node = self._first_fit(successor)
         if node is None:
-            nodes.sort(key=lambda node: node.name)
+            nodes = sorted(self._candidates(successor), key=lambda node: node.name)
             why = (
                 NodeExplanation(one.id, one.name, self._obstacles(successor, one)) for one in nodes
             )

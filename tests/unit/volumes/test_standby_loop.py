@@ -325,6 +325,7 @@ async def test_image_is_compared_if_its_tag_stands_in_for_its_digest(
 async def test_image_is_fetched_only_once_its_task_has_started() -> None:
     rounds = Rounds()
     rounds.machine.do(c.RestartJob("db"))
+    rounds.machine.advance_tasks()  # the node confirms that it has the image
     rounds.machine.plan()
     rounds.machine.advance_tasks()
     rounds.machine.plan()
