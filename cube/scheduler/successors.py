@@ -18,6 +18,7 @@ from cube.model.ids import NodeId
 from cube.model.job import GroupSpec
 from cube.model.lifecycle import NodeStatus
 from cube.model.next_images import is_refused_in_place
+from cube.model.previews import preview_ids
 from cube.model.reasons import StopReason
 from cube.model.resources import NOTHING, Resources
 from cube.model.task import Task
@@ -92,6 +93,9 @@ def with_place(
 
 def _gives_way(state: ClusterState, job: Job, task: Task) -> bool:
     """Return True if the task is preempted when one of the job's tasks needs its room."""
+    previews = preview_ids(state.apps, state.jobs)
+    if job.id in previews or task.job_id in previews:
+        return job.id not in previews
     is_lower = state.jobs[task.job_id].spec.priority <= job.spec.priority - PRIORITY_GAP_MIN
     return state.settings.preemption and is_lower
 

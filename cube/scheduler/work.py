@@ -197,6 +197,8 @@ class JobWork(msgspec.Struct, frozen=True):
             or self.run_steps
             or self.pull_requests
             or self.blocked
+            # Another job may take the room on the node that is pulling.
+            or any(pull.node_id != pull.task.node_id for pull in self.pulls)
         )
 
     @property
