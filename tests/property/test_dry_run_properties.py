@@ -40,6 +40,7 @@ from cube.model.job import (
 )
 from cube.model.launch import DriverInfo
 from cube.model.lifecycle import Desired, Health, NodeStatus, TaskState
+from cube.model.next_images import wanted_pull
 from cube.model.outcome import Done, JobAccepted, PlanApplied
 from cube.model.resources import Resources
 from cube.model.storage.operations import AdvanceVolumeOperation, OperationStep
@@ -111,6 +112,9 @@ class World(Machine):
                 pass  # a crash-looping task is not expected to recover
             elif task.state is not TaskState.RUNNING or task.health is Health.UNKNOWN:
                 self.report_state(task, "running")
+        for task in list(self.state.tasks.values()):
+            if pull := wanted_pull(self.state, task):
+                self.do(c.ReportImage(*pull))
 
     def move_volumes(self) -> bool:
         """Complete the next volume move off a draining node. Return False if there is none."""
