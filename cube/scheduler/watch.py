@@ -9,7 +9,8 @@ where it buys something:
   for PROVEN_WATCH_MS.
 - Groups that depend on the group start their own replacements as soon as its tasks are up.
 - A job's first version has nothing to roll back to, and more tasks of an unchanged group run
-  nothing new. These are watched only for an exit right after the start.
+  nothing new. These are watched only for an exit right after the start. Without health checks, one
+  of them must still serve for `min_healthy`, because a program may load for a while and then crash.
 
 Nothing is shortened once one of the group's tasks has stumbled in this deployment, and a task that
 has crashed must run for twice as long as it did before. Tasks that keep data may be members of a
@@ -70,6 +71,8 @@ class GroupWatch:
             settled_ms = max(self._proven_ms, since_ms + PROVEN_WATCH_MS)
         else:
             settled_ms = max(since_ms, task.started_at_ms + start_watch_ms(is_checked))
+            if not is_checked:
+                settled_ms = max(settled_ms, self._proven_ms)
         if self._keeps_data:
             return Milestones(full_ms, full_ms, settled_ms if self._is_first else full_ms)
         up_ms = since_ms + (0 if is_checked else UNCHECKED_UP_MS)

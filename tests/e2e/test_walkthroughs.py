@@ -355,15 +355,15 @@ update = { min_healthy = "2s" }
     assert "v3 failed and was rolled back to v2" in single.cube("status", "site").stdout
 
 
-def test_default_waits_catch_an_early_exit_and_a_release_that_crashes_later(
+def test_default_waits_catch_a_first_version_and_an_update_that_crash_after_seconds(
     single: TestCluster,
 ) -> None:
     def job(name: str, script: str) -> bytes:
         group = f'driver = "process"\ncount = 3\ncommand = ["sh", "-c", "{script}"]'
         return f'name = "{name}"\ntype = "service"\n[groups.g]\n{group}\nrestart.attempts = 0\n'.encode()
 
-    failed = single.cube("run", "-", stdin=job("early", "sleep 0.5; exit 3"), code=1).stderr
-    assert "error: early v1 failed" in failed
+    failed = single.cube("run", "-", stdin=job("first", "sleep 4; exit 3"), code=1).stderr
+    assert "error: first v1 failed" in failed
     single.cube("run", "-", stdin=job("late", "sleep 1000"))
     before = {task["id"] for task in single.serving("late", 3)}
     failed = single.cube("run", "-", stdin=job("late", "sleep 4; exit 3"), code=1).stderr

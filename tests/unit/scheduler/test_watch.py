@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from cube.model import commands as c
 from cube.model.deployment import DeploymentStatus
 from cube.model.job import JobSpec
 from cube.model.lifecycle import Desired, Health, TaskState
@@ -112,12 +113,12 @@ def running(spec: JobSpec, *, changes_leader: bool = False) -> Timed:
     ("keys", "first_s", "scale_s"),
     [
         (CHECKED, 3, 3),
-        ({}, 4, 4),
+        ({}, 11, 4),
         ({"update": {"min_healthy": "10s"}, **CHECKED}, 11, 11),
         ({"update": {"min_healthy": "0s"}}, 1, 1),
     ],
 )
-def test_first_deploy_and_scaling_wait_briefly_unless_min_healthy_is_set(
+def test_checked_first_deploy_and_scaling_wait_briefly_unless_min_healthy_is_set(
     keys: dict[str, Any], first_s: int, scale_s: int
 ) -> None:
     cluster = Timed()
@@ -204,6 +205,40 @@ def test_first_deploy_of_a_service_that_exits_at_once_fails(
     assert Timed().deploy(shop(web=service("1", exits_s=exits_s, **kind), **others))[0] == "failed"
 
 
+@pytest.mark.parametrize("others", [{}, {"db": service("1", **CHECKED)}], ids=["alone", "with db"])
+@pytest.mark.parametrize("exits_s", [3.5, 5, 9.5])
+@pytest.mark.parametrize(
+    "keys",
+    [{}, {"count": 3}, {"mounts": [{"type": "volume", "source": "data", "target": "/d"}]}],
+    ids=["plain", "replicas", "data"],
+)
+def test_first_deploy_of_an_unchecked_service_that_crashes_late_fails(
+    keys: dict[str, Any], exits_s: float, others: dict[str, Any]
+) -> None:
+    assert Timed().deploy(shop(web=service("1", exits_s=exits_s, **keys), **others))[0] == "failed"
+
+
+def test_first_deploy_starts_dependent_groups_without_waiting_for_the_watch() -> None:
+    cluster = Timed()
+    assert cluster.deploy(chain("1", 1, {})) == ("successful", 13)
+    assert cluster.starts_s == {"a": [1], "b": [2], "c": [3]}
+
+
+@pytest.mark.parametrize("command", [c.StopJob("shop"), c.DeleteJob("shop")], ids=["stop", "rm"])
+def test_unchecked_service_is_watched_in_full_when_its_job_is_deployed_again(
+    command: c.StopJob | c.DeleteJob,
+) -> None:
+    cluster = running(shop(web=service("1")))
+    cluster.do(command)
+    cluster.roll()
+    assert cluster.deploy(shop(web=service("1", 2))) == ("successful", 11)
+
+
+def test_unchecked_service_that_is_scaled_up_from_zero_and_crashes_late_fails() -> None:
+    cluster = running(shop(web=service("1", 0, exits_s=5)))
+    assert cluster.deploy(shop(web=service("1", 1, exits_s=5)))[0] == "failed"
+
+
 @KINDS
 @pytest.mark.parametrize("exits_s", [1, 8])
 def test_update_that_adds_a_crashing_service_fails(kind: dict[str, Any], exits_s: int) -> None:
@@ -225,7 +260,7 @@ def test_new_leader_waits_for_late_reports_before_a_deployment_succeeds(
     cluster = Timed()
     cluster.submit(shop(web=service("1")))
     cluster.settle()
-    cluster.now_ms += 4_000  # the election
+    cluster.now_ms += 11_000  # the election
     cluster.scheduler = Scheduler(leads_since_ms=cluster.now_ms)
     assert cluster.plan().wake_at_ms == cluster.now_ms + 5_000
     if has_exited:
