@@ -83,6 +83,8 @@ class BlobCopies:
             reachable.discard(me)  # this node is a valid target only if it has no local copy
         order = ranked(blob.digest, self._members.places())
         targets = [one for one in order if one in reachable][:TARGETS_MAX]
+        # A silent node would hold the push up until its request times out.
+        targets.sort(key=lambda one: state.nodes[one].status is NodeStatus.SUSPECT)
         reasons = [
             f"node {one.name}: {one.facts.images_full}" for one in others if one.facts.images_full
         ]

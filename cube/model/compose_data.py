@@ -15,6 +15,7 @@ from cube.model.ids import NodeId
 from cube.model.job import JobSpec, JobType, MountType
 from cube.model.parsing.addresses import is_loopback
 from cube.model.storage.anonymous import clean_path, is_same_name, is_scratch, keeps_volume_at
+from cube.model.storage.copies import copied_volumes
 from cube.model.storage.similar_names import is_similar
 from cube.model.views.volumes import ComposeVolume
 from cube.model.volume_claims import all_volumes, records_named, unassigned_copies
@@ -120,6 +121,12 @@ def new_volumes(state: ClusterState, search: Search, takeover: Takeover) -> tupl
     """Return the named volumes for which neither the cluster nor Docker Compose has any data."""
     names = search.names - {one.name for one in takeover.offers}
     return tuple(sorted(name for name in names if not _places(state, name)))
+
+
+def path_volumes(spec: JobSpec) -> set[str]:
+    """Return the volumes that stand for the project's files, for which Docker Compose has none."""
+    copied = {name for group in spec.groups.values() for name in copied_volumes(group)}
+    return {name for name in copied if name.startswith(f"{spec.name}.")}
 
 
 def similar_unused(

@@ -88,6 +88,16 @@ async def test_node_stores_second_copy_of_blob_itself_when_no_other_node_can_sto
     assert second.has(digest)
 
 
+async def test_push_copies_blobs_to_a_responding_node_rather_than_a_silent_one(
+    three: BlobWorld,
+) -> None:
+    first, silent, other = three.nodes
+    three.world.do(c.SetNodeStatus(TERM, silent.id, NodeStatus.SUSPECT))
+    digests = [await push_blob(three, first, noise(count)) for count in range(1, 9)]
+    assert all(map(other.has, digests))
+    assert not any(map(silent.has, digests))
+
+
 async def test_blobs_of_removed_node_are_replicated_again(three: BlobWorld) -> None:
     first, *others = three.nodes
     digests = [await push_blob(three, first, noise(count)) for count in range(1, 20)]

@@ -2,6 +2,7 @@
 
 cube.model.compose_data decides. Whichever client sends it, a compose job is accepted only if the
 request names each such volume in `adopt`, so that it never starts empty beside its data.
+A preview always starts empty, so no node is asked about it.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from cube.model.compose_data import (
     Takeover,
     Trouble,
     new_volumes,
+    path_volumes,
     plan_takeover,
     search_for,
     similar_unused,
@@ -37,7 +39,7 @@ from cube.model.ids import CommandId, NodeId
 from cube.model.job import DriverName, JobSpec
 from cube.model.outcome import Rejected
 from cube.model.proxy_trust import is_operator
-from cube.model.security.apps import App, NameKind, has_prefix
+from cube.model.security.apps import App, NameKind, has_prefix, owner_of
 from cube.model.storage.anonymous import is_same_name
 from cube.model.units import listed
 from cube.model.views.volumes import ComposeVolume, ComposeVolumes
@@ -176,6 +178,9 @@ async def _ask_nodes(call: Call, spec: JobSpec, project: str, search: Search) ->
     asked = [node for node in nodes if node.facts.drivers[DriverName.DOCKER].attributes]
     if not project or not asked or not (search.names or search.groups):
         return ComposeData(spec)
+    app = call.identity.app or owner_of(state.apps, NameKind.JOB.of(spec.name))
+    if state.apps.get(app, App()).previews:
+        return ComposeData(spec, plan_takeover(state, spec, search, {}))
     listings: dict[NodeId, tuple[ComposeVolume, ...]] = {}
     turns = asyncio.Semaphore(ASKED_AT_ONCE_MAX)
 
@@ -187,7 +192,8 @@ async def _ask_nodes(call: Call, spec: JobSpec, project: str, search: Search) ->
     await asyncio.gather(*map(ask, asked))
     silent = tuple(sorted(node.name for node in nodes if node.id not in listings))
     takeover = plan_takeover(call.api.cluster.state(), spec, search, listings)
-    unchecked = new_volumes(state, search, takeover) if len(listings) < len(asked) else ()
+    empty = new_volumes(state, search, takeover) if len(listings) < len(asked) else ()
+    unchecked = tuple(sorted(set(empty) - path_volumes(spec)))
     return ComposeData(spec, takeover, silent, unchecked)
 
 

@@ -13,6 +13,7 @@ import pytest
 from cube.model import commands as c
 from cube.model.launch import DriverInfo
 from cube.model.lifecycle import NodeStatus
+from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.security.trust import TokenRole
 from cube.model.views.volumes import ComposeVolume
 from tests.fakes.local_volumes import FakeLocalVolumes
@@ -214,3 +215,44 @@ async def test_run_asks_before_it_creates_a_volume_that_a_dead_node_may_have(
         assert (done.code, api.world.state.job_named("shop")) == (2, None)
         assert "start with empty volumes: shop_db" in done.err and "Docker on n2" in done.err
         assert (await cube(api, "run", "--detach", "--yes", "compose.yaml", cwd=tmp_path)).code == 0
+
+
+@pytest.mark.parametrize(
+    ("volumes", "code"), [("[]", 0), ("[./html:/html]", 0), ("[./html:/html, data:/data]", 2)]
+)
+async def test_run_does_not_ask_about_a_dead_node_unless_compose_would_have_a_volume(
+    volumes: str, code: int, tmp_path: Path
+) -> None:
+    (tmp_path / "html").mkdir()
+    (tmp_path / "html" / "index.html").write_text("hello")
+    (tmp_path / "compose.yaml").write_text(
+        f"name: shop\nservices: {{web: {{image: web, volumes: {volumes}}}}}\n"
+        "volumes: {data: {name: shop.data}}"
+    )
+    async with cluster() as (api, _):
+        api.world.do(c.SetNodeStatus(TERM, api.world.state.node_names["n2"], NodeStatus.DOWN))
+        done = await cube(api, "run", "--detach", "compose.yaml", cwd=tmp_path)
+        assert done.code == code, done.err
+        assert ("start with empty volumes: shop.data" in done.err) == bool(code)
+
+
+@pytest.mark.parametrize("status", [NodeStatus.READY, NodeStatus.SUSPECT, NodeStatus.DOWN])
+async def test_preview_is_deployed_without_asking_any_node_about_compose_data(
+    status: NodeStatus,
+) -> None:
+    text = SHOP.replace("name: shop", "name: shop-pr-1")
+    token = bearer(IDS["deployer"])
+    async with cluster([CACHE], [ComposeVolume(name="shop-pr-1_db")], tokens=True) as (api, _):
+        api.world.do(ChangeApp("shop-pr", AppAction.GRANT, ("previews=shop-pr-*.example.com",)))
+        api.world.do(msgspec.structs.replace(create_token(TokenRole.DEPLOYER), app="shop-pr"))
+        api.world.do(c.SetNodeStatus(TERM, api.world.state.node_names["n2"], status))
+        offer = (await post(api, "/v1/jobs/prepare", 200, text, **token))["takeover"]
+        assert not any(offer.values())
+        assert "Compose" not in str((await post(api, "/v1/jobs", 201, text, **token))["warnings"])
+        # An operator adds a service to the same preview.
+        api.world.do(create_token(TokenRole.OPERATOR))
+        added = text.replace("  cache:", "  log: {image: web, volumes: [log:/log]}\n  cache:")
+        added = added.replace("{db: {},", "{log: {}, db: {},")
+        offer = await post(api, "/v1/jobs/prepare", 200, added, **bearer(IDS["operator"]))
+        assert not any(offer["takeover"].values())
+        assert not adopted(api)
