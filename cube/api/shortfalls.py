@@ -2,6 +2,9 @@
 
 The rule starts from this symptom, so it also reports causes that nobody has thought of. A known
 cause only chooses the finding's kind and detail. Each job has at most one such finding.
+
+A task that was asked to stop may use its whole grace period, unless its site's visitors get errors
+meanwhile. The time that its successor may take counts from the exit.
 """
 
 from __future__ import annotations
@@ -43,9 +46,11 @@ from cube.scheduler.failures import (
     last_run_ms,
 )
 from cube.scheduler.restart import Next, has_run_once, slot_history
+from cube.sites.core.failing_sites import failing_groups
 
 EMPTY_SLOTS_MAX = 50  # a job with more is trimmed before it is examined
 GAP_MS = 30_000  # how long an update or a move may be expected to leave a group without a task
+KILL_MS = 20_000  # how long a node may take to kill a task after its grace period, and to report it
 PATIENCE_MS = 900_000  # how long a rollout or a batch job may be expected to wait for a task
 CAUSES_MAX = 3  # different causes that one finding quotes
 
@@ -269,7 +274,7 @@ class JobGaps:
 
         The time during which a node was away does not count, because that node was reported.
         """
-        if not tasks:
+        if not tasks or self._now_ms < self._stopped_by_ms(tasks[-1]):
             return 0
         newest = tasks[-1]
         node = self._state.nodes.get(tasks[-1].node_id)
@@ -282,9 +287,32 @@ class JobGaps:
                 break
             for before, entry in reversed(list(pairwise(task.history))):
                 if before.state is TaskState.RUNNING and entry.state is not TaskState.RUNNING:
+                    if entry.state is TaskState.STOPPING and task.ended and _is_planned(task):
+                        return max(task.finished_at_ms, back_ms)
                     is_lost = entry.state is TaskState.LOST
                     return max(entry.at_ms, back_ms, newest.created_at_ms if is_lost else 0)
         return 0
+
+    def _stopped_by_ms(self, task: Task) -> int:
+        """Return when a task that was asked to stop exited or will be overdue, or 0 for other tasks."""
+        group = self._state.group_of(task)
+        if group is None or task.desired is Desired.RUN or not _is_planned(task):
+            return 0
+        if task.state is not TaskState.STOPPING or task.group in self._failing_groups:
+            return task.finished_at_ms
+        wait_ms = group.drain_ms_max if task.may_serve_last else group.shutdown_delay_ms
+        return task.state_at_ms + wait_ms + group.stop_timeout_ms + KILL_MS
+
+    @functools.cached_property
+    def _failing_groups(self) -> set[str]:
+        return failing_groups(self._state, self._job.id)
+
+    @functools.cached_property
+    def _all_stopped_by_ms(self) -> int:
+        """Return `_stopped_by_ms` for the last task of the job or of a removed job with its name."""
+        job_ids = (self._job.id, *self._state.removed.get(self._job.name, ()))
+        tasks = (task for job_id in job_ids for task in self._state.tasks_of_job(job_id))
+        return max(map(self._stopped_by_ms, tasks), default=0)
 
     def _is_expected(
         self, group: GroupSpec, tasks: Sequence[Task], kind: type[Shortfall], since_ms: int
@@ -302,7 +330,10 @@ class JobGaps:
         asked_ms = max(since_ms, job.modified_at_ms, tasks[-1].created_at_ms if tasks else 0)
         if deployment is not None and deployment.status is DeploymentStatus.FAILED:
             asked_ms = since_ms or deployment.created_at_ms
-        return self._now_ms - asked_ms < patience_ms
+        # A slot may also wait for another group's task to stop, or for one that uses its volumes.
+        is_waiting = kind is TasksWaiting or not tasks
+        stopped_ms = self._all_stopped_by_ms if is_waiting else self._stopped_by_ms(tasks[-1])
+        return self._now_ms - max(asked_ms, stopped_ms) < patience_ms
 
 
 def _is_unhealthy(job: Job, task: Task) -> bool:

@@ -125,7 +125,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     message: Prose = ""  # readable explanation reported by the node
     started_at_ms: int = 0  # start of the current attempt; 0 if not started
     finished_at_ms: int = 0  # when the task finished, or 0 if it has not finished
-    state_at_ms: int = 0  # when the task entered its current state
+    state_at_ms: int = 0  # when the task entered its current state, or the next step of a stop
     # The node sets this flag. If the node is removed, the manager sets it instead.
     released: bool = False
     history: tuple[HistoryEntry, ...] = ()

@@ -27,6 +27,7 @@ from cube.cli.job_state import (
     never_restarts,
     serves,
     spelling_of,
+    stop_s,
     summary,
     update_s,
 )
@@ -60,6 +61,7 @@ NO_PROGRESS_S = 300.0  # give up if no task makes progress for this long
 DECISION_GRACE_S = 60.0
 # Delay the failure notice, so that a failure that ends the deployment is not reported twice.
 _FAILING_AFTER_S = 1.0
+MIN_HEALTHY_S = UpdatePolicy().min_healthy_ms / 1000
 
 
 class Watch:
@@ -236,11 +238,10 @@ class Watch:
         if not is_done(job, tasks):
             return False
         failed = {task.name for task in self._newly_failed(("failed",))}
-        if all(
-            at - self._serving_since[task.id, task.attempt] >= _watch_s(job, task, failed)
-            for task in tasks
-            if serves(task) and not exits_cleanly(task)
-        ):
+        watched = [task for task in tasks if serves(task) and not exits_cleanly(task)]
+        up_s = {task.id: at - self._serving_since[task.id, task.attempt] for task in watched}
+        proven = {task.group for task in watched if up_s[task.id] >= MIN_HEALTHY_S}
+        if all(up_s[task.id] >= _watch_s(job, task, failed, proven) for task in watched):
             return True
         self._report_watching(job, tasks)
         return False
@@ -336,6 +337,7 @@ class Watch:
             # Stopping an old task or pulling an image can take a long time.
             if not self._is_overdue():
                 return
+        stall_limit_s += stop_s(job)  # a task shows no progress during its grace period
         # Keep waiting if tasks are unplaced, because capacity may become available at any time.
         if at - self._best_at > stall_limit_s and not unplaced:
             what = f"{self._job} v{job.version} has made no progress for"
@@ -465,16 +467,18 @@ def _rank(task: TaskView) -> tuple[bool, str]:
     return (not ended, task.created_at or "")
 
 
-def _watch_s(job: JobView, task: TaskView, failed: Container[str]) -> float:
+def _watch_s(job: JobView, task: TaskView, failed: Container[str], proven: Container[str]) -> float:
     """Return how long a task of a version that has already succeeded must run.
 
-    `failed` holds the names of the slots in which an earlier task has failed.
+    `failed` holds the names of the slots in which an earlier task has failed, and `proven` those of
+    the groups in which a task has run for MIN_HEALTHY_S.
     """
     if (explicit_s := min_healthy_s(job, task.group)) is not None:
         return explicit_s
-    if task.attempt > 1 or task.name in failed:
-        return UpdatePolicy().min_healthy_ms / 1000
-    return start_watch_ms(task.health == "healthy") / 1000
+    is_checked = task.health == "healthy"
+    if task.attempt > 1 or task.name in failed or not (is_checked or task.group in proven):
+        return MIN_HEALTHY_S
+    return start_watch_ms(is_checked) / 1000
 
 
 def _uptime_s(task: TaskView) -> float:

@@ -133,6 +133,12 @@ def failing_site_findings(state: ClusterState) -> Iterator[Finding]:
         yield SiteFailing(name, sites, detail=why, is_outage=True)
 
 
+def failing_groups(state: ClusterState, job_id: JobId) -> set[str]:
+    """Return the job's groups whose visitors get only errors from some node."""
+    reports = (report for _, report in _reports_in(state))
+    return {report.group for report in reports if report.job_id == job_id and report.status}
+
+
 def _reports_in(state: ClusterState) -> Iterator[tuple[str, SiteReport]]:
     for node in state.nodes.values():
         if node.facts.sites and node.status is NodeStatus.READY:

@@ -327,6 +327,9 @@ def _apply_report(draft: Draft, task: Task, item: c.TaskReport) -> bool:
         )
     elif not task.ended:
         after = msgspec.structs.replace(after, reason=reason, message=message, cause=cause)
+        if task.state is TaskState.STOPPING and reason != task.reason:
+            # The grace period begins only after the wait for the task's requests.
+            after = msgspec.structs.replace(after, state_at_ms=draft.now_ms)
     if moved or not task.ended:
         health = _health(draft, task, item)
         is_losing = task.health is Health.HEALTHY and health is not Health.HEALTHY

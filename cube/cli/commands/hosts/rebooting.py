@@ -11,7 +11,6 @@ from cube.cli.commands.hosts import health, remote, rolling
 from cube.cli.commands.hosts.rolling import Step
 from cube.cli.commands.hosts.survey import Host, survey
 from cube.cli.commands.nodes.drain import (
-    DEADLINE_GRACE_S,
     DrainWatch,
     displaced,
     wait_for_balancers,
@@ -146,7 +145,7 @@ def _drain(settings: Settings, step: Step) -> None:
     # If nothing can move, waiting for the deadline would only prolong the outage.
     if watch.progress.moving_volumes or any(move.node for job in plan.jobs for move in job.moves):
         watch.until_done(drain, deadline, settings.timeout_s)
-    give_up_at = time.monotonic() + (settings.timeout_s or DEADLINE_S + DEADLINE_GRACE_S)
+    give_up_at = time.monotonic() + (settings.timeout_s or DEADLINE_S + watch.overtime_s)
     shown: tuple[str, ...] = ()
     while (names := client.drain_progress(node.id, {}).finishing) and time.monotonic() < give_up_at:
         if names != shown:

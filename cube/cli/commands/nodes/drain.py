@@ -17,7 +17,7 @@ from cube.cli.commands.nodes.drain_volumes import DrainVolumes, print_staying
 from cube.cli.confirm import confirm
 from cube.cli.context import Settings, command
 from cube.cli.exits import FAILED, INTERRUPTED, TIMED_OUT, UNPLACED, CommandError, clean
-from cube.cli.job_state import rollout_summary
+from cube.cli.job_state import rollout_summary, stop_s
 from cube.cli.output import note, print_json_result
 from cube.cli.waiting.progress import Display
 from cube.cli.waiting.watching import display, retry_during_outages
@@ -33,8 +33,7 @@ from cube.model.views.nodes import DrainView, NodeChanged
 POLL_S = 0.2
 NAMED_MAX = 5
 JOBS_NAMED_MAX = 3  # in hints
-# Extra time to wait after the drain deadline, because tasks may then take up to stop_timeout to
-# exit.
+# Extra time to wait for replacements, once the drain's deadline and the tasks' stop_timeout are over.
 DEADLINE_GRACE_S = 300.0
 # If a task has not started moving after this long, it is possible that no other node has room for
 # it.
@@ -78,6 +77,9 @@ class DrainWatch:
     def __init__(self, client: Client, node: str, shown: Display) -> None:
         self.progress = client.drain_progress(node, {})
         self.volumes = DrainVolumes(client, node)
+        jobs = _jobs_of((*self.progress.moving, *self.progress.staying))
+        stops_s = (stop_s(job) for job in client.jobs() if job.name in jobs)
+        self.overtime_s = DEADLINE_GRACE_S + max(stops_s, default=0.0)  # after the deadline
         self._client = client
         self._node = node
         self._shown = shown
@@ -89,7 +91,7 @@ class DrainWatch:
 
         Without `timeout_s`, the limit follows from the deadline, and restarts while volumes copy.
         """
-        limit_s = timeout_s or parse_duration_ms(deadline) / 1000 + DEADLINE_GRACE_S
+        limit_s = timeout_s or parse_duration_ms(deadline) / 1000 + self.overtime_s
         waiting_since = time.monotonic()
         explain_at = waiting_since + EXPLAIN_AFTER_S
         try:

@@ -7,6 +7,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from cube.api.handlers.drains import HICCUP_MS, PLACEMENT_WAIT_MS, drain_view
 from cube.api.render import explanation_view
@@ -29,6 +30,7 @@ from tests.fakes.clock import FakeTime
 from tests.fakes.served import served
 from tests.support.builders import World, job_spec
 from tests.support.command_line import cube
+from tests.unit.cli.jobs.test_cli_deployments import JOB
 
 MOVING = DrainView(draining=True, done=False, moving=("j.g.0",))
 
@@ -52,6 +54,7 @@ def stop(world: World, task: Task) -> None:
 def watch(*polls: DrainView, **answers: Any) -> None:
     """Watch a drain for which the agent gives these responses, and then repeats the last."""
     responses = iter(polls)
+    answers.setdefault("jobs", [])
     client = FakeClient(
         drain_progress=lambda *_: next(responses, polls[-1]), volume_operations=[], **answers
     )
@@ -158,6 +161,18 @@ def test_drain_command_fails_if_the_drain_does_not_finish(
     monkeypatch.setattr(drain, "time", FakeTime())
     with pytest.raises(CommandError, match=error):
         watch(stuck, why=WhyView("j", "running", (), 1))
+
+
+def test_drain_command_waits_for_the_grace_period_that_follows_the_deadline(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    clock = FakeTime()
+    monkeypatch.setattr(drain, "time", clock)
+    slow = replace(JOB, spec={"groups": {"g": {"stop_timeout": 600}}})
+    elsewhere = replace(JOB, name="other", spec={"groups": {"g": {"stop_timeout": 6_000}}})
+    with pytest.raises(CommandError, match="timed out"):
+        watch(MOVING, jobs=[slow, elsewhere], why=WhyView("j", "running", (), 1))
+    assert 300 + 600 < clock.monotonic() < 6_000
 
 
 async def test_drain_command_reports_tasks_that_cannot_be_placed_elsewhere_before_stopping_them() -> (

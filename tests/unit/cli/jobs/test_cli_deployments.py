@@ -152,9 +152,10 @@ def test_cli_keeps_watching_new_tasks_even_if_deployment_has_already_succeeded(
 
 
 @pytest.mark.parametrize(
-    ("changes", "watched_s"), [({"health": "healthy"}, 2), ({}, 3), ({"attempt": 2}, 10)]
+    ("changes", "watched_s"),
+    [({"health": "healthy"}, 2), ({}, 10), ({"health": "healthy", "attempt": 2}, 10)],
 )
-def test_cli_watches_started_tasks_briefly_by_default_unless_they_have_restarted(
+def test_cli_watches_started_tasks_briefly_only_if_they_are_healthy_at_the_first_attempt(
     changes: dict[str, Any], watched_s: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = FakeTime()
@@ -164,6 +165,32 @@ def test_cli_watches_started_tasks_briefly_by_default_unless_they_have_restarted
     spec = {"groups": {"g": {"update": {"min_healthy": None}}}}
     watch(agent, msgspec.structs.replace(SERVING_JOB, spec=spec))
     assert watched_s <= clock.monotonic() <= watched_s + 1
+
+
+def test_cli_watches_an_unchecked_task_briefly_if_another_replica_has_run_for_long(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    clock = FakeTime()
+    monkeypatch.setattr(rollout, "time", clock)
+    agent = Agent({"status": "successful"})
+    agent.found = (task("t1"), task("t2", name="j.g.1", slot=1, started_at="2020-01-01T00:00:00Z"))
+    spec = {"groups": {"g": {"update": {"min_healthy": None}}}}
+    watch(agent, msgspec.structs.replace(JOB, groups={"g": GroupCounts(2)}, spec=spec))
+    assert 3 <= clock.monotonic() <= 4
+
+
+def test_cli_waits_for_a_stopping_task_until_its_grace_period_is_long_over(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    clock = FakeTime()
+    monkeypatch.setattr(rollout, "time", clock)
+    monkeypatch.setattr(rollout, "POLL_S", 1)
+    agent = Agent({"status": "successful"})
+    agent.found = (task("t1", state="stopping", desired="stop"),)
+    spec = {"groups": {"g": {"stop_timeout": 600}}}
+    with pytest.raises(CommandError, match="has made no progress"):
+        watch(agent, msgspec.structs.replace(JOB, spec=spec))
+    assert 600 < clock.monotonic() < 1_000
 
 
 def test_failed_deployment_shows_last_output_of_the_failed_task(
