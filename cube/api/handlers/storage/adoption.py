@@ -38,8 +38,9 @@ from cube.model.errors import VolumeFailed
 from cube.model.ids import CommandId, NodeId
 from cube.model.job import DriverName, JobSpec
 from cube.model.outcome import Rejected
+from cube.model.previews import is_preview
 from cube.model.proxy_trust import is_operator
-from cube.model.security.apps import App, NameKind, has_prefix, owner_of
+from cube.model.security.apps import App, NameKind, has_prefix
 from cube.model.storage.anonymous import is_same_name
 from cube.model.units import listed
 from cube.model.views.volumes import ComposeVolume, ComposeVolumes
@@ -178,8 +179,7 @@ async def _ask_nodes(call: Call, spec: JobSpec, project: str, search: Search) ->
     asked = [node for node in nodes if node.facts.drivers[DriverName.DOCKER].attributes]
     if not project or not asked or not (search.names or search.groups):
         return ComposeData(spec)
-    app = call.identity.app or owner_of(state.apps, NameKind.JOB.of(spec.name))
-    if state.apps.get(app, App()).previews:
+    if state.apps.get(call.identity.app, App()).previews or is_preview(state.apps, spec.name):
         return ComposeData(spec, plan_takeover(state, spec, search, {}))
     listings: dict[NodeId, tuple[ComposeVolume, ...]] = {}
     turns = asyncio.Semaphore(ASKED_AT_ONCE_MAX)
