@@ -15,7 +15,7 @@ from cube.api.slots import JobStatus, SlotsOfJobs, count_everywhere
 from cube.model.abandoned_copies import AbandonedCopy, abandoned_copies
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.cluster_warnings import Topic, WarningText
-from cube.model.cron_runs import RunStatus
+from cube.model.cron_runs import CronState, RunStatus
 from cube.model.data_names import data_label
 from cube.model.deployment import DeploymentStatus
 from cube.model.diagnostics.explain import Explanation
@@ -61,6 +61,7 @@ from cube.model.findings import (
     OutOfMemory,
     RolloutFailed,
     RolloutPaused,
+    RunBlocked,
     RunFailed,
     RunStuck,
     SiteOnOneNode,
@@ -82,6 +83,7 @@ from cube.model.units import format_duration, format_time, listed
 from cube.model.volume_claims import records_named, volume_reference
 from cube.notify.core.quorum import is_restarting
 from cube.scheduler.failures import FLAP_WINDOW_MS
+from cube.scheduler.group_runs import node_for_run
 from cube.scheduler.why.standbys import describe_outlook, running_failover, standby_problem
 from cube.sites.core.certificate_status import site_view
 from cube.sites.core.certified_names import names_of, reported_groups
@@ -283,10 +285,11 @@ def _of_jobs(
         return task.driver in dead[node.id]
 
     for job in slots.ordered(state):
-        if job.deleted or job.stopped or job.one_off is not None:
+        if job.deleted or job.stopped or job.one_off is not None or job.scheduled_group:
             continue
+        for cron in job.crons:
+            yield from _of_runs(state, job, cron, now_ms)
         if job.cron is not None:
-            yield from _of_runs(job, now_ms)
             continue
         yield from _of_rollout(state, job)
         summary = slots.summary(state, job)
@@ -328,30 +331,35 @@ def _of_memory(state: ClusterState, job: Job, now_ms: int) -> Iterator[Finding]:
         yield OutOfMemory(job.name, name, detail=why)
 
 
-def _of_runs(job: Job, now_ms: int) -> Iterator[Finding]:
-    assert job.cron is not None
-    assert job.spec.cron is not None
-    runs = job.cron.runs
+def _of_runs(state: ClusterState, job: Job, cron: CronState, now_ms: int) -> Iterator[Finding]:
+    if (spec := job.spec.cron_of(cron.group)) is None:
+        return
+    runs = cron.runs
     decided = (RunStatus.COMPLETED, RunStatus.FAILED)
     last = next((run for run in reversed(runs) if run.status in decided), None)
     if last is not None and last.status is RunStatus.FAILED:
-        yield RunFailed(job.name, last.run, detail=last.message)
+        yield RunFailed(job.name, last.run, cron.group, detail=last.message)
     took = (r.finished_at_ms - r.started_at_ms for r in runs if r.status is RunStatus.COMPLETED)
     limit_ms = max(STUCK_MS_MIN, STUCK_FACTOR * max(took, default=0))
     ended = [run for run in runs if run.finished_at_ms and run.run][-REPLACED_RUNS_MIN:]
     replaced = [run for run in ended if run.status is RunStatus.STOPPED and not run.by_hand]
-    for run in job.cron.active[:1]:
+    for run in cron.active[:1]:
         running_ms = now_ms - run.started_at_ms
-        if running_ms >= limit_ms and run is not runs[-1]:
+        if not run.started_at_ms:
+            if isinstance(obstacle := node_for_run(state, state.jobs[run.job_id]), str):
+                yield RunBlocked(job.name, run.run, cron.group, detail=obstacle)
+        elif running_ms >= limit_ms and run is not runs[-1]:
             why = f"it has been running for {format_duration(running_ms // 60_000 * 60_000)}"
             if any(one.status is RunStatus.SKIPPED for one in runs[runs.index(run) :]):
                 why += ", and later runs are skipped"
-            if not any(group.time_limit_ms for group in job.spec.groups.values()):
+            if not any(
+                group.time_limit_ms for group in state.jobs[run.job_id].spec.groups.values()
+            ):
                 why += "; set time_limit (under x-cube in a compose file) to stop such runs"
-            yield RunStuck(job.name, run.run, detail=why)
-    if job.spec.cron.overlap is Overlap.REPLACE and len(replaced) == REPLACED_RUNS_MIN:
+            yield RunStuck(job.name, run.run, cron.group, detail=why)
+    if spec.overlap is Overlap.REPLACE and len(replaced) == REPLACED_RUNS_MIN:
         why = f"each of the last {REPLACED_RUNS_MIN} runs was stopped before it finished"
-        yield RunStuck(job.name, replaced[-1].run, detail=why)
+        yield RunStuck(job.name, replaced[-1].run, cron.group, detail=why)
 
 
 def _of_rollout(state: ClusterState, job: Job) -> Iterator[Finding]:

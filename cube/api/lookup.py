@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from cube.api.errors import Problem, did_you_mean
 from cube.api.slots import SlotsOfJobs, Unplaced, place_of
 from cube.model.cluster import ClusterState, Job, Node
+from cube.model.cron_runs import run_id
 from cube.model.derived import Derived
 from cube.model.ids import NodeId, TaskId
 from cube.model.one_offs import one_off_id
@@ -156,7 +157,8 @@ def _by_name(state: ClusterState, reference: str) -> tuple[list[Task], Job | Non
     if job is not None and slot_text.startswith(("run", "standby", "upgrade")):
         digits = slot_text.removeprefix("run").removeprefix("standby").removeprefix("upgrade")
         number = whole_number(digits, 18)
-        found = state.tasks_of_job(one_off_id(job.id, number or 0))
+        ids = one_off_id(job.id, number or 0), run_id(job.id, number or 0, group)
+        found = [task for job_id in ids for task in state.tasks_of_job(job_id)]
         return [task for task in found if task.name == reference], None
     if slot is None or job is None:
         return [], None

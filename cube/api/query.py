@@ -11,6 +11,7 @@ from typing import TypeVar
 import msgspec
 
 from cube.api.errors import Problem, did_you_mean
+from cube.model.job import NAME_CHARS_MAX
 from cube.model.units import whole_number
 
 LIMIT_DEFAULT = 100
@@ -23,6 +24,14 @@ _CURSOR_CHARS_MAX = 512  # names are short, so a longer cursor cannot be valid
 
 Item = TypeVar("Item")
 Place = TypeVar("Place")  # the sort key of the last item on a page
+
+
+def group_name(query: Mapping[str, str]) -> str:
+    """Return the parameter `group` for use in a command, or "" if it is missing."""
+    group = query.get("group", "")
+    if "group" in query and not (0 < len(group) <= NAME_CHARS_MAX and group.isprintable()):
+        raise Problem("bad_parameter", "group: must be the name of a group")
+    return group
 
 
 def integer(

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import datetime
 import functools
+import heapq
 from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
@@ -17,7 +18,7 @@ from cube.jobfile.render import render as render_spec
 from cube.model import exposure
 from cube.model.autoscaling import describe, describe_policy
 from cube.model.cluster import ClusterState, Job, JobVersion, Node
-from cube.model.cron_runs import RUNS_ACTIVE_MAX, RUNS_KEPT, Run
+from cube.model.cron_runs import RUNS_ACTIVE_MAX, RUNS_KEPT, Run, RunStatus
 from cube.model.diagnostics.explain import Explanation, Reason
 from cube.model.network.addressing import NetworkSettings, node_network
 from cube.model.previews import is_preview
@@ -97,21 +98,31 @@ def job_view(
         origin=job.versions[-1].origin,
         edits=job.versions[-1].edits,
         next_run_at=rfc3339(cron.next_run_ms(job)),
-        runs=run_views(job)[:runs_max],
         preview=is_preview(state.apps, job.name),
+        schedules={
+            name: rfc3339(cron.next_run_ms(job, name))
+            for name, group in job.spec.groups.items()
+            if group.cron
+        },
+        runs=run_views(job, runs_max),
     )
 
 
-def run_views(job: Job) -> tuple[RunView, ...]:
-    """Return views of a cron job's runs, newest first."""
-    runs = () if job.cron is None else job.cron.runs
-    return tuple(_run_view(run) for run in reversed(runs))
+def run_views(job: Job, runs_max: int = RUNS_SHOWN_MAX) -> tuple[RunView, ...]:
+    """Return views of the newest runs of each of the job's schedules, newest first."""
+    views = (
+        [_run_view(run, history.group) for run in history.runs[::-1][:runs_max]]
+        for history in job.crons
+    )
+    return tuple(heapq.merge(*views, key=lambda view: view.scheduled_at or "", reverse=True))
 
 
-def _run_view(run: Run) -> RunView:
+def _run_view(run: Run, group: str) -> RunView:
+    is_pending = run.status is RunStatus.RUNNING and not run.started_at_ms
     return RunView(
+        group=group,
         run=run.run or None,
-        status=run.status.value,
+        status="pending" if is_pending else run.status.value,
         trigger="hand" if run.by_hand else "schedule",
         version=run.version,
         scheduled_at=rfc3339(run.scheduled_at_ms),

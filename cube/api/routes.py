@@ -166,8 +166,10 @@ _JOBS = (
     ),
     _route("POST", "/v1/jobs/{job}/stop", _DEPLOYER, _WRITE, jobs.stop_job),
     _route("POST", "/v1/jobs/{job}/start", _DEPLOYER, _WRITE, jobs.start_job),
-    _route("GET", "/v1/jobs/{job}/runs", _VIEWER, _READ, runs.list_runs),
-    _route("POST", "/v1/jobs/{job}/run", _DEPLOYER, _WRITE, runs.trigger_run, statuses=(201,)),
+    _route("GET", "/v1/jobs/{job}/runs", _VIEWER, _READ, runs.list_runs, "group"),
+    _route(
+        "POST", "/v1/jobs/{job}/run", _DEPLOYER, _WRITE, runs.trigger_run, "group", statuses=(201,),
+    ),
     _route(
         "POST", "/v1/jobs/{job}/tasks", _OPERATOR, _WRITE, one_offs.start_one_off,
         body=one_offs.OneOffBody, statuses=(201,),

@@ -192,8 +192,14 @@ EXAMPLES: dict[str, str] = {
         """,
     "job show": "cube job show shop",
     "job versions": "cube job versions shop",
-    "job runs": "cube job runs report",
-    "job trigger": "cube job trigger report",
+    "job runs": """
+        cube job runs report
+        cube job runs shop/clean
+        """,
+    "job trigger": """
+        cube job trigger report
+        cube job trigger shop/clean
+        """,
     "job validate": """
         cube job validate compose.yaml
         cube job validate -f compose.yaml --profile debug

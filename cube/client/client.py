@@ -369,8 +369,8 @@ class Client(DnsClient, NotificationClient, VolumeClient):
     def start_job(self, name: str) -> JobChanged:
         return self._write("POST", _job(name, "/start"), JobChanged)
 
-    def trigger(self, name: str) -> RunTriggered:
-        return self._write("POST", _job(name, "/run"), RunTriggered)
+    def trigger(self, name: str, group: str = "") -> RunTriggered:
+        return self._write("POST", _job(name, "/run"), RunTriggered, query=given(group=group))
 
     def versions(self, name: str) -> list[JobVersionView]:
         return list(self._get(_job(name, "/versions"), Page[JobVersionView]).items)

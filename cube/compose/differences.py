@@ -90,7 +90,7 @@ def _note_restarts(reading: Reading, spec: JobSpec) -> None:
     for service, name in reading.groups.items():
         path = reading.services[service][0]
         group = spec.groups[name]
-        if name in reading.modes or spec.type is not JobType.SERVICE:
+        if name in reading.modes or group.cron or spec.type is not JobType.SERVICE:
             continue
         if name in reading.one_shots:
             sentence = (

@@ -340,6 +340,7 @@ def _read(reading: Reading, tree: dict[str, object], chosen_name: str) -> str:
             continue
         names += read_service(reading, path, name, inner, known)
         if isinstance(inner, dict):
+            _leave_out_for_schedule(GroupDraft(reading, groups[name]), path, inner)
             _merge_x_cube(reading, ("groups", groups[name]), inner.get("x-cube"), f"{path}.x-cube")
             if not _asks_for_restarts(inner):
                 reading.without_restart.add(groups[name])
@@ -421,7 +422,7 @@ def _active_services(reading: Reading, services: dict[str, tuple[str, object]]) 
             if "*" not in active and not active.intersection(map(str, profiles)):
                 profile_names = _format_profiles(profiles)
                 problem = f"is skipped: none of its profiles ({profile_names}) is active"
-                reading.note(path, problem, Weight.QUIET)
+                reading.note(path, problem, Weight.WARNING if _has_schedule(tree) else Weight.QUIET)
                 if PROFILES_VARIABLE not in (reading.inputs.variables or {}):
                     reading.uses.assumed.setdefault(PROFILES_VARIABLE, f"{path} is skipped")
                 continue
@@ -625,6 +626,33 @@ def _apply_modes(reading: Reading) -> None:
             reading.put(("groups", group, "everywhere"), True, path)
         if mode in deploy.JOB_MODES:
             reading.one_shots.setdefault(group, path)
+
+
+def _has_schedule(service: object) -> bool:
+    x_cube = service.get("x-cube") if isinstance(service, dict) else None
+    return isinstance(x_cube, dict) and x_cube.get("cron") is not None
+
+
+def _leave_out_for_schedule(group: GroupDraft, path: str, service: dict[str, object]) -> None:
+    """Drop what `docker compose run` ignores too, if the service has a schedule.
+
+    Such keys often come from an anchor that the service shares with a server.
+    """
+    tree = group.reading.get(("groups", group.name))
+    if not (_has_schedule(service) and isinstance(tree, dict)):
+        return
+    if service.get("pre_start"):
+        hint = "run these commands in the service's own command"
+        group.reading.errors.add(join(path, "pre_start"), "conflicts with x-cube.cron", hint)
+    for key in ("restart", "ports", "healthcheck", "post_start", "pre_stop"):
+        if service.get(key) and service[key] != "no":
+            sentence = "is ignored, because the service runs on a schedule"
+            group.reading.note(join(path, key), sentence, Weight.NOTE)
+    for key in ("restart", "ports", "checks"):
+        tree.pop(key, None)
+    if tree.get("count") in (0, 1):  # 0 keeps Docker Compose from starting the service
+        del tree["count"]
+    group.put("restart.policy", "never", path)
 
 
 def _asks_for_restarts(service: dict[str, object]) -> bool:

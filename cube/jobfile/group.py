@@ -12,6 +12,7 @@ from typing import Any
 
 from cube.jobfile.autoscale import check_autoscale, read_autoscale
 from cube.jobfile.command_keys import ARGV_ACCEPTED
+from cube.jobfile.cron import check_group_cron, read_cron
 from cube.jobfile.docker import (
     ENV_NAME,
     ENV_NAME_ACCEPTED,
@@ -38,6 +39,7 @@ from cube.model.job import (
     LOST_AFTER_MS_MAX,
     SHUTDOWN_DELAY_MS,
     CheckSpec,
+    CronSpec,
     DockerOptions,
     DriverName,
     GroupSpec,
@@ -75,7 +77,7 @@ SYNONYMS = {
     "timeout": "time_limit", "deadline": "time_limit", "max_runtime": "time_limit",
     "stop_grace_period": "stop_timeout", "singleton": "at_most_one", "network": "networks",
     "site": "ingress", "domain": "ingress", "global": "everywhere", "system": "everywhere",
-    "every_node": "everywhere", "scaling": "autoscale", "hpa": "autoscale",
+    "every_node": "everywhere", "scaling": "autoscale", "hpa": "autoscale", "schedule": "cron",
 }  # fmt: skip
 
 
@@ -98,6 +100,8 @@ def read_group(table: Table, job_type: JobType) -> GroupSpec:
     checks = read_checks(table, ports)
     autoscale = read_autoscale(table)
     count = count if autoscale is None else autoscale.min
+    cron = read_cron(table.table("cron")) if table.has("cron") else None
+    count = 0 if cron else count
     update = _update(table, None if everywhere else count, checks)
     at_most_one = GROUP.read(table, "at_most_one")
     one_shot = GROUP.read(table, "one_shot")
@@ -107,6 +111,7 @@ def read_group(table: Table, job_type: JobType) -> GroupSpec:
         table,
         count=count,
         autoscale=autoscale,
+        cron=cron,
         driver=driver,
         image=image,
         command=command,
@@ -132,7 +137,9 @@ def read_group(table: Table, job_type: JobType) -> GroupSpec:
         on_partition=lambda: GROUP.read(table, "on_partition", _on_partition(at_most_one)),
         lost_after=lambda: _lost_after(table),
         mounts=lambda: read_mounts(table, driver),
-        restart=lambda: _restart(table.table("restart"), JobType.BATCH if one_shot else job_type),
+        restart=lambda: _restart(
+            table.table("restart"), _restart_condition(job_type, one_shot, cron)
+        ),
         reschedule=lambda: _reschedule(table.table("reschedule"), job_type),
         docker=lambda: _docker(table, driver),
         placement=lambda: read_placement(table),
@@ -146,6 +153,7 @@ def read_group(table: Table, job_type: JobType) -> GroupSpec:
     group = GroupSpec(**fields, **limits, env_services=env_services)
     _check_conflicts(table, group, job_type)
     check_autoscale(table, group, job_type)
+    check_group_cron(table, group, job_type)
     table.close(SYNONYMS)
     return group
 
@@ -201,7 +209,8 @@ def _check_conflicts(table: Table, group: GroupSpec, job_type: JobType) -> None:
     elif group.one_shot and group.restart.policy is RestartCondition.ALWAYS:
         always = spelling.setting("restart.policy", '"always"')
         table.error("one_shot", f"conflicts with {always}", 'use "on-failure" or "never"')
-    if group.time_limit_ms and not (group.one_shot or job_type in (JobType.BATCH, JobType.CRON)):
+    ends = group.one_shot or group.cron or job_type in (JobType.BATCH, JobType.CRON)
+    if group.time_limit_ms and not ends:
         types = spelling.pair(spelling.path("type"), '"batch" or "cron"')
         hint = f"set {types} at the top level, or {spelling.setting('one_shot', 'true')}"
         table.error("time_limit", "applies only to tasks that run to completion", hint)
@@ -362,9 +371,16 @@ def _resources(table: Table, driver: DriverName) -> tuple[Resources, dict[str, A
     return resources, fields
 
 
-def _restart(table: Table, job_type: JobType) -> RestartPolicy:
-    runs_to_completion = job_type in (JobType.BATCH, JobType.CRON)
-    policy = RestartCondition.ON_FAILURE if runs_to_completion else RestartCondition.ALWAYS
+def _restart_condition(
+    job_type: JobType, one_shot: bool, cron: CronSpec | None
+) -> RestartCondition:
+    if cron:
+        return RestartCondition.NEVER
+    runs_to_completion = one_shot or job_type in (JobType.BATCH, JobType.CRON)
+    return RestartCondition.ON_FAILURE if runs_to_completion else RestartCondition.ALWAYS
+
+
+def _restart(table: Table, policy: RestartCondition) -> RestartPolicy:
     delay_ms = RESTART.read(table, "delay")
     max_delay_ms = max(delay_ms, RESTART.default("max_delay"))
     fields = RESTART.read_all(

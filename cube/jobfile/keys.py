@@ -121,6 +121,26 @@ def _runs_containers(group: GroupSpec) -> bool:
     return group.driver is not DriverName.PROCESS
 
 
+CRON = Section(
+    Key(
+        "schedule",
+        type=Text(chars_max=CRON_CHARS_MAX, required=True),
+        help="A cron expression: minute, hour, day, month and weekday. `@hourly`, `@daily`, "
+        "`@weekly`, `@monthly` and `@yearly` are also accepted.",
+        example='"30 6 * * *"',
+    ),
+    Key("timezone", type=Text(chars_max=TIMEZONE_CHARS_MAX), help="The time zone of the schedule."),
+    Key(
+        "overlap",
+        type=Choice(Overlap),
+        help="What happens if the previous run has not completed: `forbid` skips the new run, "
+        "`replace` stops the old run, and `allow` runs both.",
+    ),
+    defaults=CronSpec(schedule=""),
+    intro='The schedule of a job with `type = "cron"`. In a service, a group can have the same '
+    "table, `[groups.X.cron]`. That group then runs only as a one-off command, at these times.",
+)
+
 GROUP = Section(
     Key(
         "driver",
@@ -187,7 +207,7 @@ GROUP = Section(
     Key(
         "count",
         type=Integer(0, COUNT_MAX),
-        applies=lambda group: not group.autoscale,
+        applies=lambda group: not (group.autoscale or group.cron),
         help="The number of tasks.",
     ),
     Key(
@@ -265,8 +285,8 @@ GROUP = Section(
         type=Duration(),
         applies=lambda group: group.time_limit_ms,
         help="The maximum time that a task may take, including its image pull and restarts. After "
-        "that, the task is stopped and marked as failed, and is not retried. Groups of batch and "
-        "cron jobs count as `one_shot`.",
+        "that, the task is stopped and marked as failed, and is not retried. Groups with a "
+        "schedule, and those of batch and cron jobs, count as `one_shot`.",
         example='"1h"',
         default_note="no limit",
         needs="one_shot = true",
@@ -396,6 +416,7 @@ GROUP = Section(
         applies=lambda group: group.middlewares,
     ),
     Key("autoscale", type=Subtable(AUTOSCALE), applies=lambda group: group.autoscale),
+    Key("cron", type=Subtable(CRON), applies=lambda group: group.cron),
     Key("restart", type=Subtable(RESTART)),
     Key("reschedule", type=Subtable(RESCHEDULE)),
     Key("update", type=Subtable(UPDATE)),
@@ -404,25 +425,6 @@ GROUP = Section(
     defaults=GroupSpec(stop_signal=""),
     intro="A group is a set of identical tasks. `X` is its name, which is also its host name within "
     "the job. Its tasks are called `shop.X.0`, `shop.X.1` and so on.",
-)
-
-CRON = Section(
-    Key(
-        "schedule",
-        type=Text(chars_max=CRON_CHARS_MAX, required=True),
-        help="A cron expression: minute, hour, day, month and weekday. `@hourly`, `@daily`, "
-        "`@weekly`, `@monthly` and `@yearly` are also accepted.",
-        example='"30 6 * * *"',
-    ),
-    Key("timezone", type=Text(chars_max=TIMEZONE_CHARS_MAX), help="The time zone of the schedule."),
-    Key(
-        "overlap",
-        type=Choice(Overlap),
-        help="What happens if the previous run has not completed: `forbid` skips the new run, "
-        "`replace` stops the old run, and `allow` runs both.",
-    ),
-    defaults=CronSpec(schedule=""),
-    intro='The schedule of a job. Required for `type = "cron"`, and not allowed for other types.',
 )
 
 JOB = Section(

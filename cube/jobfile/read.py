@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import datetime
-import difflib
-
 import msgspec
 
+from cube.jobfile.cron import read_cron
 from cube.jobfile.group import read_group
-from cube.jobfile.keys import CRON, JOB, NAME, NAME_ACCEPTED, TIMEZONE_CHARS_MAX
+from cube.jobfile.keys import JOB, NAME, NAME_ACCEPTED
 from cube.jobfile.middlewares import check_proxy_load
 from cube.jobfile.standbys import check_project, with_leases
 from cube.jobfile.volumes import read_volumes
@@ -34,27 +32,12 @@ from cube.model.job import (
 )
 from cube.model.network import service_names
 from cube.model.parsing import patterns
-from cube.model.parsing.tree_reader import Errors, Table, as_text, join, kind, shown, text_problem
+from cube.model.parsing.tree_reader import Errors, Table, as_text, join, kind, text_problem
 from cube.model.parsing.tree_text import json_tree, toml_tree
 from cube.model.spelling import JOB_FILE, Spelling
 
 META_MAX = 64
 META_KEY_CHARS_MAX = 128
-# cronsim accepts seconds as a sixth field, but the scheduler is not that precise.
-CRON_FIELDS = ("minute", "hour", "day of the month", "month", "day of the week")
-# From crontab(5). They are expanded on reading.
-SCHEDULE_NICKNAMES = {
-    "@yearly": "0 0 1 1 *",
-    "@annually": "0 0 1 1 *",
-    "@monthly": "0 0 1 * *",
-    "@weekly": "0 0 * * 0",
-    "@daily": "0 0 * * *",
-    "@midnight": "0 0 * * *",
-    "@hourly": "0 * * * *",
-}
-SCHEDULE_ACCEPTED = (
-    "write minute, hour, day, month and weekday; for example, 0 3 * * MON is every Monday at 3:00"
-)
 
 _SYNONYMS = {"group": "groups", "kind": "type", "id": "name", "tasks": "groups", "labels": "meta"}
 
@@ -135,7 +118,10 @@ def _cron(root: Table, type_: JobType) -> CronSpec | None:
         return None
     if type_ is not JobType.CRON:
         if has_cron:
-            root.error("cron", f'applies only to jobs of type "cron", not {type_.value}')
+            hint = (
+                f"to schedule a single service, set {root.spelling.group('NAME', 'cron')} instead"
+            )
+            root.error("cron", f'applies only to jobs of type "cron", not {type_.value}', hint)
         return None
     if not has_cron:
         spelling = root.spelling
@@ -143,72 +129,7 @@ def _cron(root: Table, type_: JobType) -> CronSpec | None:
         example = spelling.pair(spelling.path("cron.schedule"), '"*/5 * * * *"')
         root.error("cron", f"is required by {cron_type}", f"write {example}")
         return None
-    table = root.table("cron")
-    fields = CRON.read_all(table)
-    schedule = fields["schedule"]
-    fields["schedule"] = SCHEDULE_NICKNAMES.get(schedule.strip().lower(), schedule)
-    cron = CronSpec(**fields)
-    if table.ok("schedule") and (problem := _schedule_problem(cron.schedule)):
-        table.error("schedule", problem, SCHEDULE_ACCEPTED)
-    if table.ok("timezone") and not _is_timezone(cron.timezone):
-        table.error(
-            "timezone",
-            f"{shown(cron.timezone)} is not a known time zone",
-            _near_timezone(cron.timezone),
-        )
-    table.close({"cron": "schedule", "expression": "schedule", "time_zone": "timezone"})
-    return cron
-
-
-def _schedule_problem(schedule: str) -> str:
-    from cronsim import CronSim, CronSimError  # imported lazily, as most jobs have no schedule
-
-    if schedule.lstrip().startswith("@"):
-        return f"{shown(schedule)} is not one of {', '.join(SCHEDULE_NICKNAMES)}"
-    fields = schedule.split()
-    if len(fields) != len(CRON_FIELDS):
-        return f"{shown(schedule)} has {len(fields)} fields, not {len(CRON_FIELDS)}"
-    start = datetime.datetime(2000, 1, 1, tzinfo=datetime.UTC)
-    for position, (field, name) in enumerate(zip(fields, CRON_FIELDS, strict=True)):
-        alone = ["*"] * len(CRON_FIELDS)
-        alone[position] = field
-        try:
-            CronSim(" ".join(alone), start)
-        except (CronSimError, AssertionError, TypeError, ValueError):
-            return f"{shown(schedule)} is not a valid schedule: invalid {name} {shown(field)}"
-    try:
-        next(CronSim(schedule, start))
-    except (CronSimError, StopIteration):
-        return f"{shown(schedule)} would never run: that date does not exist"
-    # cronsim 2.8 raises these errors for fields such as "1L,2" or "5L/2"
-    except (AssertionError, TypeError, ValueError):
-        return f"{shown(schedule)} is not a valid schedule"
-    return ""
-
-
-def _near_timezone(name: str) -> str:
-    import zoneinfo
-
-    known = sorted(zoneinfo.available_timezones())
-    near = difflib.get_close_matches(name[:TIMEZONE_CHARS_MAX], known, n=1, cutoff=0.6)
-    if not near:
-        ends = [zone for zone in known if zone.rpartition("/")[2].lower() == name.lower()]
-        near = ends[:1]
-    return f"did you mean `{near[0]}`?" if near else "write a name such as UTC or Europe/Berlin"
-
-
-def _is_timezone(name: str) -> bool:
-    import zoneinfo
-
-    if name == "UTC":  # UTC is valid even without a time zone database
-        return True
-    try:
-        zoneinfo.ZoneInfo(name)
-    # Raised for an unknown time zone, a path traversal attempt or, on some systems, a directory
-    # name.
-    except (KeyError, ValueError, OSError):
-        return False
-    return True
+    return read_cron(root.table("cron"))
 
 
 def _groups(
@@ -323,6 +244,9 @@ def _check_dependencies(groups: dict[str, GroupSpec], tables: dict[str, Table], 
                 known = f"the job's groups: {', '.join(groups)}"
                 hint = tables[name].errors.name_hint(target, groups) or known
                 tables[name].error("depends_on", f"the job has no group named {target}", hint)
+            elif groups[target].cron:
+                problem = f"{target} runs on a schedule, so nothing can wait for it"
+                tables[name].error("depends_on", problem, f"remove {target} from depends_on")
             else:
                 edges[name].append(target)
     if cycle := _find_cycle(edges):
@@ -372,6 +296,8 @@ def _check_shared_networks(groups: dict[str, GroupSpec], tables: dict[str, Table
         elif partner.driver is DriverName.PROCESS or partner.docker.network_mode == "host":
             problem = f"{group.partner} uses the host's network"
             hint = 'write "host" here too'
+        elif partner.cron:
+            problem = f"{group.partner} runs on a schedule, so it usually has no network"
         elif partner.partner:
             problem = f"{group.partner} shares the network of {partner.partner}"
             hint = f'write "{mode}:{partner.partner}"'

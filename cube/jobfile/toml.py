@@ -51,8 +51,7 @@ def _without_defaults(whole: Tree) -> Tree:
         name: {
             key: value
             for key, value in _table(group).items()
-            if key in ("driver", "image", "command", "ports", "at_most_one", "one_shot")
-            and value != []
+            if key in _ALWAYS_WRITTEN and value != []
         }
         for name, group in groups.items()
     }

@@ -291,6 +291,7 @@ class HostLoss(Simulation):
             (job.id, name): MissingImage(image_of(job, group))
             for job, name, group in slots_in_use(self.state, volume_set)
             if group.image
+            and not group.cron  # a failover does not wait for its image
             and (
                 group.image == reported
                 or isinstance(self.lacks(target, job, name, group), MissingImage)

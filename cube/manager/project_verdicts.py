@@ -190,7 +190,7 @@ def _data_sets(state: ClusterState, job: Job) -> list[VolumeSet]:
     sets: dict[tuple[str, NodeId], VolumeSet] = {}
     for record in state.volumes.get(job.id, {}).values():
         group = job.spec.groups.get(record.group)
-        if group is None or record.slot >= group.count or job.spec.is_everywhere(group):
+        if group is None or record.slot >= group.slots or job.spec.is_everywhere(group):
             continue
         is_mounted = not group.disposable if record.target else record.name in volumes_of(group)
         if is_mounted and not state.storage.data_of(record.node_id, record.name).is_unchanged:

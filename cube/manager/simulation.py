@@ -14,7 +14,7 @@ import msgspec
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.deployment import DeploymentAction, DeploymentStatus, DeploymentStep
-from cube.model.events import TaskEvent
+from cube.model.events import JobEvent, TaskEvent
 from cube.model.ids import CommandId, JobId, NodeId, TaskId
 from cube.model.job import JobType
 from cube.model.lifecycle import Desired, Health, NodeStatus, TaskState
@@ -58,7 +58,7 @@ class Simulation:
     """
 
     def __init__(self, state: ClusterState, now_ms: int) -> None:
-        self.state = state
+        self.state = _without_schedules(state, state.jobs)
         self.now_ms = max(now_ms, state.now_ms)
         self.touched: set[JobId] = set()
         self.halted: dict[JobId, str] = {}
@@ -89,8 +89,9 @@ class Simulation:
         before = self.state
         command = c.Command(CommandId(f"dry-run/{before.index}"), body, "dry-run")
         step = apply(before, c.Entry(before.index + 1, before.term, self.now_ms, command))
-        self.state = step.state
-        self._scheduler.note(before, step.state, step.events)
+        changed = [event.job_id for event in step.events if isinstance(event, JobEvent)]
+        self.state = _without_schedules(step.state, changed)
+        self._scheduler.note(before, self.state, step.events)
         for event in step.events:
             if isinstance(event, TaskEvent):
                 self._awaiting_report.add(event.task_id)
@@ -335,6 +336,15 @@ class Simulation:
         for node_id, report in reports:
             self.do(c.ReportTasks(node_id, (report,)))
         return bool(reports)
+
+
+def _without_schedules(state: ClusterState, job_ids: Iterable[JobId]) -> ClusterState:
+    """Return a state in which these jobs' groups start no runs, which would never let it settle."""
+    for job in filter(None, map(state.jobs.get, job_ids)):
+        if job.schedules:
+            jobs = state.jobs.set(job.id, msgspec.structs.replace(job, schedules=()))
+            state = msgspec.structs.replace(state, jobs=jobs)
+    return state
 
 
 def _tasks_awaiting_report(state: ClusterState) -> set[TaskId]:

@@ -356,6 +356,23 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     one_off: OneOff | None = None  # if set, `parent` and `run` are set as for a cron run
     forgotten: tuple[Forgotten, ...] = ()  # includes the tasks of cron runs
     databases: dict[str, ProjectDatabase] = {}  # by group, if the job has `max_loss`
+    schedules: tuple[CronState, ...] = ()  # run histories of the groups that have a schedule
+    scheduled_group: str = ""  # for a run of such a group, the group's name
+
+    @property
+    def crons(self) -> tuple[CronState, ...]:
+        """Return the run history of a cron job, or those of a service's groups."""
+        return self.schedules if self.cron is None else (self.cron,)
+
+    def cron_of(self, group: str) -> CronState | None:
+        """Return a group's run history, or the job's own if `group` is empty."""
+        return next((cron for cron in self.crons if cron.group == group), None)
+
+    def with_cron(self, cron: CronState) -> Job:
+        if not cron.group:
+            return msgspec.structs.replace(self, cron=cron)
+        by_group = {other.group: other for other in (*self.schedules, cron)}
+        return msgspec.structs.replace(self, schedules=tuple(by_group.values()))
 
     @property
     def volumes_id(self) -> JobId:
@@ -592,13 +609,8 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
         return service_in(job.spec, group, port)
 
     def runs_of(self, job: Job) -> list[Job]:
-        """Return the retained runs of a cron job, oldest first.
-
-        Jobs of other types have no runs.
-        """
-        if job.cron is None:
-            return []
-        known = [self.jobs.get(run.job_id) for run in job.cron.runs]
+        """Return the retained runs of each of the job's schedules, oldest first."""
+        known = [self.jobs.get(run.job_id) for cron in job.crons for run in cron.runs]
         return [run for run in known if run is not None]
 
     def tasks_under(self, job: Job) -> list[Task]:

@@ -1,7 +1,9 @@
-"""The run history of a cron job.
+"""The run history of a cron job, or of a group that has a schedule.
 
 Each run is a separate batch Job with `parent` set, so the code that places and restarts batch tasks
 needs no knowledge of schedules. The history is stored with the parent.
+
+A group's run is a one-off instead (cube.model.one_offs), and waits until its task can be placed.
 """
 
 from __future__ import annotations
@@ -45,7 +47,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     version: int
     status: RunStatus
     scheduled_at_ms: int  # the scheduled time, or the time of the request for a manual run
-    started_at_ms: int = 0
+    started_at_ms: int = 0  # 0 while a group's run waits for its task
     finished_at_ms: int = 0  # finish time, or 0 until the run finishes
     by_hand: bool = False
     count: int = 1
@@ -60,7 +62,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CronState(msgspec.Struct, frozen=True, kw_only=True):
-    """The scheduling state of a cron job, with its `runs` ordered oldest first.
+    """The scheduling state of a cron job or of a `group`, with its `runs` ordered oldest first.
 
     Only scheduled times later than `after_ms` are considered. `after_ms` never decreases, so no
     scheduled time is handled twice.
@@ -69,12 +71,26 @@ class CronState(msgspec.Struct, frozen=True, kw_only=True):
     after_ms: int
     next_run: int = 1
     runs: tuple[Run, ...] = ()
+    group: str = ""
 
     @property
     def active(self) -> tuple[Run, ...]:
         return tuple([run for run in self.runs if run.active])
 
+    def active_run(self, job_id: JobId) -> Run | None:
+        return next((run for run in self.active if run.job_id == job_id), None)
 
-def run_id(parent: JobId, run: int) -> JobId:
+    def with_run(self, run: Run) -> CronState:
+        """Return the state with `run` in place of the entry that has its job id."""
+        runs = (run if other.job_id == run.job_id else other for other in self.runs)
+        return msgspec.structs.replace(self, runs=tuple(runs))
+
+
+def schedule_id(job_id: JobId, group: str) -> JobId:
+    """Return the id of a group's schedule, or of the job's own if `group` is empty."""
+    return JobId(f"{job_id}.{group}") if group else job_id
+
+
+def run_id(parent: JobId, run: int, group: str = "") -> JobId:
     """Return the job id of a cron run. The ids sort in run order."""
-    return JobId(f"{parent}.{run:06d}")
+    return JobId(f"{schedule_id(parent, group)}.{run:06d}")

@@ -27,6 +27,7 @@ class FindingCode(enum.StrEnum):
     ROLLOUT_PAUSED = "rollout_paused"
     RUN_FAILED = "run_failed"
     RUN_STUCK = "run_stuck"
+    RUN_BLOCKED = "run_blocked"
     TASKS_UNPLACED = "tasks_unplaced"
     TASKS_UNHEALTHY = "tasks_unhealthy"
     TASKS_WAITING = "tasks_waiting"
@@ -93,6 +94,8 @@ class FindingRecord(msgspec.Struct, frozen=True):
                 return f"{key}#{self.number}"
             case FindingCode.FAILED_OVER:
                 return f"{key.partition('@')[0]}.{self.name}"  # the volume may move again
+            case FindingCode.RUN_FAILED | FindingCode.RUN_STUCK | FindingCode.RUN_BLOCKED:
+                return f"{key}.{self.name}" if self.name else key
             case _:
                 return key
 

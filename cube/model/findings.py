@@ -318,15 +318,22 @@ class AwaitsPromotion(RolloutFinding, frozen=True):
 
 
 class RunFinding(JobFinding, frozen=True):
+    """A problem with a run of a cron job, or of a group that has a schedule."""
+
     outcome: ClassVar[str]
-    stored = {"number": "run"}
+    stored = {"number": "run", "name": "group"}
     run: int
+    group: str = ""  # empty for a cron job
+
+    @property
+    def scheduled(self) -> str:
+        return f"{self.job}/{self.group}" if self.group else self.job
 
     def summary(self) -> str:
-        return f"run {self.run} of {self.job} {self.outcome}"
+        return f"run {self.run} of {self.scheduled} {self.outcome}"
 
     def command(self) -> str:
-        return f"cube logs {self.job}"
+        return f"cube logs {self.scheduled}"
 
 
 class RunFailed(RunFinding, frozen=True):
@@ -337,6 +344,14 @@ class RunFailed(RunFinding, frozen=True):
 class RunStuck(RunFinding, frozen=True):
     code = FindingCode.RUN_STUCK
     outcome = "has not finished"
+
+
+class RunBlocked(RunFinding, frozen=True):
+    code = FindingCode.RUN_BLOCKED
+    outcome = "cannot start"
+
+    def command(self) -> str:
+        return f"cube why {self.job}"
 
 
 # Volumes

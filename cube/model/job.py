@@ -419,6 +419,12 @@ class DockerOptions(msgspec.Struct, frozen=True):
     platform: str = ""  # the image's variant to run, in an emulator if necessary
 
 
+class CronSpec(msgspec.Struct, frozen=True):
+    schedule: str
+    timezone: str = "UTC"
+    overlap: Overlap = Overlap.FORBID
+
+
 class GroupSpec(msgspec.Struct, frozen=True):
     """The template for a group's tasks.
 
@@ -484,6 +490,12 @@ class GroupSpec(msgspec.Struct, frozen=True):
     ingress_h2c: bool = False  # sites connect to the tasks over HTTP/2 without TLS
     ingress_sticky_cookie: str = ""  # the name of the cookie that keeps a visitor on one task
     shares_volumes: bool = False  # all mounts count as `shared`; see cube.model.replica_volumes
+    cron: CronSpec | None = None  # if set, `count` is 0, and the group runs as one-offs
+
+    @property
+    def slots(self) -> int:
+        """Return the number of slots whose volumes are in use. Scheduled runs use slot 0."""
+        return 1 if self.cron else self.count
 
     @property
     def request_wait_ms(self) -> int:
@@ -544,12 +556,6 @@ class GroupSpec(msgspec.Struct, frozen=True):
         return self.on_partition is OnPartition.STOP or self.at_most_one
 
 
-class CronSpec(msgspec.Struct, frozen=True):
-    schedule: str
-    timezone: str = "UTC"
-    overlap: Overlap = Overlap.FORBID
-
-
 class VolumeOptions(msgspec.Struct, frozen=True, kw_only=True):
     """The backup, move and standby options for one of a job's named volumes."""
 
@@ -594,6 +600,12 @@ class JobSpec(msgspec.Struct, frozen=True, weakref=True):
     def fails_over(self) -> bool:
         """Return True if any of the job's data may fail over without anybody's consent."""
         return bool(self.max_loss_ms) or any(one.is_automatic for one in self.volumes.values())
+
+    def cron_of(self, group: str) -> CronSpec | None:
+        """Return a group's schedule, or the job's own if `group` is empty."""
+        if not group:
+            return self.cron
+        return self.groups[group].cron if group in self.groups else None
 
     def spelling(self, format_: str, paths: dict[str, str] | None = None) -> Spelling:
         """Return the names that this job's keys have in a file of the given format."""
@@ -647,6 +659,7 @@ IN_PLACE_FIELDS = frozenset(
         "one_shot",
         "everywhere",
         "shares_volumes",
+        "cron",
     }
 )
 

@@ -3,6 +3,9 @@
 Like a cron run, a one-off is a batch Job with `parent` set, so rollouts and the parent's status
 never see it. It has exactly one task, which is placed when the job is created and is never
 replaced. The job is dropped together with that task.
+
+The run of a group with a schedule has the same spec and task, but is created, recorded and deleted
+like a cron run (see Job.scheduled_group). Its task is placed later, from the newest version.
 """
 
 from __future__ import annotations
@@ -11,8 +14,8 @@ from collections.abc import Iterable
 
 import msgspec
 
-from cube.model.cluster import Job
-from cube.model.ids import JobId
+from cube.model.cluster import ClusterState, Job
+from cube.model.ids import JobId, NodeId
 from cube.model.job import (
     GroupSpec,
     JobSpec,
@@ -22,7 +25,10 @@ from cube.model.job import (
     RestartPolicy,
 )
 from cube.model.standby_rules import groups_needing_lease
+from cube.model.storage.operations import OperationKind
+from cube.model.storage.volumes import volumes_of
 from cube.model.units import DURATION_MS_MAX
+from cube.model.volume_contents import anonymous_volumes
 
 ONE_OFFS_ACTIVE_MAX = 10  # per job
 # The output of finished detached commands is kept this long, for this many commands per job.
@@ -40,6 +46,22 @@ def one_offs_of(jobs: Iterable[Job], parent: JobId) -> list[Job]:
     """Return the job's one-offs that have not been deleted, oldest first."""
     found = [job for job in jobs if job.one_off and job.parent == parent and not job.deleted]
     return sorted(found, key=lambda job: job.run)
+
+
+def blocking_operation(
+    state: ClusterState, job: Job, name: str, slot: int, node_id: NodeId, *, minds_backups: bool
+) -> str:
+    """Describe an operation on the slot's volumes that a one-off must wait for, or return ""."""
+    group = job.spec.groups[name]
+    anonymous = anonymous_volumes(state, job, name, group, slot)
+    for operation in state.storage.active():
+        kind = operation.request.kind
+        for volume in (*volumes_of(group), *(record.name for record in anonymous)):
+            if operation.uses(node_id, volume) and (
+                minds_backups or kind is not OperationKind.BACKUP
+            ):
+                return f"a {kind.value} of volume {volume} is in progress"
+    return ""
 
 
 def one_off_spec(
@@ -64,6 +86,7 @@ def one_off_spec(
         group,
         count=0,
         autoscale=None,
+        cron=None,
         # As in Docker, a new entrypoint discards the default command.
         command=command or (() if entrypoint else group.command),
         entrypoint=entrypoint or group.entrypoint,

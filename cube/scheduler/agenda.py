@@ -133,11 +133,11 @@ class Agenda:
                 break
             if job.id in self._examined or job.id in busy or self._is_sleeping(job, draft, now_ms):
                 continue
-            if job.cron is not None:
-                if schedules == SCHEDULES_MAX:
+            if job.crons:
+                if schedules >= SCHEDULES_MAX:
                     draft.wake(now_ms)  # request the next plan immediately
                     continue
-                schedules += 1
+                schedules += len(job.crons)
             if self._budget_of(job).is_spent:
                 is_cut = True
                 # skip this repeat visit; other jobs have not been examined yet
@@ -324,6 +324,7 @@ def _jobs_of(state: ClusterState, plan: ApplyPlan) -> frozenset[JobId]:
     job_ids = {placement.job_id for placement in plan.placements}
     job_ids.update(end.job_id for end in plan.run_ends)
     job_ids.update(step.job_id for step in plan.run_steps)
+    job_ids.update(placement.job_id for placement in plan.run_placements)
     job_ids.update(JobId(verdict.job_id) for verdict in plan.deployments)
     changed = (*(stop.task_id for stop in plan.stops), *(id_ for id_, _ in plan.updates))
     for task_id in (*changed, *plan.reaps, *(pull.task_id for pull in plan.pulls)):

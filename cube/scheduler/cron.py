@@ -20,7 +20,7 @@ from cronsim import CronSim
 
 from cube.model.cluster import ClusterState, Job
 from cube.model.commands import RunEnd, RunStep
-from cube.model.cron_runs import DUE_COUNTED_MAX, RUNS_ACTIVE_MAX, RunStatus
+from cube.model.cron_runs import DUE_COUNTED_MAX, RUNS_ACTIVE_MAX, Run, RunStatus, schedule_id
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
 from cube.model.ids import JobId
 from cube.model.job import CronSpec, Overlap
@@ -54,9 +54,9 @@ class Decision(msgspec.Struct, frozen=True):
 NOTHING_DUE = Decision()
 
 
-def decide(job: Job, now_ms: int) -> Decision:
-    """Return the action that is due for a cron job, if any, and the time of the next check."""
-    spec, cron = job.spec.cron, job.cron
+def decide(job: Job, now_ms: int, group: str = "") -> Decision:
+    """Return the action that is due for a cron job or a group, and the time of the next check."""
+    spec, cron = job.spec.cron_of(group), job.cron_of(group)
     if spec is None or cron is None or job.stopped or job.deleted:
         return NOTHING_DUE
     try:
@@ -75,6 +75,7 @@ def decide(job: Job, now_ms: int) -> Decision:
         not blocked,
         due.count - 1,
         due.before_last_ms,
+        group,
     )
     return Decision(step, due.next_ms)
 
@@ -138,12 +139,12 @@ def next_due_ms(spec: CronSpec, after_ms: int) -> int | None:
     return next(times_after(spec, after_ms), None)
 
 
-def next_run_ms(job: Job) -> int:
-    """Return the time of the job's next run, or 0 if there is none or it cannot be computed.
+def next_run_ms(job: Job, group: str = "") -> int:
+    """Return the time of the next run, or 0 if there is none or it cannot be computed.
 
     The result is in the past if the scheduler has not yet processed a run that is due.
     """
-    spec, cron = job.spec.cron, job.cron
+    spec, cron = job.spec.cron_of(group), job.cron_of(group)
     if spec is None or cron is None or job.stopped or job.deleted:
         return 0
     try:
@@ -227,16 +228,17 @@ def explain_schedule(job: Job, now_ms: int) -> Explanation:
 
 
 def jobs_that_ran_early(jobs: Iterable[Job], now_ms: int) -> tuple[JobId, ...]:
-    """Return the cron jobs that must not repeat their last run when the clock goes back to `now_ms`.
+    """Return the schedules that must not repeat their last run when the clock goes back to `now_ms`.
 
     As in Vixie cron, a run that happened up to a few hours early still counts. However, the run
     does not count if it was early by more than the job's interval, because the job would otherwise
     pause for too long.
     """
     early_jobs = []
-    for job in jobs:
-        spec, cron = job.spec.cron, job.cron
-        if spec is None or cron is None or job.deleted or cron.after_ms <= now_ms:
+    schedules = [(job, cron) for job in jobs for cron in job.crons]
+    for job, cron in schedules:
+        spec = job.spec.cron_of(cron.group)
+        if spec is None or job.deleted or cron.after_ms <= now_ms:
             continue
         if not any(run.run and run.scheduled_at_ms == cron.after_ms for run in cron.runs):
             continue
@@ -246,7 +248,7 @@ def jobs_that_ran_early(jobs: Iterable[Job], now_ms: int) -> tuple[JobId, ...]:
             continue
         early_ms = cron.after_ms - now_ms
         if early_ms <= EARLY_MS_MAX and (next_ms is None or early_ms <= next_ms - cron.after_ms):
-            early_jobs.append(job.id)
+            early_jobs.append(schedule_id(job.id, cron.group))
     return tuple(early_jobs)
 
 
@@ -260,14 +262,15 @@ def waits_for(state: ClusterState, run: Job) -> str:
     same name.
     """
     parent = state.jobs.get(run.parent)
-    if parent is None or parent.cron is None:
+    if parent is None or (cron := parent.cron_of(run.scheduled_group)) is None:
         return ""
-    for earlier in parent.cron.runs:
+    for earlier in cron.runs:
         if earlier.active and earlier.run < run.run and earlier.status is RunStatus.STOPPED:
             ids = state.ids_of_job(earlier.job_id)
             if any(not state.tasks[task_id].ended for task_id in ids):
                 return f"run {earlier.run} is still stopping"
-    if parent.spec.cron is None or parent.spec.cron.overlap is Overlap.ALLOW:
+    spec = parent.spec.cron_of(cron.group)
+    if spec is None or spec.overlap is Overlap.ALLOW:
         return ""
     for job_id in state.removed.get(run.name, ()):
         if state.jobs[job_id].parent and any(
@@ -277,17 +280,19 @@ def waits_for(state: ClusterState, run: Job) -> str:
     return ""
 
 
+def record_of(state: ClusterState, run: Job) -> Run | None:
+    """Return the run's entry in its parent's history, or None if the run is over."""
+    parent = None if run.deleted else state.jobs.get(run.parent)
+    cron = None if parent is None else parent.cron_of(run.scheduled_group)
+    return None if cron is None else cron.active_run(run.id)
+
+
 def end_of(state: ClusterState, run: Job, tasks: Sequence[Task], now_ms: int) -> RunEnd | None:
     """Return the result to record for a finished run, given all of its tasks.
 
     Return None if the run is not finished or its result is already recorded.
     """
-    parent = state.jobs.get(run.parent)
-    if run.deleted or parent is None or parent.cron is None:
-        return None
-    if not any(active_run.job_id == run.id for active_run in parent.cron.active):
-        return None
-    if any(not task.ended for task in tasks):
+    if record_of(state, run) is None or any(not task.ended for task in tasks):
         return None
     completed = failed = 0
     lines: list[str] = []
@@ -307,7 +312,7 @@ def end_of(state: ClusterState, run: Job, tasks: Sequence[Task], now_ms: int) ->
                     failed += 1
                     given_up.add(name)
                     if past.last is not None:
-                        lines.append(_describe_failure(past.last))
+                        lines.append(describe_failure(past.last))
                 case Next.PLACE | Next.WAIT:
                     remaining.add(name)
                 case _:
@@ -322,7 +327,7 @@ def end_of(state: ClusterState, run: Job, tasks: Sequence[Task], now_ms: int) ->
     return RunEnd(run.id, status, completed, failed, ", ".join(details))
 
 
-def _describe_failure(task: Task) -> str:
+def describe_failure(task: Task) -> str:
     if task.state is not TaskState.FAILED:
         return f"{task.name}: {task.desired_reason or task.state}"
     if task.exit_code is None or task.reason == TaskReason.TIME_LIMIT:

@@ -139,7 +139,7 @@ def _accepting(state: ClusterState, node: Node, now_ms: int) -> Iterator[Reason]
 
 
 def _ends_by_itself(job: Job, group: GroupSpec) -> bool:
-    return job.spec.type in (JobType.BATCH, JobType.CRON) or group.one_shot
+    return job.spec.type in (JobType.BATCH, JobType.CRON) or group.one_shot or bool(group.cron)
 
 
 def _needs_task(job: Job, group: GroupSpec) -> bool:
@@ -156,7 +156,7 @@ def slots_in_use(
     for job_id, name, slot in volume_set.slots:
         job = state.jobs.get(job_id)
         group = None if job is None or job.deleted else job.spec.groups.get(name)
-        if job is not None and group is not None and slot < group.count:
+        if job is not None and group is not None and slot < group.slots:
             yield job, name, group
 
 

@@ -9,10 +9,12 @@ from cube.model.ids import NodeId
 from cube.model.images.platforms import mismatch
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.one_offs import ONE_OFF_KEPT_MS
+from cube.model.projects import stores_joined_data
 from cube.model.reasons import StopReason
 from cube.model.task import Task
 from cube.scheduler import filters
 from cube.scheduler.locality import describe_location, local_volumes
+from cube.scheduler.projects import project_host
 from cube.scheduler.work import WorkDraft
 
 UNSTARTED_KEPT_MS = 10_000  # lets the waiting client learn why its task did not start
@@ -22,7 +24,8 @@ def node_for(state: ClusterState, job: Job, name: str, slot: int) -> Node | str:
     """Return the node for a one-off in a slot of the group `name`, or the reason why there is none.
 
     The slot's volumes or network decide, even if their node is cordoned. Otherwise, the node of the
-    slot's newest task is preferred, because it has the image and the same host directories.
+    slot's newest task is preferred, because it has the image and the same host directories. New
+    volumes of a project with `max_loss` go to the project's host.
     """
     group = job.spec.groups[name]
     tasks = [task for task in state.tasks_under(job) if task.slot == slot]
@@ -36,7 +39,12 @@ def node_for(state: ClusterState, job: Job, name: str, slot: int) -> Node | str:
         if volumes[0].lost_with:
             return f"its volume {volumes[0].name} was lost with node {volumes[0].lost_with}"
         return _ready(state, volumes[0].node_id) or describe_location(state, volumes[:1])
-    usual = next((task.node_id for task in tasks if task.group == name), None)
+    own = [task for task in tasks if task.group == name]
+    rejected = {task.node_id for task in own if task.state is TaskState.REJECTED}
+    alike = (task for task in tasks if task.live and _image_of(state, task) == group.image)
+    usual = next((task.node_id for task in (*own, *alike)), None)
+    if stores_joined_data(state, job, name) and (host := project_host(state, job)):
+        usual = host.id
     nodes = [
         node
         for node in state.nodes.values()
@@ -51,9 +59,17 @@ def node_for(state: ClusterState, job: Job, name: str, slot: int) -> Node | str:
     able = [node for node in nodes if filters.can_run_image(group, node, platforms)]
     if not able:
         return mismatch(platforms, group.docker.platform, min(node.processor for node in nodes))
-    return min(
-        able, key=lambda node: (node.id != usual, -state.free(node).expected.memory_bytes, node.id)
-    )
+
+    def cost(node: Node) -> tuple[bool, bool, int, NodeId]:
+        free_bytes = state.free(node).expected.memory_bytes
+        return node.id in rejected, node.id != usual, -free_bytes, node.id
+
+    return min(able, key=cost)
+
+
+def _image_of(state: ClusterState, task: Task) -> str | None:
+    group = state.group_of(task)
+    return None if group is None else group.image
 
 
 def _ready(state: ClusterState, node_id: NodeId) -> Node | None:

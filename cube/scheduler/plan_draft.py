@@ -7,7 +7,15 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from cube.model.cluster import Job
-from cube.model.commands import ApplyPlan, GroupPlacement, PlannedPull, PlannedStop, RunEnd, RunStep
+from cube.model.commands import (
+    ApplyPlan,
+    GroupPlacement,
+    PlannedPull,
+    PlannedStop,
+    RunEnd,
+    RunPlacement,
+    RunStep,
+)
 from cube.model.deployment import DeploymentStep
 from cube.model.ids import NodeId, TaskId
 from cube.scheduler.work import JobWork, PlacementRequest
@@ -66,6 +74,7 @@ class PlanDraft:
         self._reaps: list[TaskId] = []
         self._run_ends: list[RunEnd] = []
         self._run_steps: list[RunStep] = []
+        self._run_placements: list[RunPlacement] = []
         self._verdicts: list[DeploymentStep] = []
         self._wake_at_ms: int | None = None
         self.full = False
@@ -113,8 +122,11 @@ class PlanDraft:
             if self._spend(_RUN_BYTES + texts):
                 self._run_ends.append(end)
         for step in work.run_steps:
-            if self._spend(_RUN_BYTES + len(step.job_id)):
+            if self._spend(_RUN_BYTES + len(step.job_id) + len(step.group)):
                 self._run_steps.append(step)
+        for placement in work.run_placements:
+            if self._spend(_RUN_BYTES + len(placement.job_id) + len(placement.node_id)):
+                self._run_placements.append(placement)
         self.wake(work.wake_at_ms)
 
     def stop(self, task_id: TaskId, reason: str) -> None:
@@ -189,6 +201,7 @@ class PlanDraft:
             self._run_steps,
             self._verdicts,
             self._pulls,
+            self._run_placements,
         )
         if any(parts) or self.is_balanced:
             command = ApplyPlan(
@@ -205,6 +218,7 @@ class PlanDraft:
                 self.is_balanced,
                 self._seen_index,
                 tuple(self._pulls),
+                tuple(self._run_placements),
             )
         return Plan(command, self._wake_at_ms, self.full)
 

@@ -42,6 +42,7 @@ def quick_check(
     if (
         job.stopped
         or job.deleted
+        or job.schedules
         or job.spec.type not in (JobType.SERVICE, JobType.BATCH)
         or len(ids) != sum([group.count for group in groups.values()])
         or (job.parent and not ids)

@@ -88,7 +88,7 @@ def pin_to_project(draft: WorkDraft) -> None:
     state = draft.state
     job = draft.job
     free = [at for at, request in enumerate(draft.requests) if _is_free(draft, request)]
-    if not free or (node := _host(state, job)) is None:
+    if not free or (node := project_host(state, job)) is None:
         return
     # Groups with data may still be waiting for others, which must leave room for them.
     groups = set(storing_groups(state, job))
@@ -115,7 +115,7 @@ def _is_free(draft: WorkDraft, request: PlacementRequest) -> bool:
     )
 
 
-def _host(state: ClusterState, job: Job) -> Node | None:
+def project_host(state: ClusterState, job: Job) -> Node | None:
     """Return the node that has the project's data, or is about to get it."""
     if not (sets := joined_sets(state, job)):
         return best_host(state, job, sets)

@@ -21,6 +21,7 @@ from cube.scheduler import cron, filters, peers, removed_groups
 from cube.scheduler.deployments import evaluate_deployment
 from cube.scheduler.failures import last_resorts
 from cube.scheduler.group_pass import NEW, GroupPass, Vacancy, count_by_node, placed_reason
+from cube.scheduler.group_runs import reconcile_run
 from cube.scheduler.locality import pin_to_containers, pin_to_partners, pin_to_volumes
 from cube.scheduler.one_offs import reconcile_one_off
 from cube.scheduler.projects import pin_to_project
@@ -59,8 +60,12 @@ def reconcile(
     if job.one_off is not None:
         reconcile_one_off(draft, tasks_of_job, is_attached=job.one_off.is_attached or job.deleted)
         return draft.done()
+    if job.scheduled_group and not job.stopped:
+        reconcile_run(draft, tasks_of_job)
+        return draft.done()
+    for schedule in job.crons:
+        _reconcile_schedule(draft, schedule.group)
     if job.spec.type is JobType.CRON:
-        _reconcile_cron(draft)
         return draft.done()
     groups: Mapping[str, GroupSpec] = {} if job.deleted else job.spec.groups
     passes: list[GroupPass] = []
@@ -102,13 +107,13 @@ def reconcile(
     return draft.done()
 
 
-def _reconcile_cron(draft: WorkDraft) -> None:
-    """Reconcile a cron job, whose runs are separate jobs."""
-    decision = cron.decide(draft.job, draft.now_ms)
+def _reconcile_schedule(draft: WorkDraft, group: str) -> None:
+    """Reconcile the schedule of a cron job or a group, whose runs are separate jobs."""
+    decision = cron.decide(draft.job, draft.now_ms, group)
     if decision.step is not None:
         draft.run_steps.append(decision.step)
     if decision.problem:
-        draft.waiting.append(Waiting("", (), WaitCause.SCHEDULE, 0, decision.problem))
+        draft.waiting.append(Waiting(group, (), WaitCause.SCHEDULE, 0, decision.problem))
     draft.wake(decision.wake_at_ms)
 
 

@@ -8,7 +8,7 @@ from collections.abc import Container, Mapping, Sequence
 import msgspec
 
 from cube.model.cluster import ClusterState, Job
-from cube.model.commands import PlannedPull, RunEnd, RunStep
+from cube.model.commands import PlannedPull, RunEnd, RunPlacement, RunStep
 from cube.model.deployment import DeploymentStep
 from cube.model.diagnostics.explain import Reason
 from cube.model.ids import JobId, NodeId, TaskId
@@ -154,6 +154,7 @@ class JobWork(msgspec.Struct, frozen=True):
     misplaced: tuple[Misplaced, ...] = ()
     pulls: tuple[AwaitedPull, ...] = ()
     pull_requests: tuple[PullRequest, ...] = ()
+    run_placements: tuple[RunPlacement, ...] = ()
 
     @property
     def sleeps(self) -> bool:
@@ -167,6 +168,7 @@ class JobWork(msgspec.Struct, frozen=True):
             or self.verdict is not None
             or self.run_ends
             or self.run_steps
+            or self.run_placements
             or self.pull_requests
         )
 
@@ -279,6 +281,7 @@ class WorkDraft:
         self.wake_at_ms: int | None = None
         self.run_ends: list[RunEnd] = []
         self.run_steps: list[RunStep] = []
+        self.run_placements: list[RunPlacement] = []
         self.misplaced: list[Misplaced] = []
         self.pulls: list[AwaitedPull] = []
         self.pull_requests: list[PullRequest] = []
@@ -303,4 +306,5 @@ class WorkDraft:
             tuple(self.misplaced),
             tuple(self.pulls),
             tuple(self.pull_requests),
+            tuple(self.run_placements),
         )

@@ -37,6 +37,7 @@ from cube.volumes.operation_loop import RunningOperation, StepProposer
 PULL_TIMEOUT_S = 1_800.0  # for the images of all tasks together
 HOLD_CHECK_INTERVAL_S = 1.0
 STOP_MARGIN_S = 10.0
+RUN_TIMEOUT_S = 300.0  # how long a move waits for a scheduled run that uses its volumes
 JOIN_TIMEOUT_S = 120.0  # how long a move waits for a streaming standby on its target
 
 # A function that makes a task's image available on this node, and may return its digest. It
@@ -69,6 +70,9 @@ class MoveRunner:
 
     async def __call__(self, operation: RunningOperation) -> None:
         request = operation.request
+        await within(
+            RUN_TIMEOUT_S, operation.wait_until(lambda state: not _has_run(state, request))
+        )
         volume_set = _checked_set(operation.state, request)
         if self._promoter is not None and await self._swap(operation, self._promoter):
             return
@@ -150,7 +154,7 @@ async def let_server_stop(operation: RunningOperation, grace_s: float) -> None:
 
 async def pull_images(pull_image: PullImage, state: ClusterState, volume_set: VolumeSet) -> None:
     """Pull the images of the set's tasks that are to be replaced here. May raise VolumeFailed."""
-    found = tasks_of_set(state, volume_set)
+    found = [task for task in tasks_of_set(state, volume_set) if not task.one_off]
     tasks = [task for task in found if task.live or task.state is TaskState.LOST]
     # A service that has not started, perhaps for lack of its image, must not hold back its project.
     needed = [
@@ -185,6 +189,12 @@ def check_target(state: ClusterState, volume_set: VolumeSet, request: StartVolum
     """Raise VolumeFailed if the operation's target node cannot run the set's tasks."""
     if reasons := move_obstacles(state, volume_set, state.nodes[request.target], state.now_ms):
         raise VolumeFailed(FailureCode.TARGET_UNFIT, str(reasons[0].code))
+
+
+def _has_run(state: ClusterState, request: StartVolumeOperation) -> bool:
+    """Return True if a scheduled run uses the volumes. No new one starts during the move."""
+    tasks = tasks_of_set(state, find_set(state, request))
+    return any(task.live and state.jobs[task.job_id].scheduled_group for task in tasks)
 
 
 def _checked_set(state: ClusterState, request: StartVolumeOperation) -> VolumeSet:

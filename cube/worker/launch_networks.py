@@ -172,7 +172,7 @@ class LaunchNetworks:
 def _whole_job(state: ClusterState, task: Task) -> Job | None:
     """Return the task's job, or its parent for a one-off, whose own job has only one group."""
     job = state.jobs.get(task.job_id)
-    return state.jobs.get(job.parent, job) if job is not None and job.one_off else job
+    return state.jobs.get(job.parent, job) if job is not None and task.one_off else job
 
 
 def _engine_names(state: ClusterState, task: Task) -> list[str]:

@@ -133,12 +133,11 @@ services:
         "Schedules",
         "cron",
         """
-x-cube:
-  type: cron
-  cron: {schedule: "30 6 * * MON-FRI", timezone: Europe/Berlin}
 services:
   report:
     image: shop/report:1
+    x-cube:
+      cron: {schedule: "30 6 * * MON-FRI", timezone: Europe/Berlin}
 """,
     ),
 )

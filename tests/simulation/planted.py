@@ -32,7 +32,8 @@ from cube.scheduler import failovers as failover_decisions
 from cube.scheduler import liveness, rollout, singleton
 from cube.scheduler.agenda import Agenda
 from cube.statemachine.handlers import failovers as failover_handlers
-from cube.statemachine.handlers import nodes, plans, runs
+from cube.statemachine.handlers import nodes, plans, versions
+from cube.statemachine.handlers.schedules import sync_schedules
 from cube.volumes import cleanup_loop
 from cube.volumes.core import moves
 from cube.volumes.core.leftovers import Leftover
@@ -167,8 +168,9 @@ def removal_ends_a_lease(patch: pytest.MonkeyPatch) -> None:
 
 def each_version_starts_the_clock(patch: pytest.MonkeyPatch) -> None:
     """Reset a cron job's schedule on each new version, causing a due run to be skipped."""
-    original = runs.sync_schedule
-    patch.setattr(runs, "sync_schedule", lambda draft, _, job: original(draft, None, job))
+    patch.setattr(
+        versions, "sync_schedules", lambda draft, _, job: sync_schedules(draft, None, job)
+    )
 
 
 def last_pass_before_the_stop(patch: pytest.MonkeyPatch) -> None:

@@ -316,16 +316,20 @@ def _runs(state: ClusterState) -> list[str]:
             )
         if job.cron is not None and state.tasks_by_job.get(job.id):
             problems.append(f"job {job.name} has tasks that are of none of its runs")
-        runs = () if job.cron is None or job.deleted else job.cron.runs
+    histories = [
+        (job, cron) for job in state.jobs.values() for cron in job.crons if not job.deleted
+    ]
+    for job, cron in histories:
+        runs = cron.runs
         numbered = [run for run in runs if run.job_id]
         claimed.update(run.job_id for run in numbered)
         numbers = [run.run for run in numbered]
         due = [run.scheduled_at_ms for run in numbered if not run.by_hand]
-        if job.cron is not None and (
+        if (
             numbers != sorted(set(numbers))
-            or (numbers and numbers[-1] >= job.cron.next_run)
+            or (numbers and numbers[-1] >= cron.next_run)
             or due != sorted(set(due))
-            or (due and due[-1] > job.cron.after_ms)
+            or (due and due[-1] > cron.after_ms)
         ):
             problems.append(f"job {job.name} has runs {numbers}, due at {due}")
         active = [run for run in numbered if run.active]

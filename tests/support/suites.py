@@ -150,6 +150,9 @@ FEATURES = {
     ),
     "exec, cp and logs": "tests/e2e/jobs/test_remote_task_access.py",
     "cron": "tests/e2e/jobs/test_cron.py::test_running_cron_job_continues_when_the_leader_dies",
+    "a service's schedule": (
+        "tests/e2e/jobs/test_cron.py::test_scheduled_service_uses_its_project_and_outlasts_a_deploy"
+    ),
     "tokens and roles": (
         "tests/e2e/trust/test_trust.py::test_secure_cluster_authenticates_users_and_enforces_roles"
     ),

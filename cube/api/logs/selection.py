@@ -48,13 +48,13 @@ class Selection(msgspec.Struct, frozen=True):
         """
         existing = [task for task in tasks if self.takes(task) and task.created_at_ms <= at_ms]
         existing.sort(key=lambda task: (task.created_at_ms, task.fence))
-        newest = {task.name: task.id for task in existing}
+        newest = {(task.group, task.slot): task.id for task in existing}
         current = {
             task.id
             for task in existing
             if not task.ended
             or task.finished_at_ms > at_ms
-            or (task.state is not TaskState.COMPLETED and newest[task.name] == task.id)
+            or (task.state is not TaskState.COMPLETED and newest[task.group, task.slot] == task.id)
         }
         if self.slot is not None or not current:
             current = set(newest.values())
@@ -76,4 +76,4 @@ class Selection(msgspec.Struct, frozen=True):
         group = job.spec.groups.get(self.group)
         if group is None:
             return False
-        return self.slot is None or self.slot < group.count or job.spec.is_everywhere(group)
+        return self.slot is None or self.slot < group.slots or job.spec.is_everywhere(group)

@@ -48,7 +48,7 @@ _ENUM_VALUES: Mapping[str, Iterable[str]] = {
     "NodeView.status": NodeStatus,
     "RaftMemberView.role": RaftRole,
     "RaftView.role": RaftRole,
-    "RunView.status": RunStatus,
+    "RunView.status": ("pending", *(status.value for status in RunStatus)),
     "RunView.trigger": ("schedule", "hand"),
     "SettingsView.policy": PlacementPolicy,
     "StatusView.role": RaftRole,

@@ -8,18 +8,19 @@ import click
 
 from cube.cli.app_addresses import print_answers
 from cube.cli.commands.jobs.job import first_job, print_jobs
-from cube.cli.commands.jobs.job_runs import next_run, print_runs
+from cube.cli.commands.jobs.job_runs import print_runs
 from cube.cli.commands.tasks.ps import present, print_tasks
 from cube.cli.context import Settings, command
 from cube.cli.exits import clean
 from cube.cli.forecasts import print_verdict, project_lines, read_projects
 from cube.cli.job_state import from_cluster, has_checks, rollout_summary
+from cube.cli.next_runs import next_run, note_schedules
 from cube.cli.output import Style, age, note, out, table
 from cube.cli.problems import print_problems, print_with_problems
 from cube.cli.waiting.failures import logs_command
 from cube.client.client import Client
 from cube.model.units import format_size
-from cube.model.views.jobs import GroupCounts, JobView
+from cube.model.views.jobs import GroupCounts, JobView, RunView
 from cube.model.views.nodes import NodeView
 from cube.model.views.tasks import TaskView
 
@@ -114,6 +115,13 @@ def _healthy_or_completed(
     return str(counts.healthy) if is_checked or has_checks(job, name) else "–"
 
 
+def _newest_runs(job: JobView) -> list[RunView]:
+    """Return the newest runs, or the last run of each group if several have a schedule."""
+    if len(job.schedules) > 1:
+        return list({run.group: run for run in reversed(job.runs)}.values())
+    return list(job.runs[:RUNS_SHOWN])
+
+
 def _print_job(settings: Settings, client: Client, job: JobView) -> None:
     style = Style(settings)
     out(
@@ -143,9 +151,11 @@ def _print_job(settings: Settings, client: Client, job: JobView) -> None:
             ),
         ]
         for name, g in sorted(job.groups.items())
+        if name not in job.schedules
     ]
     middle = "COMPLETED" if runs_to_completion else "HEALTHY"
-    table(["GROUP", "COUNT", "RUNNING", middle, "PENDING", "FAILED"], rows)
+    if rows:
+        table(["GROUP", "COUNT", "RUNNING", middle, "PENDING", "FAILED"], rows)
     for image, digest in sorted(job.digests.items()):
         source = ", from this cluster" if image in job.cluster_images else ""
         out(f"image {clean(image)} is {clean(digest)}{source}")
@@ -153,7 +163,7 @@ def _print_job(settings: Settings, client: Client, job: JobView) -> None:
         out(from_cluster(named))
     if job.runs:
         out()
-        print_runs(settings, job.runs[:RUNS_SHOWN])
+        print_runs(settings, _newest_runs(job))
     if tasks:
         out()
         print_tasks(settings, tasks)
@@ -165,5 +175,6 @@ def _print_job(settings: Settings, client: Client, job: JobView) -> None:
     if job.type == "cron":
         note(next_run(job))
         return
+    note_schedules(job)
     has_problems = problems.items or any(group.pending for group in job.groups.values())
     note(f"next: cube why {job.name}" if has_problems else f"next: cube logs {job.name}")

@@ -153,6 +153,8 @@ def _exclusion(group: GroupSpec) -> str:
         return "the service sets network_mode"
     if group.middlewares:
         return "x-cube.middlewares requires x-cube.ingress"
+    if group.cron:
+        return "the service runs on a schedule"
     return "the service runs only once" if group.one_shot else ""
 
 

@@ -56,6 +56,7 @@ from cube.model.commands.scheduling import (
     ReportImage,
     ReportTasks,
     RunEnd,
+    RunPlacement,
     RunStep,
     TaskReport,
 )
@@ -168,6 +169,7 @@ __all__ = [
     "RestartTask",
     "RollBackJob",
     "RunEnd",
+    "RunPlacement",
     "RunStep",
     "ScaleJob",
     "SetDrain",

@@ -96,9 +96,10 @@ class StartJob(msgspec.Struct, frozen=True, tag="start_job"):
 
 
 class TriggerJob(msgspec.Struct, frozen=True, tag="trigger"):
-    """A command to run a cron job now, in addition to its scheduled runs."""
+    """A command to run a cron job or a group now, in addition to its scheduled runs."""
 
     job: str
+    group: str = ""  # may be omitted if the job has only one schedule
 
 
 class StartOneOff(msgspec.Struct, frozen=True, kw_only=True, tag="start_one_off"):

@@ -55,6 +55,15 @@ class RunStep(msgspec.Struct, frozen=True, array_like=True, gc=False):
     starts: bool
     missed: int = 0
     missed_at_ms: int = 0
+    group: str = ""  # empty for a cron job's own schedule
+
+
+class RunPlacement(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The node for a group's run, chosen for the given version of the run's parent."""
+
+    job_id: JobId
+    version: int
+    node_id: NodeId
 
 
 class RunEnd(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -85,9 +94,9 @@ class ApplyPlan(msgspec.Struct, frozen=True, tag="plan"):
     """A scheduling plan from the leader of `term`.
 
     Each part is validated separately when applied, and outdated parts are rejected and counted. The
-    order is stops, pulls, in-place updates, placements, reaps, run ends, run steps, deployments.
-    `seed` generates the new task ids (ids.TaskIds). `seen_index` is the index of the state that
-    the plan was based on, or 0 if unknown.
+    order is stops, pulls, in-place updates, placements, reaps, run placements, run ends, run steps,
+    deployments. `seed` generates the new task ids (ids.TaskIds). `seen_index` is the index of the
+    state that the plan was based on, or 0 if unknown.
     """
 
     term: int
@@ -106,6 +115,7 @@ class ApplyPlan(msgspec.Struct, frozen=True, tag="plan"):
     is_balanced: bool = False  # True if the rebalancing round is complete
     seen_index: int = 0
     pulls: tuple[PlannedPull, ...] = ()
+    run_placements: tuple[RunPlacement, ...] = ()
 
 
 class AutoscaleGroup(msgspec.Struct, frozen=True, tag="autoscale"):

@@ -34,7 +34,7 @@ class GroupCounts(msgspec.Struct, frozen=True):
 
 
 class RunView(msgspec.Struct, frozen=True, kw_only=True):
-    """A run of a cron job.
+    """A run of a cron job, or of a `group` that has a schedule.
 
     If `run` is null, the entry represents `count` consecutive scheduled times at which no run
     started, and `scheduled_at` is the last of those times. `completed` and `failed` are the task
@@ -42,7 +42,7 @@ class RunView(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     run: int | None
-    status: str  # running | completed | failed | skipped | missed | stopped
+    status: str  # pending | running | completed | failed | skipped | missed | stopped
     trigger: str
     version: int
     scheduled_at: str | None
@@ -52,6 +52,7 @@ class RunView(msgspec.Struct, frozen=True, kw_only=True):
     completed: int
     failed: int
     message: str
+    group: str = ""
 
 
 class RunTriggered(msgspec.Struct, frozen=True):
@@ -75,7 +76,8 @@ class JobView(msgspec.Struct, frozen=True, kw_only=True):
     # paths of the spec fields that `cube update` has changed since the job was submitted
     edits: tuple[str, ...] = ()
     next_run_at: str | None = None  # time of the next run; set only for cron jobs
-    # the cron job's runs, newest first; job listings include only the newest run
+    schedules: dict[str, str | None] = {}  # time of the next run of each group that has a schedule
+    # the job's runs, newest first; job listings include only the newest run of each schedule
     runs: tuple[RunView, ...] = ()
     # images in the job spec that are stored in the cluster's own registry
     cluster_images: tuple[str, ...] = ()

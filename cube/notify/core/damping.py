@@ -50,6 +50,7 @@ DELAYS_MS = {
     FindingCode.ROLLOUT_PAUSED: 0,
     FindingCode.RUN_FAILED: 0,
     FindingCode.RUN_STUCK: 0,
+    FindingCode.RUN_BLOCKED: 60_000,  # longer than a failover
     FindingCode.OUT_OF_MEMORY: 0,
     FindingCode.TASKS_UNPLACED: 30_000,
     FindingCode.TASKS_UNHEALTHY: 60_000,

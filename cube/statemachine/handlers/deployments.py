@@ -28,6 +28,7 @@ from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.statemachine import specs
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import apps, autoscaling, images, network, volumes
+from cube.statemachine.handlers.schedules import sync_schedules
 
 
 def add_version(
@@ -282,7 +283,8 @@ def _roll_back(draft: Draft, job: Job, deployment: Deployment) -> Job | None:
         actor=f"rollback of version {deployment.version}",
         reason="",
     )
-    return add_version(draft, job, wanted, rolls_back=deployment.version, is_rollback=True)
+    after = add_version(draft, job, wanted, rolls_back=deployment.version, is_rollback=True)
+    return sync_schedules(draft, job, after)
 
 
 def steer(draft: Draft, body: c.SteerDeployment) -> Outcome:

@@ -29,6 +29,7 @@ from cube.statemachine.handlers import (
     versions,
 )
 from cube.statemachine.handlers.autoscaling import with_current_counts
+from cube.statemachine.handlers.schedules import sync_schedules
 from cube.statemachine.handlers.tasks import set_desired
 from cube.statemachine.handlers.volumes import follow_spec, mark_external, retire
 
@@ -84,7 +85,7 @@ def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
             created_at_ms=draft.now_ms,
         )
         job = network.with_addresses(draft, job, body.spec)
-        draft.put_job(deployments.begin(draft, runs.sync_schedule(draft, None, job)), "submitted")
+        draft.put_job(deployments.begin(draft, sync_schedules(draft, None, job)), "submitted")
         follow_spec(draft, job)
         return JobAccepted(job.id, job.name, 1, changed=True, created=True)
     restarts = job.versions[-1].group_restarts
@@ -169,6 +170,14 @@ def _missing(name: str) -> Rejected:
     return Rejected(RejectReason.NOT_FOUND, f"there is no job {name}")
 
 
+def _scheduled(job: Job, group: str, verb: str) -> Rejected:
+    name = f"{job.name}/{group}"
+    return Rejected(
+        RejectReason.REFUSED,
+        f"{name} runs on a schedule and cannot be {verb}; to run it now: cube job trigger {name}",
+    )
+
+
 def _at_version(draft: Draft, name: str, expected: int | None) -> Job | Rejected:
     """Return the named job, or a rejection if it is missing or not at the expected version."""
     job = draft.job_named(name)
@@ -195,6 +204,8 @@ def scale(draft: Draft, body: c.ScaleJob) -> Outcome:
             )
         if not 0 <= count <= COUNT_MAX:
             return Rejected(RejectReason.INVALID, f"count must be between 0 and {COUNT_MAX}")
+        if groups[group].cron:
+            return _scheduled(job, group, "scaled")
         if groups[group].everywhere:
             return Rejected(
                 RejectReason.REFUSED,
@@ -244,6 +255,8 @@ def _restart_group(draft: Draft, job: Job, group: str) -> Outcome:
             RejectReason.NOT_FOUND,
             f"job {job.name} has no group {group}; see `cube status {job.name}`",
         )
+    if job.spec.groups[group].cron:
+        return _scheduled(job, group, "restarted")
     # A new version starts a stopped job and continues a halted rollout, in the other groups too.
     if job.stopped:
         return Rejected(RejectReason.REFUSED, f"{job.name} is stopped; run `cube start {job.name}`")
@@ -332,7 +345,7 @@ def start(draft: Draft, body: c.StartJob) -> Outcome:
         started = deployments.add_version(draft, job, wanted)
     else:
         started = deployments.reopen(draft, msgspec.structs.replace(job, stopped=False))
-    draft.put_job(runs.sync_schedule(draft, job, started), "started")
+    draft.put_job(sync_schedules(draft, job, started), "started")
     return Done()
 
 

@@ -8,6 +8,7 @@ import msgspec
 
 from cube.model import commands as c
 from cube.model.cluster import Job, JobVersion, Node, OneOff
+from cube.model.ids import NodeId, TaskId
 from cube.model.job import GroupSpec, JobSpec
 from cube.model.lifecycle import Desired, NodeStatus, TaskState
 from cube.model.network.ingress import INGRESS_JOB
@@ -15,6 +16,7 @@ from cube.model.one_offs import (
     APP_STOP_TIMEOUT_MS_MAX,
     ONE_OFFS_ACTIVE_MAX,
     ONE_OFFS_KEPT,
+    blocking_operation,
     one_off_id,
     one_off_spec,
     one_offs_of,
@@ -22,11 +24,9 @@ from cube.model.one_offs import (
 from cube.model.outcome import Outcome, Rejected, RejectReason, RunStarted
 from cube.model.projects import stores_joined_data
 from cube.model.reasons import StopReason
-from cube.model.storage.volumes import volumes_of
 from cube.model.task import HistoryEntry, Task
 from cube.model.token_traces import one_offs_by_token
 from cube.model.units import DURATION_MS_MAX
-from cube.model.volume_contents import anonymous_volumes
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import removals, stored
 from cube.statemachine.handlers.apps import actor_app
@@ -75,6 +75,20 @@ def start(draft: Draft, body: c.StartOneOff) -> Outcome:
     return RunStarted(child.id, child.name, child.run)
 
 
+def place_run(draft: Draft, job: Job, child: Job, node_id: NodeId, task_id: TaskId) -> bool:
+    """Store the run of a group with a schedule, and place its task. Return False if it must wait."""
+    name = child.scheduled_group
+    body = c.StartOneOff(job=job.name, group=name, slot=0, node_id=node_id, task_id=task_id)
+    node = draft.node(node_id)
+    if node is None or node.status is not NodeStatus.READY or draft.task(task_id) is not None:
+        return False
+    if _take_volumes(draft, job, job.spec.groups[name], body, minds_backups=False):
+        return False
+    draft.put_job(child, "")
+    _place(draft, child, node, body)
+    return True
+
+
 def start_standby(
     draft: Draft,
     body: c.StartOneOff,
@@ -111,20 +125,17 @@ def _add(
     return child
 
 
-def _take_volumes(draft: Draft, job: Job, group: GroupSpec, body: c.StartOneOff) -> Rejected | None:
+def _take_volumes(
+    draft: Draft, job: Job, group: GroupSpec, body: c.StartOneOff, *, minds_backups: bool = True
+) -> Rejected | None:
     """Record the slot's new volumes on the node, or return why the volumes cannot be used there."""
     records = sticky(job, body.group, group, body.slot)
     if is_on_other_node(draft, job, records, body.node_id):
         return Rejected(RejectReason.REFUSED, "the group's volumes are on another node")
-    anonymous = anonymous_volumes(draft.base, job, body.group, group, body.slot)
-    for operation in draft.storage.active():
-        for name in (*volumes_of(group), *(volume.name for volume in anonymous)):
-            if operation.uses(body.node_id, name):
-                kind = operation.request.kind.value
-                return Rejected(
-                    RejectReason.REFUSED,
-                    f"a {kind} of volume {name} is in progress; try again when it has finished",
-                )
+    if why := blocking_operation(
+        draft.base, job, body.group, body.slot, body.node_id, minds_backups=minds_backups
+    ):
+        return Rejected(RejectReason.REFUSED, f"{why}; try again when it has finished")
     assign_to_node(draft, job, records, body.node_id)
     return None
 

@@ -73,6 +73,8 @@ def apply_plan(draft: Draft, plan: c.ApplyPlan) -> Outcome:
         task = draft.task(id_)
         if task is not None and task.ended and task.released:
             draft.drop_task(task)
+    for position, run_placement in enumerate(plan.run_placements, ordinal):
+        runs.place(draft, run_placement, TaskIds(plan.seed).at(position))
     for run_end in plan.run_ends:
         runs.end(draft, run_end)
     for run_step in plan.run_steps:
@@ -197,7 +199,7 @@ class _GroupPlacer:
             return None
         if job.cron is not None:  # A cron job has no tasks of its own; only its runs do.
             return None
-        if job.one_off is not None:  # Its only task is created by StartOneOff.
+        if job.one_off or job.scheduled_group:  # Its only task is placed separately.
             return None
         if job.version != version:
             deployment = job.deployment

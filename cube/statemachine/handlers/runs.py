@@ -1,6 +1,6 @@
-"""Start, stop, finish and delete the runs of cron jobs.
+"""Start, stop, finish and delete the runs of cron jobs, and of groups that have a schedule.
 
-A run is started manually or by the leader's plan. `Job.cron.after_ms` ensures that each scheduled
+A run is started manually or by the leader's plan. `CronState.after_ms` ensures that each scheduled
 time is handled only once. Each RunStep in a plan carries the value that it was based on, and is
 ignored if that value has since changed.
 
@@ -23,54 +23,45 @@ from cube.model.cron_runs import (
     RunStatus,
     run_id,
 )
+from cube.model.ids import TaskId
 from cube.model.job import JobSpec, JobType, Overlap
 from cube.model.lifecycle import Desired, TaskState
+from cube.model.one_offs import one_off_spec
 from cube.model.outcome import Outcome, Rejected, RejectReason, RunStarted
 from cube.model.reasons import StopReason
 from cube.model.units import format_duration, format_size
 from cube.statemachine import specs
 from cube.statemachine.draft import Draft
-from cube.statemachine.handlers import apps, stored
+from cube.statemachine.handlers import apps, one_offs, stored
 from cube.statemachine.handlers.removals import forget_run
 from cube.statemachine.handlers.tasks import set_desired
-
-
-def sync_schedule(draft: Draft, before: Job | None, job: Job) -> Job:
-    """Return `job`, restarting its schedule if the job is new, was stopped or has new timing.
-
-    `before` is the job being replaced. No runs are started for scheduled times in the past.
-    """
-    if job.spec.type is not JobType.CRON:
-        return job
-    cron = job.cron or CronState(after_ms=draft.now_ms)
-    if before is None or before.stopped or _timing(before) != _timing(job):
-        cron = msgspec.structs.replace(cron, after_ms=draft.now_ms)
-    return msgspec.structs.replace(job, cron=cron)
-
-
-def _timing(job: Job) -> tuple[str, str]:
-    spec = job.spec.cron
-    return ("", "") if spec is None else (spec.schedule, spec.timezone)
-
 
 # Starting runs
 
 
 def trigger(draft: Draft, body: c.TriggerJob) -> Outcome:
-    """Start an extra run of the cron job now, without changing its schedule."""
+    """Start an extra run now, without changing the schedule."""
     job = draft.job_named(body.job)
     if job is None:
         return Rejected(RejectReason.NOT_FOUND, f"there is no job {body.job}")
-    if job.spec.cron is None or job.cron is None:
-        return Rejected(
-            RejectReason.REFUSED, f"{job.name} is of type {job.spec.type}; only cron jobs have runs"
-        )
+    found = [
+        (cron, spec)
+        for cron in job.crons
+        if body.group in ("", cron.group) and (spec := job.spec.cron_of(cron.group))
+    ]
+    name = f"{job.name}/{body.group}" if body.group else job.name
+    if not found:
+        return Rejected(RejectReason.REFUSED, f"{name} has no schedule")
+    cron, spec = found[0]
+    if len(found) > 1:
+        example = f"cube job trigger {name}/{cron.group}"
+        return Rejected(RejectReason.REFUSED, f"{name} has several schedules; name one: {example}")
     if job.stopped:
         return Rejected(RejectReason.REFUSED, f"job {job.name} is stopped: cube start {job.name}")
-    cron = _prune_for_next_run(draft, job, job.cron)
-    refusal = overlap_refusal(cron, job.spec.cron.overlap)
+    cron = _prune_for_next_run(draft, job, cron)
+    refusal = overlap_refusal(cron, spec.overlap)
     if refusal:
-        return Rejected(RejectReason.REFUSED, f"{job.name}: {refusal}")
+        return Rejected(RejectReason.REFUSED, f"{name}: {refusal}")
     run = _start_run(draft, job, cron, draft.now_ms, by_hand=True)
     return RunStarted(run.job_id, job.name, run.run)
 
@@ -96,15 +87,15 @@ def step(draft: Draft, body: c.RunStep) -> None:
         or job.deleted
         or job.stopped
         or job.version != body.version
-        or job.spec.cron is None
-        or job.cron is None
-        or job.cron.after_ms != body.after_ms
+        or (spec := job.spec.cron_of(body.group)) is None
+        or (cron := job.cron_of(body.group)) is None
+        or cron.after_ms != body.after_ms
         or not body.after_ms < body.scheduled_at_ms <= draft.now_ms
     ):
         return
-    cron = msgspec.structs.replace(job.cron, after_ms=body.scheduled_at_ms)
+    cron = msgspec.structs.replace(cron, after_ms=body.scheduled_at_ms)
     cron = _prune_for_next_run(draft, job, cron)
-    refusal = overlap_refusal(cron, job.spec.cron.overlap) or _size_limit_refusal(draft, job)
+    refusal = overlap_refusal(cron, spec.overlap) or _size_limit_refusal(draft, job)
     refusal = refusal or apps.revoked(draft, job.spec)
     if refusal or not body.starts:
         cron = _with_history_entry(
@@ -165,26 +156,27 @@ def _start_run(
     draft: Draft, job: Job, cron: CronState, scheduled_at_ms: int, *, by_hand: bool
 ) -> Run:
     """Start a run from the job's newest spec. With overlap = replace, stop the other runs."""
-    assert job.spec.cron is not None
-    if job.spec.cron.overlap is Overlap.REPLACE:
+    schedule = job.spec.cron_of(cron.group)
+    assert schedule is not None
+    if schedule.overlap is Overlap.REPLACE:
         cron = _stop_active(draft, cron, "replaced by a newer run", StopReason.RUN_REPLACED)
     number = cron.next_run
     # this condition is never true unless a run id has been reused
-    while draft.job(run_id(job.id, number)) is not None:
+    while draft.job(run_id(job.id, number, cron.group)) is not None:
         number += 1
-    late_ms = draft.now_ms - scheduled_at_ms
-    late = f"started {format_duration(late_ms // 1000 * 1000)} late"
     run = Run(
         run=number,
-        job_id=run_id(job.id, number),
+        job_id=run_id(job.id, number, cron.group),
         version=job.version,
         status=RunStatus.RUNNING,
         scheduled_at_ms=scheduled_at_ms,
-        started_at_ms=draft.now_ms,
         by_hand=by_hand,
-        message=late if late_ms >= LATE_MS else "",
     )
-    spec = msgspec.structs.replace(job.spec, type=JobType.BATCH, cron=None)
+    if cron.group:
+        spec = one_off_spec(job.spec, cron.group, (), ())
+    else:
+        spec = msgspec.structs.replace(job.spec, type=JobType.BATCH, cron=None)
+        run = _started(draft, job, run)
     child = Job(
         id=run.job_id,
         name=job.name,
@@ -192,11 +184,39 @@ def _start_run(
         created_at_ms=draft.now_ms,
         parent=job.id,
         run=run.run,
+        scheduled_group=cron.group,
     )
     draft.put_job(child, "run_started")
     cron = msgspec.structs.replace(cron, next_run=number + 1, runs=(*cron.runs, run))
     _put(draft, job, cron, "")
     return run
+
+
+def _started(draft: Draft, job: Job, run: Run) -> Run:
+    late_ms = draft.now_ms - run.scheduled_at_ms
+    late = f"started {format_duration(late_ms // 1000 * 1000)} late" if late_ms >= LATE_MS else ""
+    return msgspec.structs.replace(
+        run, version=job.version, started_at_ms=draft.now_ms, message=late
+    )
+
+
+def place(draft: Draft, body: c.RunPlacement, task_id: TaskId) -> None:
+    """Give a group's waiting run its task, unless the job, the node or the volumes have changed."""
+    child = draft.job(body.job_id)
+    job = None if child is None or child.stopped else draft.job(child.parent)
+    if child is None or job is None or job.version != body.version:
+        return
+    cron = job.cron_of(child.scheduled_group)
+    run = None if cron is None else cron.active_run(child.id)
+    if cron is None or run is None or run.started_at_ms or not job.spec.cron_of(cron.group):
+        return
+    if refusal := apps.revoked(draft, job.spec):
+        end(draft, c.RunEnd(child.id, RunStatus.FAILED, 0, 0, refusal))
+        return
+    version = _version_of_run(draft, job, one_off_spec(job.spec, cron.group, (), ()))
+    child = msgspec.structs.replace(child, versions=(version,))
+    if one_offs.place_run(draft, job, child, body.node_id, task_id):
+        _put(draft, job, cron.with_run(_started(draft, job, run)), "")
 
 
 def _with_history_entry(
@@ -223,10 +243,10 @@ def _with_history_entry(
 
 def stop_all(draft: Draft, job: Job) -> Job:
     """Stop all active runs, and return the updated job for the caller to store."""
-    if job.cron is None:
-        return job
-    cron = _stop_active(draft, job.cron, "the job was stopped", StopReason.JOB_STOPPED)
-    return msgspec.structs.replace(job, cron=cron)
+    for cron in job.crons:
+        stopped = _stop_active(draft, cron, "the job was stopped", StopReason.JOB_STOPPED)
+        job = job.with_cron(stopped)
+    return job
 
 
 def _stop_active(draft: Draft, cron: CronState, message: str, reason: str) -> CronState:
@@ -253,30 +273,27 @@ def end(draft: Draft, body: c.RunEnd) -> None:
     """Record the run's result in the history, and delete old runs beyond RUNS_KEPT."""
     child = draft.job(body.job_id)
     parent = None if child is None else draft.job(child.parent)
-    if child is None or parent is None or parent.cron is None:
+    if child is None or parent is None or (cron := parent.cron_of(child.scheduled_group)) is None:
         return
-    if body.status not in (RunStatus.COMPLETED, RunStatus.FAILED):
+    if body.status not in (RunStatus.COMPLETED, RunStatus.FAILED, RunStatus.STOPPED):
         return  # Any other status would leave the run both finished and active.
     if any(not task.ended for task in draft.tasks_of_job(child.id)):
         return
-    runs = list(parent.cron.runs)
-    for at, run in enumerate(runs):
-        if run.job_id == child.id and run.active:
-            was_stopped = run.status is RunStatus.STOPPED
-            status = RunStatus.STOPPED if was_stopped else body.status
-            message = "" if was_stopped else body.message[:MESSAGE_CHARS_MAX]
-            runs[at] = msgspec.structs.replace(
-                run,
-                status=status,
-                finished_at_ms=draft.now_ms,
-                completed=body.completed,
-                failed=body.failed,
-                message="; ".join(part for part in (run.message, message) if part),
-            )
-            _stop_run(draft, child, f"run_{status}", StopReason.RUN_OVER)
-            cron = msgspec.structs.replace(parent.cron, runs=tuple(runs))
-            _put(draft, parent, cron, "")
-            return
+    if (run := cron.active_run(child.id)) is None:
+        return
+    was_stopped = run.status is RunStatus.STOPPED
+    status = RunStatus.STOPPED if was_stopped else body.status
+    message = "" if was_stopped else body.message[:MESSAGE_CHARS_MAX]
+    run = msgspec.structs.replace(
+        run,
+        status=status,
+        finished_at_ms=draft.now_ms,
+        completed=body.completed,
+        failed=body.failed,
+        message="; ".join(part for part in (run.message, message) if part),
+    )
+    _stop_run(draft, child, f"run_{status}", StopReason.RUN_OVER)
+    _put(draft, parent, cron.with_run(run), "")
 
 
 def _put(draft: Draft, job: Job, cron: CronState, kind: str) -> None:
@@ -285,7 +302,7 @@ def _put(draft: Draft, job: Job, cron: CronState, kind: str) -> None:
     cron = msgspec.structs.replace(
         cron, runs=tuple([run for run in cron.runs if run not in surplus])
     )
-    draft.put_job(msgspec.structs.replace(job, cron=cron), kind)
+    draft.put_job(job.with_cron(cron), kind)
     for run in surplus:
         forget_run(draft, run.job_id)
 
@@ -305,5 +322,6 @@ def _surplus(cron: CronState) -> list[Run]:
 
 def forget_all(draft: Draft, job: Job) -> None:
     """Delete all runs of a deleted job."""
-    for run in () if job.cron is None else job.cron.runs:
-        forget_run(draft, run.job_id)
+    for cron in job.crons:
+        for run in cron.runs:
+            forget_run(draft, run.job_id)

@@ -20,7 +20,7 @@ import msgspec
 from cube.model import commands as c
 from cube.model.autoscaling import ScaleDecision
 from cube.model.cluster import TIME_OFF_MS, ClusterState, Forgotten, Job, JobVersion, Node
-from cube.model.cron_runs import CronState, Run
+from cube.model.cron_runs import CronState, Run, schedule_id
 from cube.model.deployment import Deployment
 from cube.model.images.repository import PushedImage, Repository
 from cube.model.network.certificates import Challenge, SiteCertificate
@@ -99,7 +99,7 @@ LOWER_BOUNDS: dict[type, tuple[str, ...]] = {
 # Fields whose nested values contain timestamps or deadlines.
 PARTS: dict[type, tuple[str, ...]] = {
     CronState: ("runs",),
-    Job: ("versions", "deployments", "cron", "forgotten"),
+    Job: ("versions", "deployments", "cron", "schedules", "forgotten"),
     JoinTokenRecord: ("awaited",),
     Repository: ("images",),
     Standby: ("copy", "stream"),
@@ -126,10 +126,10 @@ def corrected(state: ClusterState, entry: c.Entry, body: c.CorrectTime) -> Clust
     moved_jobs = shift.map(state.jobs)
     jobs = moved_jobs.mutate()
     for job_id, job in moved_jobs.items():
-        before = state.jobs[job_id].cron
-        if job.cron is not None and before is not None:
-            cron = _schedule(before, job.cron, entry.at_ms, is_decided=job_id in body.decided)
-            jobs[job_id] = msgspec.structs.replace(job, cron=cron)
+        for before, after in zip(state.jobs[job_id].crons, job.crons, strict=True):
+            is_decided = schedule_id(job_id, before.group) in body.decided
+            cron = _schedule(before, after, entry.at_ms, is_decided=is_decided)
+            jobs[job_id] = jobs[job_id].with_cron(cron)
     tasks = shift.map(state.tasks)
     ids = state.tasks_by_job.mutate()
     moved = {task.job_id for id_, task in tasks.items() if task is not state.tasks[id_]}

@@ -13,10 +13,10 @@ from cube.statemachine.handlers import (
     images,
     network,
     repositories,
-    runs,
     sites,
     standby_options,
 )
+from cube.statemachine.handlers.schedules import sync_schedules
 from cube.statemachine.handlers.volumes import follow_spec, moved_volumes
 
 
@@ -64,7 +64,7 @@ def commit(
             is_rollback=is_rollback,
             may_go_back=may_go_back,
         )
-    draft.put_job(runs.sync_schedule(draft, before, job), kind)
+    draft.put_job(sync_schedules(draft, before, job), kind)
     follow_spec(draft, job)
     repositories.remove_old_bundles(draft, job.name)
     return JobAccepted(job.id, job.name, job.version, changed=True, created=False)

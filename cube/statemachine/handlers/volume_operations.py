@@ -272,7 +272,8 @@ def _obstacle(state: ClusterState, request: StartVolumeOperation, volume_set: Vo
     # A drain waits for one-offs by itself, and would take a refusal as final.
     ignores_one_offs = request.as_name or request.for_drain or _leaves_fault(state, request)
     for task in () if ignores_one_offs else tasks_of_set(state, volume_set):
-        if task.one_off and not task.ended:
+        is_awaited = request.kind is OperationKind.MOVE and state.jobs[task.job_id].scheduled_group
+        if task.one_off and not (task.ended or is_awaited):
             return f"the one-off command {task.name} is using the volume; wait for it, or stop it"
     target = state.nodes[request.target]
     if not request.as_name and not target.accepts_tasks:

@@ -118,7 +118,7 @@ def follow_spec(draft: Draft, job: Job) -> None:
     _inherit_anonymous(draft, job)
     mark_external(draft, job)
     find_databases(draft, job.id)
-    runs = () if job.cron is None else [draft.job(run.job_id) for run in job.cron.runs]
+    runs = [draft.job(run.job_id) for cron in job.crons for run in cron.runs]
     specs = [
         version.spec for owner in (job, *runs) if owner is not None for version in owner.versions
     ]

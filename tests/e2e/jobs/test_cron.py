@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import datetime
 import time
+import uuid
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,6 +16,7 @@ import pytest
 
 from tests.contract.process_rig import open_directory
 from tests.e2e.harness import Json, TestCluster, wait_for
+from tests.e2e.jobs.test_docker_walkthroughs import docker_ready
 from tests.faults.clocks import Clock, build, why_no_clocks
 
 pytestmark = pytest.mark.e2e
@@ -77,6 +79,64 @@ def test_running_cron_job_continues_when_the_leader_dies(
     assert "exceeded its time limit of 1s" in cluster.cube("status", at=at).stdout
     cluster.cube("rm", "--yes", "nightly", at=at)
     assert cluster.cube_json("job", "ls", at=at)["items"] == []
+
+
+PROJECT = """
+name: {job}
+services:
+  web:
+    image: busybox
+    init: true
+    command: httpd -f -p 80 -h /uploads
+    volumes: [uploads:/uploads]
+    x-cube: {{update: {{min_healthy: 1s}}}}
+  clean:
+    image: busybox
+    restart: always
+    depends_on: [web]
+    volumes: [uploads:/uploads]
+    command: [sh, -c, "{script}"]
+    x-cube: {{cron: {{schedule: "0 0 1 1 *"}}}}
+volumes:
+  uploads:
+"""
+
+
+@pytest.mark.docker
+def test_scheduled_service_uses_its_project_and_outlasts_a_deploy(
+    docker_cluster: TestCluster,
+) -> None:
+    cluster = docker_cluster
+    cluster.form(1)
+    wait_for("the engine answers", lambda: docker_ready(cluster))
+    job = f"shop-{uuid.uuid4().hex[:6]}"
+    clean = f"{job}/clean"
+
+    def deploy(script: str) -> str:
+        text = PROJECT.format(job=job, script=script)
+        return cluster.cube("run", "--format", "compose", "-", stdin=text.encode()).stderr
+
+    def statuses() -> list[str]:
+        return [run["status"] for run in cluster.cube_json("job", "runs", clean)["items"]]
+
+    assert f"the next run of {clean} is due in" in deploy(
+        "until [ -e /uploads/go ]; do sleep 0.1; done; echo broken; exit 3"
+    )
+    assert statuses() == []
+    cluster.cube("job", "trigger", clean)
+    wait_for("the run has a task", lambda: statuses() == ["running"])
+    deploy("wget -qO- http://web/go")
+    cluster.cube("exec", f"{job}/web", "--", "sh", "-c", "echo served >/uploads/go")
+    wait_for("the run has failed", lambda: statuses() == ["failed"])
+    assert f"run 1 of {clean} failed" in cluster.cube("why", job).stdout
+    assert "broken" in cluster.cube("logs", clean).stdout
+    cluster.cube("job", "trigger", job)
+    wait_for("the next run has completed", lambda: statuses() == ["completed", "failed"])
+    assert cluster.cube("logs", "--no-prefix", clean).stdout == "served\n"
+    assert "broken" in cluster.cube("logs", f"{job}.clean.run1").stdout
+    assert "run1" not in cluster.cube("ps", job).stdout
+    assert "failed" not in cluster.cube("why", job).stdout
+    cluster.cube("rm", "--yes", "--purge", job)
 
 
 DUE = """

@@ -20,6 +20,7 @@ from cube.model.finding_records import FindingCode
 from cube.model.job import (
     CheckSpec,
     CheckType,
+    CronSpec,
     JobType,
     MountSpec,
     MountType,
@@ -146,6 +147,15 @@ def cron(minutes: int, overlap: Overlap = Overlap.FORBID, *, fails: bool = False
     return world
 
 
+def blocked_run() -> Cluster:
+    world = Cluster("n1")
+    world.submit(web(0, cron=CronSpec("0 0 * * *")))
+    world.do(c.SetDrain(world.node("n1"), 60_000))
+    world.do(c.TriggerJob("web"))
+    world.settle()
+    return world
+
+
 def failed_certificate() -> Cluster:
     world = healthy(ingress=("a.org",))
     failed = SiteCertificate(name="a.org", stage=CertificateStage.FAILED, message="no", failures=1)
@@ -241,6 +251,7 @@ CASES: dict[FindingCode, tuple[Callable[[], Machine], str, str]] = {
     CODE.ROLLOUT_FAILED: (lambda: updated(command=("broken",)), "web", "web v2 failed"),
     CODE.ROLLOUT_PAUSED: (upgrading, "web", "web v2 is paused: no new task became healthy"),
     CODE.RUN_FAILED: (lambda: cron(1, fails=True), "nightly", "run 1 of nightly failed"),
+    CODE.RUN_BLOCKED: (blocked_run, "web", "run 1 of web/g cannot start: no available node"),
     CODE.RUN_STUCK: (
         lambda: cron(3), "nightly",
         "run 1 of nightly has not finished: it has been running for 2m, and later runs are skipped",

@@ -421,7 +421,7 @@ def test_triggering_a_job_is_rejected_if_it_is_missing_or_stopped_or_not_a_cron_
     cluster.submit(nightly())
     cluster.do(c.StopJob("nightly"))
     assert trigger_rejection(cluster, "nothing") == "there is no job nothing"
-    assert "only cron jobs have runs" in trigger_rejection(cluster, "web")
+    assert "web has no schedule" in trigger_rejection(cluster, "web")
     assert "cube start nightly" in trigger_rejection(cluster, "nightly")
 
 

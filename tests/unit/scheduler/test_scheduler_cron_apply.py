@@ -243,10 +243,8 @@ def test_placing_a_task_directly_under_a_cron_job_instead_of_a_run_is_rejected()
     assert (outcome.placed, outcome.refused_count) == (0, 1)
 
 
-@pytest.mark.parametrize(
-    "status", [s for s in RunStatus if s not in (RunStatus.COMPLETED, RunStatus.FAILED)]
-)
-def test_plan_to_end_a_cron_run_is_ignored_unless_status_is_completed_or_failed(
+@pytest.mark.parametrize("status", [RunStatus.RUNNING, RunStatus.SKIPPED, RunStatus.MISSED])
+def test_plan_to_end_a_cron_run_is_ignored_unless_status_is_final(
     status: RunStatus,
 ) -> None:
     cluster = Crontab()

@@ -18,7 +18,7 @@ from cube.model.autoscaling import Autoscale
 from cube.model.cluster import Job
 from cube.model.deployment import DeploymentAction, DeploymentStatus, DeploymentStep
 from cube.model.events import ConfigEvent
-from cube.model.ids import JobId
+from cube.model.ids import JobId, NodeId
 from cube.model.images.repository import Blob, PushedImage, digest_of
 from cube.model.middlewares import BasicAuth, Middleware
 from cube.model.network.addressing import RANGES, SERVICE_NUMBER_MAX, NetworkSettings
@@ -49,7 +49,7 @@ FIELDS: dict[Any, tuple[str, str]] = {
         at_most_one on_partition lost_after_ms resources cpu_max_milli memory_max_bytes pids checks restart
         reschedule update placement aliases internal one_shot everywhere depends_on_started
         network_aliases endpoint_mode links templates ingress_image_port ingress_tls autoscale disposable
-        ingress_h2c ingress_sticky_cookie shares_volumes""",
+        ingress_h2c ingress_sticky_cookie shares_volumes cron""",
     ),
     s.DockerOptions: (
         """privileged network_mode cap_add devices gpus security_opt labels registry_secret sysctls
@@ -327,6 +327,20 @@ def test_cron_job_with_revoked_grant_skips_its_runs(machine: Machine) -> None:
     assert state is not None
     assert [run.status.value for run in state.runs] == ["running", "skipped"]
     assert "may not use allow=process" in state.runs[-1].message
+
+
+def test_waiting_run_fails_instead_of_starting_once_its_grant_is_revoked(machine: Machine) -> None:
+    machine.do(ChangeApp("shop", AppAction.GRANT, ("allow=process",)))
+    body = submit("shop", driver=s.DriverName.PROCESS, count=0, cron=s.CronSpec("0 3 * * *"))
+    machine.do(body, actor=SHOP)
+    machine.do(c.TriggerJob("shop"), actor=SHOP)
+    machine.do(ChangeApp("shop", AppAction.REVOKE, ("allow=process",)))
+    [waiting] = machine.state.runs_of(shop_job(machine))
+    placement = c.RunPlacement(waiting.id, 1, NodeId("n1"))
+    machine.do(c.ApplyPlan(machine.term, "seed", run_placements=(placement,)))
+    [run] = shop_job(machine).schedules[0].runs
+    assert (run.status, machine.state.tasks_of_job(waiting.id)) == ("failed", [])
+    assert "may not use allow=process" in run.message
 
 
 def verdict(machine: Machine, version: int, status: DeploymentStatus) -> c.ApplyPlan:

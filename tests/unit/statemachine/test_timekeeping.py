@@ -11,7 +11,7 @@ from cube.model import commands as c
 from cube.model.cluster import TIME_OFF_MS, Job, Node
 from cube.model.ids import NodeId
 from cube.model.images.repository import Repository
-from cube.model.job import Overlap
+from cube.model.job import CronSpec, Overlap
 from cube.model.network.certificates import Challenge, SiteCertificate
 from cube.model.outcome import Done, Rejected
 from cube.model.restarts import AnnounceRestart
@@ -26,7 +26,7 @@ from cube.statemachine.handlers.timekeeping import DUE, LOWER_BOUNDS, STAMPS, ha
 from cube.statemachine.snapshot import digest, dump, load
 from tests.fakes.cron_cluster import HOUR_MS, MINUTE_MS, Crontab, nightly
 from tests.support import builders
-from tests.support.builders import START_MS, job
+from tests.support.builders import START_MS, group, job
 from tests.support.invariants import violations
 
 HASH = b"h" * 32
@@ -164,6 +164,15 @@ def test_cron_job_submitted_while_clock_was_ahead_misses_no_run() -> None:
     cluster.correct()
     cluster.after(5 * MINUTE_MS)
     assert cluster.run_summaries() == [(1, "running", 1)]
+
+
+def test_group_scheduled_while_clock_was_ahead_misses_no_run() -> None:
+    cluster = SkewedCluster()
+    cluster.jump(2 * HOUR_MS)
+    cluster.submit(job("nightly", {"g": group(count=0, cron=CronSpec("5 * * * *"))}))
+    cluster.correct()
+    cluster.after(5 * MINUTE_MS)
+    assert [run.run for run in cluster.job.schedules[0].runs] == [1]
 
 
 def test_forward_clock_jump_extends_rollout_and_drain_deadlines() -> None:

@@ -11,8 +11,9 @@ import pytest
 
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
+from cube.model.commands import TriggerJob
 from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable, VolumeFailed
-from cube.model.job import JobType, MountSpec, MountType
+from cube.model.job import CronSpec, JobType, MountSpec, MountType
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage.operations import (
     MOVED_COPY_KEEP_MS,
@@ -202,6 +203,25 @@ async def test_move_does_not_interrupt_a_batch_task() -> None:
     moving = Moving(JobType.BATCH)
     await moving.move()
     assert moving.operation.failure == VolumeFailure(FailureCode.BATCH_RUNNING, "db.g.0")
+
+
+@pytest.mark.parametrize(("run_s", "expected"), [(60, "done"), (600, FailureCode.BATCH_RUNNING)])
+@virtual
+async def test_move_waits_a_while_for_a_scheduled_run(run_s: int, expected: str) -> None:
+    moving = Moving()
+    cluster = moving.cluster
+    mounts = (MountSpec(MountType.VOLUME, "/data", "db"),)
+    cluster.submit(job("db", {"g": group(mounts=mounts, count=0, cron=CronSpec("0 3 * * *"))}))
+    cluster.roll(0)
+    cluster.do(TriggerJob("db"))
+    cluster.settle()
+    [run] = [task for task in cluster.state.tasks.values() if task.live]
+    await moving.move()
+    await asyncio.sleep(run_s)
+    assert moving.calls in ([], ["remove while failed"])
+    cluster.report(run.id, "completed", exit_code=0, released=True)
+    await asyncio.sleep(A_WHILE_S)
+    assert moving.result == expected
 
 
 @pytest.mark.parametrize(

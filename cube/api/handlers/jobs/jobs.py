@@ -459,9 +459,7 @@ async def restart_job(call: Call) -> Reply[JobChanged]:
     name = call.path("job")
     expected = call.expected_version()
     data = await read_empty_body(call)
-    group = call.query.get("group", "")
-    if "group" in call.query and not (0 < len(group) <= NAME_CHARS_MAX and group.isprintable()):
-        raise Problem("bad_parameter", "group: must be the name of a group")
+    group = query.group_name(call.query)
     command = commands.RestartJob(name, expected, group=group)
     return _changed(call, name, await call.propose(command, data + group.encode()))
 

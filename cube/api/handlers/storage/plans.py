@@ -129,9 +129,9 @@ async def plan_move(
     )
     warnings = bind_mount_warnings(state, volume_set, target)
     if (task := running_batch_task(state, volume_set)) is not None:
-        warnings += (
-            f"the move will fail unless {task.name} finishes while the data is being copied",
-        )
+        is_awaited = state.jobs[task.job_id].scheduled_group
+        when = "within a few minutes" if is_awaited else "while the data is being copied"
+        warnings += (f"the move will fail unless {task.name} finishes {when}",)
     for job in jobs_of_set(state, volume_set):
         moves = {
             (name, at): target.name for job_id, name, at in volume_set.slots if job_id == job.id

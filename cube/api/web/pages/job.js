@@ -44,10 +44,10 @@ function Rollout({ job, rollout }) {
     </div><//>`;
 }
 
-const RUN_LOOKS = { completed: "ok", failed: "bad", running: "wait" };
+const RUN_LOOKS = { completed: "ok", failed: "bad", running: "wait", pending: "wait" };
 const Runs = ({ job }) => html`<${Panel} title="Runs" id="runs" first note=${job.next_run_at && html`next ${moment(job.next_run_at)}`}><ol class="lines history">
-  ${job.runs.slice(0, 15).map((run) => html`<li key=${run.run + run.scheduled_at}><${Mark} look=${RUN_LOOKS[run.status] ?? "leave"} />
-    <div>${run.run && `#${run.run} `}${run.status}${run.trigger === "hand" && ", on request"}${run.message && html`<div class="soft small">${run.message}</div>`}</div><small class="soft"><${Ago} at=${run.started_at ?? run.scheduled_at} /></small></li>`)}
+  ${job.runs.slice(0, 15).map((run) => html`<li key=${run.group + run.run + run.scheduled_at}><${Mark} look=${RUN_LOOKS[run.status] ?? "leave"} />
+    <div>${run.group && `${run.group} `}${run.run && `#${run.run} `}${run.status}${run.trigger === "hand" && ", on request"}${run.message && html`<div class="soft small">${run.message}</div>`}</div><small class="soft"><${Ago} at=${run.started_at ?? run.scheduled_at} /></small></li>`)}
   ${!job.runs.length && html`<li class="soft">No runs yet.</li>`}</ol><//>`;
 
 const Versions = ({ job, versions }) => html`<${Panel} title="Versions" id="versions"
@@ -75,7 +75,8 @@ const Group = ({ job, name, tasks }) => {
   const spec = job.spec.groups[name];
   const each = `${cores(spec.resources?.cpu ?? 0.1)} CPU and ${size(spec.resources?.memory ?? 64 * 2 ** 20)} each`;
   const mine = tasks.filter((task) => task.group === name).sort(byNeed);
-  const note = job.type === "cron" ? each : `${job.groups[name].healthy} of ${plural(job.groups[name].count, "task")} healthy, ${each}`;
+  const next = job.schedules?.[name] ? `, next ${moment(job.schedules[name])}` : "";
+  const note = spec.cron ? `runs on a schedule${next}` : job.type === "cron" ? each : `${job.groups[name].healthy} of ${plural(job.groups[name].count, "task")} healthy, ${each}`;
   return html`<${Panel} title=${name} id="group-${name}" note=${note} actions=${html`<${GroupActions} job=${job} name=${name} />`}>
     <p class="body soft small cut" title=${spec.image || spec.command?.join(" ")}><code>${spec.image || spec.command?.join(" ")}</code></p>
     ${spec.autoscale && html`<${Scaling} job=${job} name=${name} />`}
@@ -104,7 +105,7 @@ function Known({ job, name }) {
     <div class="split even">
       <div>
         ${why.length > 0 && job.type !== "cron" && html`<${Why} found=${why} />`}
-        ${job.type === "cron" && html`<${Runs} job=${job} />`}
+        ${(job.type === "cron" || Object.values(job.spec.groups).some((group) => group.cron)) && html`<${Runs} job=${job} />`}
         ${rollout && rollout.status !== "successful" && html`<${Rollout} job=${job} rollout=${rollout} />`}
         ${Object.keys(job.spec.groups).map((group) => html`<${Group} key=${group} job=${job} name=${group} tasks=${tasks} />`)}
         ${hasSites && html`<${Traffic} job=${name} />`}

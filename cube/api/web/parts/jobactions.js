@@ -49,7 +49,7 @@ function scale(job, name) {
 
 export const GroupActions = ({ job, name }) =>
   may("deployer") && !["stopped", "stopping"].includes(job.status) &&
-  html`<button onClick=${() => update(job, name)}>Change…</button>${job.type === "service" && !job.spec.groups[name].everywhere && !job.spec.groups[name].autoscale && html`<button onClick=${() => scale(job, name)}>Scale…</button>`}`;
+  html`<button onClick=${() => update(job, name)}>Change…</button>${job.spec.groups[name].cron ? html`<button onClick=${() => runNow(job, name)}>Run now</button>` : job.type === "service" && !job.spec.groups[name].everywhere && !job.spec.groups[name].autoscale && html`<button onClick=${() => scale(job, name)}>Scale…</button>`}`;
 
 export function rollBack(job, { version, exposes = [], reverts = [] }) {
   ask({
@@ -64,8 +64,10 @@ const restart = (job) =>
 
 const start = (job) => ask({ title: `Start ${job.name}`, button: "Start", done: `${job.name} is starting.`, command: `cube start ${job.name}`, run: () => api.post(`/v1/jobs/${job.name}/start`) });
 
-const runNow = (job) =>
-  ask({ title: `Run ${job.name} now`, text: "This starts an extra run. The schedule is not affected.", button: "Run now", done: `${job.name} is running.`, command: `cube job trigger ${job.name}`, run: () => api.post(`/v1/jobs/${job.name}/run`) });
+function runNow(job, group) {
+  const name = group ? `${job.name}/${group}` : job.name;
+  ask({ title: `Run ${name} now`, text: "This starts an extra run. The schedule is not affected.", button: "Run now", done: `${name} is running.`, command: `cube job trigger ${name}`, run: () => api.post(`/v1/jobs/${job.name}/run${group ? `?group=${group}` : ""}`) });
+}
 
 function stop(job, count) {
   ask({

@@ -1,4 +1,4 @@
-"""Commands that list the runs of a cron job and trigger a run manually."""
+"""Commands that list the runs of a schedule and trigger a run manually."""
 
 from __future__ import annotations
 
@@ -9,26 +9,36 @@ import click
 
 from cube.cli.context import Settings, command
 from cube.cli.exits import FAILED, CommandError, clean
-from cube.cli.output import Style, age, note, print_json_result, raw, table, until
-from cube.model.views.jobs import JobView, RunView
+from cube.cli.names import find_group, names_group
+from cube.cli.next_runs import next_run, note_schedules
+from cube.cli.output import Style, age, note, print_json_result, raw, table
+from cube.model.views.jobs import RunView
 
 
 @command("runs")
-@click.argument("job_name", metavar="JOB")
-def job_runs(settings: Settings, job_name: str) -> None:
-    """List a cron job's recent runs, newest first."""
+@click.argument("name", metavar="JOB[/GROUP]")
+def job_runs(settings: Settings, name: str) -> None:
+    """List the recent runs of a cron job or of services with a schedule, newest first."""
+    job_name, group = _job_and_group(settings, name)
     if settings.output == "json":
-        raw(settings.client.read_raw(f"/v1/jobs/{job_name}/runs"))
+        query = {"group": group} if group else {}
+        raw(settings.client.read_raw(f"/v1/jobs/{job_name}/runs", **query))
         return
     view = settings.client.job(job_name)
-    if view.type != "cron":
-        raise CommandError(
-            FAILED,
-            f"{job_name} is of type {view.type}; only cron jobs have runs",
-            hint=f"cube ps -a {job_name}",
-        )
-    print_runs(settings, view.runs)
-    note(next_run(view))
+    has_schedule = group in view.schedules if group else view.type == "cron" or view.schedules
+    if not has_schedule:
+        raise CommandError(FAILED, f"{name} has no schedule", hint=f"cube ps -a {job_name}")
+    print_runs(settings, [run for run in view.runs if group in ("", run.group)])
+    if view.type == "cron":
+        note(next_run(view))
+    note_schedules(view)
+
+
+def _job_and_group(settings: Settings, name: str) -> tuple[str, str]:
+    if not names_group(name):
+        return name, ""
+    view, group = find_group(settings.client, name)
+    return view.name, group
 
 
 def print_runs(settings: Settings, runs: Sequence[RunView]) -> None:
@@ -45,7 +55,7 @@ def print_runs(settings: Settings, runs: Sequence[RunView]) -> None:
         trigger = "manual" if run.trigger == "hand" else ""
         rows.append(
             [
-                str(run.run or "–"),
+                f"{run.group} {run.run or '–'}".strip(),
                 style.state(run.status) + repeat_suffix,
                 f"{age(run.scheduled_at)} ago",
                 took,
@@ -58,23 +68,10 @@ def print_runs(settings: Settings, runs: Sequence[RunView]) -> None:
         table(["RUN", "STATUS", "DUE", "TOOK", "TASKS", "VERSION", "MESSAGE"], rows)
 
 
-def next_run(job: JobView) -> str:
-    """Return a message that says when the next run is due and suggests a command."""
-    if job.status in ("stopped", "stopping"):
-        return f"{job.name} is stopped, so no runs are scheduled. next: cube start {job.name}"
-    if job.next_run_at is None:
-        return f"{job.name} has no scheduled runs. next: cube job trigger {job.name}"
-    at = job.next_run_at[:16].replace("T", " ")
-    return (
-        f"the next run of {job.name} is due in {until(job.next_run_at)}, at {at} UTC. "
-        f"next: cube job trigger {job.name}   cube logs {job.name}"
-    )
-
-
 @command("trigger")
-@click.argument("job_name", metavar="JOB")
-def job_trigger(settings: Settings, job_name: str) -> None:
-    """Start a run of a cron job now. Its schedule does not change."""
-    started = settings.client.trigger(job_name)
+@click.argument("name", metavar="JOB[/GROUP]")
+def job_trigger(settings: Settings, name: str) -> None:
+    """Start a run of a cron job or of a service now. Its schedule does not change."""
+    started = settings.client.trigger(*_job_and_group(settings, name))
     print_json_result(settings, started)
-    note(f"started run {started.run} of {job_name}. next: cube job runs {job_name}")
+    note(f"started run {started.run} of {name}. next: cube job runs {name}")

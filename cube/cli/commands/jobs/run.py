@@ -13,7 +13,6 @@ import click
 
 from cube.cli.app_addresses import print_answers
 from cube.cli.commands.jobs.databases import check_databases, wait_for_upgrade
-from cube.cli.commands.jobs.job_runs import next_run
 from cube.cli.commands.jobs.run_directory import run_here
 from cube.cli.commands.jobs.run_submission import (
     Submission,
@@ -40,6 +39,7 @@ from cube.cli.files.job_files import (
 )
 from cube.cli.forecasts import note_risks
 from cube.cli.job_state import from_cluster, has_volumes, spec_of
+from cube.cli.next_runs import next_run, note_schedules
 from cube.cli.output import note, out, raw
 from cube.cli.waiting.rollout import Watch
 from cube.cli.waiting.watching import display, retry_during_outages
@@ -338,6 +338,8 @@ def follow(
         return
     if job.type == "batch":
         message = f"{job.name} v{job.version} completed in {elapsed_s:.1f}s"
+    elif job.schedules.keys() == job.groups.keys():
+        message = f"{job.name} v{job.version} is scheduled"
     else:
         is_active = any(group.running or group.pending for group in job.groups.values())
         state = "running" if is_active else "done"
@@ -350,6 +352,7 @@ def _conclude(
 ) -> None:
     databases = check_databases(client, job) if is_submitted else []
     _print_result(settings, client, job.name, message)
+    note_schedules(job)
     _note_kept_data(client, job)
     _offer_volume_moves(client, job)
     for line in databases:

@@ -227,7 +227,9 @@ def _parse_selector(client: Client, name: str) -> Wanted:
 def _tasks_of(client: Client, selector: Wanted) -> list[TaskView]:
     if selector.task_id is not None:
         return [client.task(selector.task_id)]
-    return [task for task in client.tasks(selector.job) if selector.takes(task)]
+    tasks = [task for task in client.tasks(selector.job, one_offs=True) if selector.takes(task)]
+    scheduled = client.job(selector.job).schedules if any(task.one_off for task in tasks) else {}
+    return [task for task in tasks if not task.one_off or task.group in scheduled]
 
 
 def _task_filters(selector: Wanted, tasks: list[TaskView]) -> dict[str, str]:

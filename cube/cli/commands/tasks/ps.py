@@ -9,6 +9,7 @@ import click
 from cube.cli.context import Settings, command
 from cube.cli.exits import clean
 from cube.cli.job_state import ENDED
+from cube.cli.next_runs import note_schedules
 from cube.cli.output import (
     Style,
     age,
@@ -56,6 +57,8 @@ def ps(settings: Settings, job: str | None, all_: bool, node: str, state: str) -
     print_tasks(settings, shown)
     if job_view is not None and job_view.type in ("batch", "cron"):
         note(_tally(job_view))
+    elif job_view is not None and job_view.schedules:
+        note_schedules(job_view)
     elif not shown:
         note("no tasks. next: cube run FILE" if not job else f"no tasks. next: cube why {job}")
     if job_view is not None and all_ and state in ("", "failed"):
@@ -94,14 +97,18 @@ def _tally(job: JobView) -> str:
 
 def present(tasks: Sequence[TaskView]) -> list[TaskView]:
     """Return the active tasks, plus any failed tasks that have not yet been replaced."""
+
+    def place(task: TaskView) -> str:
+        return f"{task.job}.{task.group}" if task.one_off else task.name
+
     newest: dict[str, str] = {}
     for task in tasks:
-        newest[task.name] = max(newest.get(task.name, ""), task.created_at or "~")
+        newest[place(task)] = max(newest.get(place(task), ""), task.created_at or "~")
     return [
         task
         for task in tasks
         if task.state not in ENDED
-        or (task.state != "completed" and (task.created_at or "~") == newest[task.name])
+        or (task.state != "completed" and (task.created_at or "~") == newest[place(task)])
     ]
 
 

@@ -42,7 +42,7 @@ async def test_cron_runs_are_listed_newest_first() -> None:
         assert (first["completed"], first["failed"], first["trigger"]) == (0, 1, "schedule")
         assert set(first) == {
             "run", "status", "trigger", "version", "scheduled_at", "started_at", "finished_at",
-            "count", "completed", "failed", "message",
+            "count", "completed", "failed", "message", "group",
         }  # fmt: skip
         job: Json = await api.get("/v1/jobs/nightly")
         assert job["runs"] == found["items"]
@@ -123,7 +123,7 @@ async def test_triggering_a_cron_job_twice_with_the_same_idempotency_key_starts_
         problem = await api.problem("POST", "/v1/jobs/nightly/run", 409)
         assert problem["detail"] == "nightly: run 1 is still active, and overlap is set to forbid"
         problem = await api.problem("POST", "/v1/jobs/shop/run", 409)
-        assert "only cron jobs have runs" in str(problem["detail"])
+        assert "shop has no schedule" in str(problem["detail"])
         await api.problem("POST", "/v1/jobs/nothing/run", 404)
         await api.problem("GET", "/v1/jobs/nothing/runs", 404)
         none: Json = await api.get("/v1/jobs/shop/runs")

@@ -12,6 +12,7 @@ from cube.cli import output
 from cube.cli.commands.jobs import job_runs, run
 from cube.cli.context import Settings
 from cube.cli.exits import CommandError
+from cube.cli.next_runs import next_run
 from cube.model.views.jobs import GroupCounts, JobChanged, JobView, RunView
 from tests.fakes.client import FakeClient
 
@@ -107,11 +108,11 @@ def test_submitting_a_cron_job_prints_its_next_run_time_without_waiting(
 def test_message_about_the_next_cron_run_handles_stopped_unscheduled_and_overdue_jobs(
     changes: dict[str, Any], words: str
 ) -> None:
-    assert words in job_runs.next_run(msgspec.structs.replace(JOB, **changes))
+    assert words in next_run(msgspec.structs.replace(JOB, **changes))
 
 
 def test_listing_runs_of_a_non_cron_job_fails() -> None:
     service = msgspec.structs.replace(JOB, type="service", runs=())
     assert job_runs.job_runs.callback is not None
-    with pytest.raises(CommandError, match="only cron jobs have runs"):
-        job_runs.job_runs.callback(settings=settings(service), job_name="nightly")
+    with pytest.raises(CommandError, match="nightly has no schedule"):
+        job_runs.job_runs.callback(settings=settings(service), name="nightly")
