@@ -77,11 +77,6 @@ class FindingRecord(msgspec.Struct, frozen=True):
     name: str = ""
     number: int = 0
     detail: str = ""
-    # These are part of the format, but are never set.
-    is_implied: bool = False
-    is_expected: bool = False
-    is_outage: bool = False
-    since_ms: int = 0
 
     @property
     def key(self) -> str:

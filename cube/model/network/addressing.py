@@ -15,8 +15,6 @@ import zlib
 
 import msgspec
 
-from cube.model.ids import TaskId
-
 # Candidate address ranges. The cluster uses the first range that does not overlap any interface,
 # route, peer or name server of the node that creates the cluster.
 RANGES = ("10.212.0.0/14", "10.164.0.0/14", "10.116.0.0/14", "10.68.0.0/14")
@@ -92,7 +90,6 @@ class Mesh(msgspec.Struct, frozen=True):
     ports_taken: tuple[int, ...] = ()
     port_users: tuple[str, ...] = ()
     path: PathReport | None = None  # None if the node neither sends nor answers probes
-    unbound: tuple[TaskId, ...] = ()  # unused, but part of the stored format
 
     def user_of(self, key: int) -> str:
         """Return a suffix such as ` (nginx)` naming the program that uses a port, or "" if unknown."""

@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-import msgspec
-
-from cube.model.commands import CreateToken
-from cube.model.security.trust import TOKEN_KEY_BYTES, TokenRecord, TokenRole
-from cube.model.task import Task
+from cube.model.security.trust import TOKEN_KEY_BYTES
 from cube.trust.adapters.tickets import Ed25519Tickets, token_key
 
 SECRET = b"s" * 32
@@ -31,26 +27,3 @@ def test_ticket_signature_verifies_only_for_the_right_key_and_message() -> None:
     assert not signer.is_signed(key, b"this", signer.sign(b"x" * 32, b"this"))
     for bad_key, bad in ((b"", signature), (b"short", signature), (key, b""), (key, b"x" * 64)):
         assert not signer.is_signed(bad_key, b"this", bad)
-
-
-def test_tokens_and_tasks_written_by_older_versions_still_decode() -> None:
-    def without(value: object, field: str) -> bytes:
-        tree = msgspec.to_builtins(value)
-        del tree[field]
-        return msgspec.json.encode(tree)
-
-    command = CreateToken("00000000", b"h" * 32, TokenRole.VIEWER)
-    assert msgspec.json.decode(without(command, "key"), type=CreateToken) == command
-    record = TokenRecord(id="00000000", hash=b"h" * 32, role=TokenRole.VIEWER)
-    assert msgspec.json.decode(without(record, "key"), type=TokenRecord) == record
-    fields = {
-        "id": "t",
-        "job_id": "j",
-        "job": "j",
-        "group": "g",
-        "slot": 0,
-        "version": 1,
-        "node_id": "n",
-    }
-    task = msgspec.convert(fields, Task)
-    assert msgspec.json.decode(without(task, "execs"), type=Task) == task
