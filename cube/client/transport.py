@@ -50,7 +50,6 @@ _FAILOVER_CODES = frozenset(
     }
 )
 
-Query = Mapping[str, str]
 # The result of reaching an address: a pooled connection, a fresh socket, or the connection error.
 _Reached = http.client.HTTPConnection | socket.socket | OSError
 

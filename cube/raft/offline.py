@@ -77,7 +77,6 @@ class Contents(msgspec.Struct, frozen=True, kw_only=True):
 
     address: str
     lineage: str
-    is_joining: bool
     snapshot: SnapshotHeader | None
     snapshot_data: bytes | None
     entries: tuple[LoggedEntry, ...]
@@ -146,7 +145,6 @@ def read_contents(directory: Path) -> Contents:
     return Contents(
         address=member.address,
         lineage=member.lineage,
-        is_joining=member.joining,
         snapshot=header,
         snapshot_data=data,
         entries=tuple(

@@ -64,7 +64,6 @@ class Message(msgspec.Struct, frozen=True):
     total_bytes: int = 0
     bytes_done: int = 0
     bytes_restored: int = 0
-    files_done: int = 0
     snapshot_id: str = ""
 
 

@@ -77,7 +77,7 @@ def test_offline_read_reports_raft_contents_without_modifying_files(tmp_path: Pa
     before = files(directory)
     contents = read_contents(directory)
     assert files(directory) == before
-    assert (contents.address, contents.lineage, contents.is_joining) == (ME, "", False)
+    assert (contents.address, contents.lineage) == (ME, "")
     assert (contents.last_index, contents.last_term, contents.term) == (6, TERM, TERM)
     assert contents.voters == (ME, OTHER, THIRD)
     assert contents.commit_index == 5
