@@ -7,7 +7,7 @@ response to a report from the node concerned.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 
 import msgspec
 
@@ -727,3 +727,13 @@ def published_keys(job: Job) -> frozenset[int]:
 def port_key(port: int, protocol: Protocol) -> int:
     """Combine a port and a protocol into one integer key for ClusterState.ports[advertise]."""
     return port * 2 + (protocol is Protocol.UDP)
+
+
+def without_ports(state: ClusterState, tasks: Iterable[Task]) -> ClusterState:
+    """Return the state in which the host ports of these tasks are free."""
+    ports = state.ports
+    for task in tasks:
+        for key in (port_key(port.host, port.protocol) for port in task.ports):
+            if task.address in ports and ports[task.address].get(key) == task.id:
+                ports = ports.set(task.address, ports[task.address].delete(key))
+    return state if ports is state.ports else msgspec.structs.replace(state, ports=ports)

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 
 from msgspec.structs import asdict, replace
 
-from cube.model.cluster import ClusterState, Job, port_key
+from cube.model.cluster import ClusterState, Job, without_ports
 from cube.model.derived import once_per_change
 from cube.model.ids import JobId
 from cube.model.job import STOP_TIMEOUT_MS, GroupSpec, JobSpec, OnPartition, VolumeOptions
@@ -95,15 +95,12 @@ def without_preview_load(state: ClusterState) -> ClusterState:
     if not job_ids or isinstance(state, _ProductionState):
         return state
     reserved = state.reserved
-    ports = state.ports
     tasks = (state.tasks[id_] for job_id in job_ids for id_ in state.ids_of_job(job_id))
-    for task in (task for task in tasks if not task.released):
+    holders = [task for task in tasks if not task.released]
+    for task in holders:
         if task.node_id in reserved:
             reserved = reserved.set(task.node_id, reserved[task.node_id] - task.resources)
-        for key in (port_key(port.host, port.protocol) for port in task.ports):
-            if task.address in ports and ports[task.address].get(key) == task.id:
-                ports = ports.set(task.address, ports[task.address].delete(key))
-    return _ProductionState(**asdict(state) | {"reserved": reserved, "ports": ports})
+    return _ProductionState(**asdict(without_ports(state, holders)) | {"reserved": reserved})
 
 
 def room_for(state: ClusterState, *jobs: Job) -> ClusterState:

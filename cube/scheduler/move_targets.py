@@ -13,7 +13,7 @@ from collections.abc import Container, Iterator, Sequence
 import immutables
 import msgspec
 
-from cube.model.cluster import ClusterState, Job, Node
+from cube.model.cluster import ClusterState, Job, Node, without_ports
 from cube.model.diagnostics.explain import Obstacle, Reason
 from cube.model.failovers import usable_copy
 from cube.model.ids import JobId, NodeId
@@ -52,7 +52,9 @@ def move_obstacles(
     capacity.
     """
     state = room_for(state, *jobs_of_set(state, volume_set))
-    state = _without_own_ports(state, volume_set, node)
+    # The set's own tasks hold ports here if the source and target nodes have the same address.
+    own = (task for task in tasks_of_set(state, volume_set) if task.address == node.facts.advertise)
+    state = without_ports(state, own)
     found = list(_accepting(state, node, now_ms))
     is_home = bool(volume_set.names) and node.id == volume_set.node_id
     needed = NOTHING
@@ -184,19 +186,6 @@ def _reserved(state: ClusterState, volume_set: VolumeSet, node_id: NodeId) -> Re
             if other is not None and other != volume_set and not is_disposable_set(state, other):
                 reserved += needed_by(state, other)
     return reserved
-
-
-def _without_own_ports(state: ClusterState, volume_set: VolumeSet, node: Node) -> ClusterState:
-    """Return the state without the ports that the volume set's own tasks hold at the node's address.
-
-    This matters only if the source and target nodes have the same address.
-    """
-    address = node.facts.advertise
-    own = {task.id for task in tasks_of_set(state, volume_set) if task.address == address}
-    if not own or address not in state.ports:
-        return state
-    kept = {key: holder for key, holder in state.ports[address].items() if holder not in own}
-    return msgspec.structs.replace(state, ports=state.ports.set(address, immutables.Map(kept)))
 
 
 def _taken_names(state: ClusterState, volume_set: VolumeSet, node: Node) -> Iterator[Reason]:

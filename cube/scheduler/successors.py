@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
-from cube.model.cluster import ClusterState, Job, Node, port_key
+from cube.model.cluster import ClusterState, Job, Node, without_ports
 from cube.model.diagnostics.explain import NodeExplanation, Obstacle, Reason
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec
@@ -201,9 +201,5 @@ class _Places:
             if task.released or task.id in self._freed:
                 continue
             self._freed.add(task.id)
-            ports = self._state.ports
-            for key in (port_key(port.host, port.protocol) for port in task.ports):
-                if key in ports.get(task.address, ()):
-                    ports = ports.set(task.address, ports[task.address].delete(key))
-            state = replace(self._state, ports=ports)
+            state = without_ports(self._state, [task])
             self._state = _with_reserved(state, task.node_id, NOTHING - task.resources)
