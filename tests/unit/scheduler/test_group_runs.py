@@ -269,7 +269,7 @@ def test_next_run_avoids_a_host_that_rejected_the_last() -> None:
     assert shop.host_of_run() != host
 
 
-def test_run_that_a_user_stops_is_no_failure() -> None:
+def test_run_that_a_user_stops_does_not_count_as_failed() -> None:
     shop = Shop()
     shop.next_hour()
     shop.do(c.StopTask(shop.running()[0].id))

@@ -286,7 +286,7 @@ def test_low_disk_gets_no_new_job_and_no_further_replica(shape: dict[str, Any]) 
     assert summaries(cluster) == ["1 task cannot be placed: disk nearly full on 1 of 1 nodes"]
 
 
-def test_low_disk_is_no_target_for_a_move_but_keeps_its_own_volumes() -> None:
+def test_node_with_low_disk_refuses_a_move_but_keeps_its_own_volumes() -> None:
     cluster, [task] = started("b", g=app("app", **VOLUME))
     for name in "ab":
         set_driver(cluster, name, LOW)
