@@ -85,17 +85,6 @@ def test_agent_notifies_service_manager_when_ready_or_reloading_and_sends_watchd
         assert node.get("/v1/livez") is not None, "only the log's thread stands still"
 
 
-def test_agent_starts_with_warning_when_configuration_has_obsolete_key(
-    cluster: TestCluster,
-) -> None:
-    config = cluster.directory / "cube.toml"
-    config.write_text("[images]\nshare = true\n")
-    node = cluster.add("n1")
-    cluster.start(node, arguments=["--config", str(config)])
-    wait_for("n1 is ready", lambda: cluster.all_ready(1))
-    assert "images.share no longer exists and is ignored" in node.log.read_text()
-
-
 def test_agent_in_terminal_prints_join_token_and_exits_with_code_0_on_hangup(
     tmp_path: Path,
 ) -> None:

@@ -123,6 +123,7 @@ def test_second_of_two_simultaneous_drains_stops_its_member_after_the_first() ->
     assert awaited_turn(cluster.state, cluster.volumes("etcd1"), cluster.now_ms) is None
     assert majority_at_risk(cluster.state, cluster.volumes("etcd2"), cluster.now_ms)
     operation = MagicMock(request=second, state=cluster.state, hold=AsyncMock())
+    operation.wait_until = AsyncMock()
     adapter = AsyncMock()
     adapter.free_bytes.return_value, adapter.copy_live.return_value = GIB, 0
     adapter.measure.return_value = {}
