@@ -56,7 +56,7 @@ def account_changes(state: ClusterState, spec: JobSpec, uses: Uses) -> Iterator[
             what = f"a new user, {new.user}" if is_added else f"a new password for {new.user}"
             yield (
                 f"{name} gets {what}, but its image reads that only when it creates the data in "
-                f"{source}; unless the server has it already, run: "
+                f"{source}{_kept_name(group, old, new)}; unless the server has it already, run: "
                 f"cube exec {spec.name}/{running} -- {_command(group, old, new)}"
             )
 
@@ -128,6 +128,13 @@ def _previous(
                     return other, account
     kept = (account for record in records for account in record.accounts if account.kind is kind)
     return name, next(kept, None) if is_filled else None
+
+
+def _kept_name(group: GroupSpec, old: Account, new: Account) -> str:
+    """Return a clause for PostgreSQL's default database, which is named after the first user."""
+    is_default = new.kind is AccountKind.POSTGRES and not group.env.get("POSTGRES_DB")
+    is_renamed = is_default and old.user != new.user
+    return f", and its database keeps the name {old.user}" if is_renamed else ""
 
 
 def _command(group: GroupSpec, old: Account, new: Account) -> str:

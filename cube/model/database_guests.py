@@ -1,5 +1,8 @@
 """Decide whether a database has guests, which are other jobs that can reach its server.
 
+Any service of the database's job might relay connections, as a pooler or a TCP proxy does, so it is
+enough to reach one of them. Sites do not count, because they carry only HTTP.
+
 Loading a dump runs its functions as a superuser, and they could undo a SET ROLE. A major upgrade
 therefore needs an operator's trust in the roles that a guest could have used. What a guest has created
 outlives it, so Volume.had_guests keeps the answer whenever a job changes its routes or is removed.
@@ -7,7 +10,6 @@ outlives it, so Volume.had_guests keeps the answer whenever a job changes its ro
 
 from __future__ import annotations
 
-import re
 from typing import NamedTuple
 
 from cube.model.cluster import ClusterState, Job
@@ -22,26 +24,23 @@ Route = tuple[str, str]  # a kind and a name
 _PUBLIC_PORT = ("port", "public")
 _HOST = ("mode", "host")
 _SHARABLE = (MountType.VOLUME, MountType.BIND)
-_POOLER = re.compile(r"bouncer|pgpool|pgcat|pgdog|odyssey|supavisor")
 
 
 class Routes(NamedTuple):
-    """The routes on which a job's tasks can connect, and those that lead to each of its groups."""
+    """The routes on which a job's tasks can connect, and those that lead to them."""
 
     outbound: set[Route]
-    inbound: dict[str, set[Route]]
+    inbound: set[Route]
 
 
 @once_per_object
 def routes_of(spec: JobSpec) -> Routes:
-    routes = Routes({_PUBLIC_PORT}, {})
-    poolers = [name for name, group in spec.groups.items() if _POOLER.search(name + group.image)]
-    for name, group in spec.groups.items():
+    routes = Routes({_PUBLIC_PORT}, set())
+    for group in spec.groups.values():
         routes.outbound.update(_networks(spec, group))
         mounts = (mount for mount in group.mounts if mount.type in _SHARABLE)
         routes.outbound.update(("mount", plain_path(mount.source)) for mount in mounts)
-        entrances = filter(None, map(spec.groups.get, (name, group.partner, *poolers)))
-        routes.inbound[name] = set().union(*(_inbound(spec, other) for other in entrances))
+        routes.inbound.update(_inbound(spec, group))
     return routes
 
 
@@ -64,9 +63,9 @@ def _inbound(spec: JobSpec, group: GroupSpec) -> set[Route]:
     return routes
 
 
-def is_guest(other: Job, job: Job, group: str) -> bool:
-    """Return True if `other`, even if it is stopped, can reach a group of `job`."""
-    inbound = routes_of(job.spec).inbound.get(group, set())
+def is_guest(other: Job, job: Job) -> bool:
+    """Return True if `other`, even if it is stopped, can reach a task of `job`."""
+    inbound = routes_of(job.spec).inbound
     is_foreign = other.name not in (job.name, INGRESS_JOB)
     return is_foreign and not inbound.isdisjoint(routes_of(other.spec).outbound)
 
@@ -77,4 +76,4 @@ def has_had_guests(state: ClusterState, record: Volume) -> bool:
         return True
     job = state.jobs.get(record.job_id)
     others = (other for other in state.jobs.values() if other.listed)
-    return job is not None and any(is_guest(other, job, record.group) for other in others)
+    return job is not None and any(is_guest(other, job) for other in others)

@@ -119,7 +119,7 @@ _TEXTS = {
         "set the image in the job's file, and deploy it with cube run, which offers the upgrade",
     ),
     FailureCode.UNTRUSTED_ROLES: (
-        "other projects have had access to the server, and these roles own objects in it: {detail}\n"
+        "other projects may have reached the server, and these roles own objects in it: {detail}\n"
         "an upgrade runs their functions as a superuser, so whoever has used them could take over",
         "if you trust them, have an operator add --trust-roles {detail} to cube run\n"
         "otherwise, move their data to another server, and drop their objects",

@@ -157,7 +157,7 @@ def mark_guests(draft: Draft, job: Job) -> None:
     for host in (state.jobs[job_id] for job_id in state.volumes if job_id in state.jobs):
         for known in database_volumes(state, host):
             is_own = host.id == job.id
-            is_shared = has_had_guests(state, known) if is_own else is_guest(job, host, known.group)
+            is_shared = has_had_guests(state, known) if is_own else is_guest(job, host)
             if is_shared and (record := draft.volume(host.id, known.group, known.slot, known.name)):
                 draft.put_volume(msgspec.structs.replace(record, had_guests=True))
 

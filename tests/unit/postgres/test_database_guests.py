@@ -23,6 +23,9 @@ SHARED: Tree = {"networks": ["shared"]}
 PUBLISHED: Tree = {"ports": ["5432:5432"]}
 LOOPBACK: Tree = {"ports": ["127.0.0.1:5432:5432"]}
 ON_HOST: Tree = {"network_mode": "host"}
+SOCKETS: Tree = {"volumes": ["sockets:/s:ro"]}
+SITE: Tree = {"ingress": "shop.example.com"}
+RELAY: Tree = {"image": "haproxy", "networks": ["default", "shared"]}
 
 
 class Shop(World):
@@ -60,8 +63,11 @@ def submission(name: str, services: Tree, **options: Any) -> c.SubmitJob:
         (SHARED, {}, SHARED, True),
         (SHARED, {}, {}, False),
         ({}, {}, {"networks": ["shops"]}, True),
-        ({}, {"web": {"image": "web", **SHARED, **PUBLISHED}}, SHARED, False),
-        ({}, {"pool": {"image": "edoburu/pgbouncer", **SHARED}}, SHARED, True),
+        ({}, {"web": {"image": "web", "x-cube": SITE, "expose": [80]}}, {}, False),
+        ({}, {"relay": RELAY}, {}, False),
+        ({}, {"relay": RELAY}, SHARED, True),
+        ({}, {"relay": {"image": "haproxy", "ports": ["7000:7000"]}}, {}, True),
+        ({}, {"relay": {"image": "socat", "volumes": ["sockets:/s"]}}, SOCKETS, True),
         ({"network_mode": "service:vpn"}, {"vpn": {"image": "vpn", **SHARED}}, SHARED, True),
         (PUBLISHED, {}, {}, True),
         (LOOPBACK, {}, {}, False),
@@ -69,7 +75,7 @@ def submission(name: str, services: Tree, **options: Any) -> c.SubmitJob:
         (ON_HOST, {}, {}, True),
         ({"network_mode": "legacy"}, {}, {"network_mode": "legacy"}, True),
         ({"network_mode": "none"}, {}, {"network_mode": "none"}, False),
-        ({"volumes": [DATA, "sockets:/run/postgresql"]}, {}, {"volumes": ["sockets:/s:ro"]}, True),
+        ({"volumes": [DATA, "sockets:/run/postgresql"]}, {}, SOCKETS, True),
         ({"volumes": [DATA, "/etc/ssl:/ssl:ro"]}, {}, {"volumes": ["/etc/ssl:/ssl:ro"]}, False),
     ],
 )

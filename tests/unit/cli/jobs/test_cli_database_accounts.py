@@ -58,6 +58,7 @@ def warnings(old: JobSpec, new: JobSpec, *, is_removed: bool = False) -> list[st
         (PG, "POSTGRES_PASSWORD=pw1", "", []),
         (PG, "POSTGRES_PASSWORD=pw1", "POSTGRES_PASSWORD=pw1 POSTGRES_USER=postgres A=b", []),
         (PG, "POSTGRES_USER=a", "POSTGRES_USER=b", ['-U a -d template1 -c "CREATE USER \\"b']),
+        (PG, "POSTGRES_USER=a", "POSTGRES_USER=b", ["its database keeps the name a"]),
         ("/var/lib/postgresql", "POSTGRES_PASSWORD=pw1", "POSTGRES_PASSWORD=pw2", [ALTER]),
         ("/d", "PGDATA=/d/x POSTGRES_PASSWORD=pw1", "PGDATA=/d/x POSTGRES_PASSWORD=pw2", [ALTER]),
         ("/var/www/html", "POSTGRES_PASSWORD=pw1", "POSTGRES_PASSWORD=pw2", []),
