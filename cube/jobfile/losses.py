@@ -21,8 +21,9 @@ def is_finished(job: JobView) -> bool:
 
 
 def removed_groups(job: JobView, groups: Mapping[str, object]) -> list[str]:
-    """Return the job's groups that have tasks and are missing from `groups`."""
-    return [name for name, one in sorted(job.groups.items()) if name not in groups and one.count]
+    """Return the job's groups that have tasks or a schedule and are missing from `groups`."""
+    missing = sorted(job.groups.keys() - groups.keys())
+    return [name for name in missing if job.groups[name].count or name in job.schedules]
 
 
 def _signs_of_unrelated_job(job: JobView, origin: str, groups: Mapping[str, object]) -> list[str]:
@@ -62,6 +63,7 @@ def prepare(
     volumes that hold only the project's files.
     """
     is_harmless = (old == new and not inputs_changed) or is_finished(job)
+    unscheduled = [name for name in job.schedules if name in new.groups and not new.cron_of(name)]
     return PreparedJob(
         job=job,
         signs_of_other_job=()
@@ -69,6 +71,7 @@ def prepare(
         else tuple(_signs_of_unrelated_job(job, origin, new.groups)),
         losses=(
             *removals(old, new, spelling, only_whole=True),
+            *(f"{name} would lose its schedule" for name in unscheduled),
             *reverted_edits(job.edits, old, new, spelling),
             *storage_changes(old, new, unchanged),
             *abandoned_data(old, new, anonymous),

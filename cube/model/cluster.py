@@ -49,7 +49,7 @@ from cube.model.restarts import Shutdown
 from cube.model.security.apps import App
 from cube.model.security.rotation import NO_KEY_FACTS, NodeKeyFacts
 from cube.model.security.trust import NO_TRUST, TrustState
-from cube.model.spelling import Spelling
+from cube.model.spelling import COMPOSE, Spelling
 from cube.model.storage.bundles import bundles_in
 from cube.model.storage.operations import VolumeSettings
 from cube.model.storage.state import NO_STORAGE, Storage
@@ -479,7 +479,9 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
             return False
         old_group = old.spec.groups.get(group)
         new_group = new.spec.groups.get(group)
-        if old_group is None or new_group is None or not same_container(old_group, new_group):
+        if old_group is None or new_group is None:
+            return False
+        if not same_container(old_group, new_group, is_compose=old.format == new.format == COMPOSE):
             return False
         image = new_group.image
         is_pinned = image in old.pinned or image in new.pinned

@@ -669,10 +669,19 @@ IN_PLACE_FIELDS = frozenset(
 )
 
 
-def same_container(old: GroupSpec, new: GroupSpec) -> bool:
+def _unshared(group: GroupSpec) -> GroupSpec:
+    mounts = tuple(msgspec.structs.replace(mount, shared=False) for mount in group.mounts)
+    return msgspec.structs.replace(group, mounts=mounts)
+
+
+def same_container(old: GroupSpec, new: GroupSpec, *, is_compose: bool = False) -> bool:
     """Return True if a task created from `old` can be updated to `new` without being replaced."""
     if old is new:
         return True
+    # In a compose file, `shared` depends on other services. Only scattered tasks must move for it.
+    is_on_one_node = max(old.count, new.count) <= 1 or old.shares_volumes or new.shares_volumes
+    if is_compose and is_on_one_node and old.mounts != new.mounts:
+        old, new = _unshared(old), _unshared(new)
     # A task can give up a reservation where it runs, but its node may have no room for a new one.
     before, after = old.resources, new.resources
     if before != after and not (before.expected == after.expected and after.fits_in(before)):

@@ -328,8 +328,10 @@ def end_of(state: ClusterState, run: Job, tasks: Sequence[Task], now_ms: int) ->
 
 
 def describe_failure(task: Task) -> str:
+    if task.state is TaskState.COMPLETED and task.desired_reason:
+        return f"{task.name}: stopped ({task.desired_reason.replace('_', ' ')})"
     if task.state is not TaskState.FAILED:
-        return f"{task.name}: {task.desired_reason or task.state}"
+        return f"{task.name}: {task.state}"
     if task.exit_code is None or task.reason == TaskReason.TIME_LIMIT:
         return f"{task.name}: {task.message or task.reason or 'failed'}"
     return f"{task.name}: exit code {task.exit_code}"

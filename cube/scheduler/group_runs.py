@@ -22,12 +22,13 @@ WAITING_POLL_MS = 2_000  # what a run waits for concerns other jobs, so no event
 def reconcile_run(draft: WorkDraft, tasks: Sequence[Task]) -> None:
     """Place the task of a run that has not been stopped, or record how the task has ended."""
     run = draft.job
+    if tasks and not tasks[0].ended:  # even without a record, which a simulation drops
+        reconcile_one_off(draft, tasks, is_attached=False)
+        return
     if (record := cron.record_of(draft.state, run)) is None:
         return
     job = draft.state.jobs[run.parent]
-    if tasks and not tasks[0].ended:
-        reconcile_one_off(draft, tasks, is_attached=False)
-    elif tasks:
+    if tasks:
         draft.run_ends.append(_result(run, tasks[0]))
     elif record.started_at_ms:
         draft.run_ends.append(RunEnd(run.id, RunStatus.FAILED, 0, 1, "its node was removed"))

@@ -26,9 +26,10 @@ def job_runs(settings: Settings, name: str) -> None:
         return
     view = settings.client.job(job_name)
     has_schedule = group in view.schedules if group else view.type == "cron" or view.schedules
-    if not has_schedule:
+    runs = [run for run in view.runs if group in ("", run.group)]
+    if not (has_schedule or runs):
         raise CommandError(FAILED, f"{name} has no schedule", hint=f"cube ps -a {job_name}")
-    print_runs(settings, [run for run in view.runs if group in ("", run.group)])
+    print_runs(settings, runs)
     if view.type == "cron":
         note(next_run(view))
     note_schedules(view)

@@ -304,6 +304,7 @@ def _split_by_mount(change: ChangeView) -> list[ChangeView]:
         if mount.get("type") == "files":
             source = source.rpartition(":")[2][:12]
         what = f"{mount.get('type')} {source}".rstrip()
+        what += ", shared" if mount.get("shared") else ""
         return f"{mount.get('target')}: {what}{', read-only' if is_read_only else ''}"
 
     path = change.path

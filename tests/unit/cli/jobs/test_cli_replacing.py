@@ -127,6 +127,47 @@ async def test_resubmitting_a_job_with_a_renamed_task_group_needs_confirmation(
         assert f"cube run --yes {file}" in err
 
 
+WEB = "services:\n  web: {image: web, volumes: ['up:/up']}\n"
+CLEAN = "  clean: {image: clean, volumes: ['up:/up'], x-cube: {cron: {schedule: '@daily'}}}\n"
+
+
+def write_shop(directory: Path, more: str) -> str:
+    (directory / "compose.yaml").write_text(f"name: shop\nvolumes: {{up: }}\n{WEB}{more}")
+    return str(directory / "compose.yaml")
+
+
+@pytest.mark.parametrize(
+    ("rest", "why"),
+    [
+        ("", "this run removes group clean"),
+        ("  clean: {image: clean, volumes: ['up:/up']}\n", "clean would lose its schedule"),
+    ],
+)
+async def test_dropping_a_scheduled_service_or_its_schedule_needs_confirmation(
+    tmp_path: Path, rest: str, why: str
+) -> None:
+    async with served() as api:
+        assert (await run(api, write_shop(tmp_path, CLEAN)))[0] == OK
+        code, err = await run(api, write_shop(tmp_path, rest))
+        assert (code, newest(api, "shop").version) == (USAGE, 1)
+        assert why in err
+
+
+async def test_run_is_listed_after_its_service_was_removed(tmp_path: Path) -> None:
+    async with served() as api:
+        await run(api, write_shop(tmp_path, CLEAN))
+        await cube(api, "job", "trigger", "shop/clean")
+        assert (await run(api, "--yes", write_shop(tmp_path, "")))[0] == OK
+        assert "clean 1" in (await command_line.cube(api, "job", "runs", "shop")).out
+
+
+async def test_plan_says_that_a_volume_becomes_shared(tmp_path: Path) -> None:
+    async with served() as api:
+        await run(api, write_shop(tmp_path, ""))
+        plan = await command_line.cube(api, "plan", write_shop(tmp_path, CLEAN))
+        assert "+ services.web.volumes /up: volume shop_up, shared" in " ".join(plan.out.split())
+
+
 async def test_run_command_without_name_does_not_replace_a_job_running_another_script(
     tmp_path: Path,
 ) -> None:

@@ -13,6 +13,7 @@ from cube.api.slots import JobStatus, SlotsOfJobs, slots_of_job
 from cube.manager.dry_run import dry_run
 from cube.model import commands as c
 from cube.model.cron_runs import RUNS_KEPT
+from cube.model.diagnostics.dry_run import GroupEffect
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.outcome import Done, JobAccepted, Rejected, RunStarted
 from cube.model.task import Task
@@ -354,6 +355,52 @@ def test_plan_of_a_stuck_rollout_shows_no_runs() -> None:
     assert (found.cut, [list(job.groups) for job in found.jobs]) == ("", [["web"]])
 
 
+def test_run_that_a_drain_stops_gives_the_reason_in_words() -> None:
+    shop = Shop({"clean": scheduled()})
+    shop.next_hour()
+    shop.do(c.SetDrain(shop.running()[0].node_id, 0))
+    shop.roll()
+    assert shop.problems() == [
+        "run 1 of shop/clean failed: shop.clean.run1: stopped (drain deadline)"
+    ]
+
+
+@pytest.mark.parametrize("top", [{}, LINE])
+def test_plan_of_a_drain_stops_the_run_and_then_moves_its_volume(top: Tree) -> None:
+    shop = Shop(**top)
+    shop.next_hour()
+    found = dry_run(shop.state, shop.now_ms, c.SetDrain(shop.running()[0].node_id, MINUTE_MS))
+    effects = {name: effect for job in found.jobs for name, effect in job.groups.items()}
+    assert effects == {"clean": GroupEffect(stop=1), "web": GroupEffect(replace=1)}
+
+
+@pytest.mark.parametrize("top", [{}, LINE])
+@pytest.mark.parametrize("replicas", [1, 2])
+@pytest.mark.parametrize("other", [scheduled(UPLOADS), service("clean", UPLOADS)])
+def test_service_keeps_running_when_another_starts_or_stops_sharing_its_volume(
+    other: Tree, replicas: int, top: Tree
+) -> None:
+    alone = {"web": WEB | {"deploy": {"replicas": replicas}}}
+    shop = Shop(alone, **top)
+    before = [task.id for task in shop.tasks_of()]
+    for services in (alone | {"clean": other}, alone):
+        shop.deploy(services, **top)
+        shop.next_hour()
+        assert [task.id for task in shop.tasks_of()] == before
+        assert len({task.node_id for task in shop.state.tasks.values()}) == 1
+        assert shop.deployment("shop").status == "successful"
+        drain = c.SetDrain(shop.tasks_of()[0].node_id, MINUTE_MS)
+        jobs = dry_run(shop.state, shop.now_ms, drain).jobs
+        assert GroupEffect(replace=replicas) in [job.groups.get("web") for job in jobs]
+
+
+def test_sharing_the_volume_of_scattered_replicas_is_not_an_update_in_place() -> None:
+    web = WEB | {"deploy": {"replicas": 2, "placement": {"max_replicas_per_node": 1}}}
+    shop = Shop({"web": web})
+    shop.do(shop.command({"web": web, "clean": scheduled(UPLOADS)}))
+    assert not shop.shop.same_container("web", 1, 2)
+
+
 # Projects with max_loss
 
 
@@ -397,6 +444,17 @@ def test_run_follows_its_volume_through_a_failover(others: Tree) -> None:
     assert shop.host_of_run() == target
     lost = shop.state.tasks[old.id]
     assert (lost.state, lost.desired) == (TaskState.LOST, "stop")
+
+
+def test_run_does_not_change_the_forecast_for_a_dead_host() -> None:
+    shop = Shop(**LINE)
+    copy = assign_standby(shop, shop.hosts()[0], shop.other_host(), "shop_uploads")
+    record_round(shop, copy.id)
+    before = shop.forecast()
+    shop.do(c.TriggerJob("shop"))
+    shop.settle()
+    assert shop.running()
+    assert shop.forecast() == before
 
 
 def test_run_waits_for_a_move_and_follows_it() -> None:
