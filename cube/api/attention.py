@@ -364,8 +364,9 @@ def _of_rollout(state: ClusterState, job: Job) -> Iterator[Finding]:
     for deployment in job.deployments:
         has_failed = deployment.status in (DeploymentStatus.FAILED, DeploymentStatus.ROLLED_BACK)
         if has_failed and deployment.version in (newest.version, newest.rolls_back):
-            why = deployment.message
-            yield RolloutFailed(job.name, deployment.version, detail=why)
+            names = (t.name for t in state.tasks_of_job(job.id) if t.version == deployment.version)
+            task_name = next(names, "")
+            yield RolloutFailed(job.name, deployment.version, task_name, detail=deployment.message)
     if newest.resumes:
         yield RolloutPaused(job.name, newest.version, detail=newest.message)
     if not newest.is_open:

@@ -15,13 +15,15 @@ from cube.model import commands as c
 from cube.model.cluster import ClusterState, Job
 from cube.model.diagnostics.explain import Explanation, ExplanationKind
 from cube.model.outcome import Rejected
+from cube.model.previews import room_for
 from cube.model.task import Task
 from cube.scheduler import filters
 from cube.scheduler.reconcile import reconcile
+from cube.scheduler.successors import without_load_of
 from cube.scheduler.why import shared_hosts, volumes
 from cube.scheduler.why.explain import explain, explain_job
 from cube.scheduler.why.suggest import UNDO, Remedy, candidates
-from cube.scheduler.work import PlacementRequest
+from cube.scheduler.work import PlacementRequest, Successor
 
 SUGGESTIONS_MAX = 5  # maximum number of suggestions shown per explanation; more would not help
 # maximum number of suggestions per kind of change, so that several kinds are shown
@@ -68,17 +70,19 @@ def _with_suggestions(state: ClusterState, now_ms: int, job_name: str) -> list[E
 
 
 def _with_hints(base: Simulation, job: Job, found: Sequence[Explanation]) -> list[Explanation]:
-    requests = {
-        (request.group, request.slots): request
-        for request in reconcile(base.state, job, base.now_ms).requests
-    }
+    work = reconcile(base.state, job, base.now_ms)
+    requests = {(request.group, request.slots): request for request in work.requests}
     explanations: list[Explanation] = []
     left = EXPLAINED_MAX
     for explanation in found:
-        request = requests.get((explanation.group, explanation.slots)) or _hypothetical_request(
-            job, explanation
-        )
-        remedies = _candidate_remedies(base, job, explanation, request) if left else []
+        request = requests.get((explanation.group, explanation.slots))
+        successors = [
+            blocked.successor
+            for blocked in work.blocked
+            if request is None and blocked.successor.group == explanation.group
+        ]
+        request = request or _hypothetical_request(job, explanation, successors)
+        remedies = _candidate_remedies(base, job, explanation, request, successors) if left else []
         if remedies:
             left -= 1
             hints = _format_suggestions(
@@ -91,23 +95,35 @@ def _with_hints(base: Simulation, job: Job, found: Sequence[Explanation]) -> lis
     return explanations
 
 
-def _hypothetical_request(job: Job, explanation: Explanation) -> PlacementRequest | None:
+def _hypothetical_request(
+    job: Job, explanation: Explanation, successors: Sequence[Successor]
+) -> PlacementRequest | None:
     """Build a placement request for slots that the scheduler did not try to place.
 
-    There are two such cases: an `everywhere` group that matches no node, and a task that fits only
-    on its current node.
+    There are three such cases: an `everywhere` group that matches no node, a task that fits only
+    on its current node, and tasks that keep running because their `successors` have no place.
     """
     spec = job.spec.groups.get(explanation.group)
     if spec is None or explanation.kind is not ExplanationKind.UNPLACED or not explanation.nodes:
         return None
-    return PlacementRequest(job=job, group=explanation.group, spec=spec, slots=explanation.slots)
+    homes = tuple(successor.home for successor in successors if successor.home)
+    return PlacementRequest(
+        job=job, group=explanation.group, spec=spec, slots=explanation.slots, only_on=homes
+    )
 
 
 def _candidate_remedies(
-    base: Simulation, job: Job, explanation: Explanation, request: PlacementRequest | None
+    base: Simulation,
+    job: Job,
+    explanation: Explanation,
+    request: PlacementRequest | None,
+    successors: Sequence[Successor],
 ) -> list[Remedy]:
     if explanation.kind is ExplanationKind.UNPLACED and request is not None:
-        return candidates(base.state, base.now_ms, request)
+        state = room_for(base.state, job)
+        for successor in successors:
+            state = without_load_of(state, successor.task)
+        return candidates(state, base.now_ms, request)
     if any(reason.code == "depends_on" for reason in explanation.reasons):
         return list(_start_dependencies(base.state, job, explanation.group))
     return []

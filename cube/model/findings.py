@@ -302,6 +302,11 @@ class RolloutFinding(JobFinding, frozen=True):
 class RolloutFailed(RolloutFinding, frozen=True):
     code = FindingCode.ROLLOUT_FAILED
     outcome = "failed"
+    stored = {"number": "version", "name": "task"}
+    task: str = ""  # any task of the version; without one, there are no logs
+
+    def command(self) -> str:
+        return super().command() if self.task else f"cube why {self.job}"
 
 
 class RolloutPaused(RolloutFinding, frozen=True):

@@ -111,6 +111,11 @@ def _with_reserved(state: ClusterState, node_id: NodeId, more: Resources) -> Clu
     return replace(state, reserved=state.reserved.set(node_id, used))
 
 
+def without_load_of(state: ClusterState, task: Task) -> ClusterState:
+    """Return the state with the task's resources and host ports free."""
+    return _with_reserved(without_ports(state, [task]), task.node_id, NOTHING - task.resources)
+
+
 class _Places:
     """The room on the nodes after some of a job's tasks have stopped."""
 
@@ -201,5 +206,4 @@ class _Places:
             if task.released or task.id in self._freed:
                 continue
             self._freed.add(task.id)
-            state = without_ports(self._state, [task])
-            self._state = _with_reserved(state, task.node_id, NOTHING - task.resources)
+            self._state = without_load_of(self._state, task)

@@ -291,11 +291,14 @@ async def _check_only_copy(call: Call, node: Node, name: str, current: str) -> N
 async def _remove_if_known(call: Call, node: Node, name: str) -> Reply[VolumeRemoved] | None:
     """Delete a Docker volume and its records. Return None if there is no such volume.
 
-    If the volume is recorded in the cluster state but missing from Docker, it counts as removed.
+    If the volume has had data but is missing from Docker, it counts as removed. The records of one
+    that was never created are dropped too.
     """
     storage = call.whole_state.storage
     known = storage.copies()
     copy = next((one for one in known if (one.node_id, one.engine_name) == (node.id, name)), None)
+    records = records_named(call.whole_state, name if copy is None else copy.name)
+    is_recorded = any(record.node_id == node.id for record in records)
     reply: Reply[VolumeRemoved] | None = None
     try:
         reply = await _remove_copy(call, node, name)
@@ -303,21 +306,19 @@ async def _remove_if_known(call: Call, node: Node, name: str) -> Reply[VolumeRem
         if problem.code != "not_found":
             raise
     if reply is None or reply.status == HTTPStatus.NOT_FOUND:
-        if copy is None or (
-            isinstance(copy, VolumeData) and not (copy.must_exist or copy.contents)
-        ):
+        is_placeholder = isinstance(copy, VolumeData) and not (copy.must_exist or copy.contents)
+        has_existed = copy is not None and not is_placeholder
+        if not (has_existed or is_recorded):
             return None
-        reply = call.json(VolumeRemoved(node=node.name, name=name))
+        reply = call.json(VolumeRemoved(node=node.name, name=name)) if has_existed else None
     command: ForgetVolumeCopy | RelocateVolume | None = None
     if isinstance(copy, SetAsideCopy):
         command = ForgetVolumeCopy(node.id, name)
     elif copy is not None:
         command = RelocateVolume(copy.name, node.id)
-    elif not storage.data_of(node.id, name).copy_id and any(
-        volume.node_id == node.id for volume in records_named(call.whole_state, name)
-    ):
+    elif is_recorded and not storage.data_of(node.id, name).copy_id:
         command = RelocateVolume(name, node.id)
-    if command is not None and reply.status == HTTPStatus.OK:
+    if command is not None and (reply is None or reply.status == HTTPStatus.OK):
         # If there is no leader, the record stays in the state, where it pins a future job with the
         # same name to this node. Repeating the removal drops the record.
         with contextlib.suppress(Unavailable, OutcomeUnknown):

@@ -17,7 +17,7 @@ from cube.cli.job_state import from_cluster, has_checks, rollout_summary
 from cube.cli.next_runs import next_run, note_schedules
 from cube.cli.output import Style, age, note, out, table
 from cube.cli.problems import print_problems, print_with_problems
-from cube.cli.waiting.failures import logs_command
+from cube.cli.waiting.failures import failure_hints
 from cube.client.client import Client
 from cube.model.units import format_size
 from cube.model.views.jobs import GroupCounts, JobView, RunView
@@ -96,8 +96,8 @@ def _print_rollout(client: Client, job: JobView) -> None:
     """Print the progress of the job's latest rollout, and any version that was rolled back."""
     newest = client.deployment(job.name)
     if newest.rolls_back:
-        logs = logs_command(job.name, newest.rolls_back)
-        out(f"v{newest.rolls_back} failed and was rolled back to v{newest.from_version}: {logs}")
+        hint = failure_hints(job.name, newest.rolls_back, client.tasks(job.name))[0]
+        out(f"v{newest.rolls_back} failed and was rolled back to v{newest.from_version}: {hint}")
     if summary := rollout_summary(newest):
         out(summary)
 

@@ -77,3 +77,10 @@ def _culprit(tasks: Sequence[TaskView]) -> TaskView | None:
 
 def logs_command(job: str, version: int) -> str:
     return f"cube logs {job} --version {version}"
+
+
+def failure_hints(job: str, version: int, tasks: Sequence[TaskView]) -> list[str]:
+    """Return the commands that explain a failed version, the most useful first."""
+    has_tasks = any(task.version == version and task.node_id for task in tasks)
+    why = f"cube why {job}"
+    return [logs_command(job, version), why] if has_tasks else [why]

@@ -146,4 +146,5 @@ def _version_hints(job: Job, version: int, tasks: Sequence[Task]) -> tuple[str, 
         failure = current_failure(task) if task.version == version else None
         if failure is not None and is_job_error(failure.code):
             return advice(failure, task.group, task.name, job.spelling)
-    return (f"cube logs {job.name} --version {version}",)
+    has_tasks = any(task.version == version for task in tasks)
+    return (f"cube logs {job.name} --version {version}",) if has_tasks else ()

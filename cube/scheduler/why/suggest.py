@@ -19,6 +19,7 @@ from cube.model.job import Constraint, GroupSpec, JobType, Operator
 from cube.model.launch import DriverInfo
 from cube.model.levels import LEVEL
 from cube.model.lifecycle import NodeStatus
+from cube.model.previews import is_preview
 from cube.model.resources import Resources
 from cube.model.security.privileges import ALLOW, AS_USER, allow_setting
 from cube.model.task import Task
@@ -379,7 +380,7 @@ class _Search:
         if len(holders) != 1:
             return
         task = self.state.tasks[holders.pop()]
-        if not task.ended:
+        if not task.ended and self._may_stop(task):
             description = (
                 f"cube stop {task.name} (it uses the port on {node.name}; its replacement goes to "
                 "another node)"
@@ -389,6 +390,10 @@ class _Search:
             yield Remedy(c.StopJob(task.job), description, (OTHERS, 1000))
 
     # Changes to other jobs, and adding nodes
+
+    def _may_stop(self, task: Task) -> bool:
+        """Return False if only one is a preview: production never yields, and previews always do."""
+        return is_preview(self.state.apps, task.job) == is_preview(self.state.apps, self.job.name)
 
     def others(self) -> Iterator[Remedy]:
         """Yield remedies that scale down another group just enough to free the required capacity.
@@ -405,7 +410,7 @@ class _Search:
             for task_id in self.state.tasks_by_node.get(node_id, ()):
                 task = self.state.tasks[task_id]
                 key = (task.job_id, task.group)
-                if task.live and key != (self.job.id, self.request.group):
+                if task.live and key != (self.job.id, self.request.group) and self._may_stop(task):
                     groups[key] = groups.get(key, 0) + 1
         remedies: list[Remedy] = []
         for job_id, group in sorted(groups, key=lambda key: (-groups[key], key)):

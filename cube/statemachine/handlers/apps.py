@@ -493,7 +493,7 @@ def change(draft: Draft, body: ChangeApp) -> Outcome:
 
 
 def previews_refusal(state: ClusterState, body: ChangeApp) -> Rejected | None:
-    """Reject a change that would hand anything of production to previews."""
+    """Reject a change that would hand anything of production to previews, or the reverse."""
     app = body.app
     record = state.apps.get(app, App())
     is_granted = body.action is AppAction.GRANT and App(granted=body.names).previews
@@ -504,6 +504,9 @@ def previews_refusal(state: ClusterState, body: ChangeApp) -> Rejected | None:
             f"application {app} is already in use, and would lose its backups and notifications; "
             f"if it has only previews, release its names first: `cube app release {app} {names}`",
         )
+    if body.action is AppAction.REVOKE and record.previews:
+        is_last = set(record.previews).issubset(App(granted=body.names).previews)
+        return _refusal_to_end_previews(state, app) if is_last else None
     if body.action is not AppAction.ASSIGN or not record.previews:
         return None
     used = _names_in_use(state, ignored_jobs=record.owned)
@@ -515,6 +518,21 @@ def previews_refusal(state: ClusterState, body: ChangeApp) -> Rejected | None:
                 "assign it to another application",
             )
     return None
+
+
+def _refusal_to_end_previews(state: ClusterState, app: str) -> Rejected | None:
+    """Reject the end of an application's previews while it has any, or a token to deploy more."""
+    tokens = (token for token in state.trust.tokens.values() if token.app == app)
+    jobs = (job for job in sorted(state.job_names) if NameKind.JOB.of(job) in state.apps[app].owned)
+    steps = [f"`cube token rm {token.id}`" for token in tokens if token.role is TokenRole.DEPLOYER]
+    steps += (f"`cube rm {job} --purge`" for job in jobs)
+    if not steps:
+        return None
+    return Rejected(
+        RejectReason.REFUSED,
+        f"the previews of application {app} would become production; to change their domain, grant "
+        f"the new one first; to end them, first run {listed(steps, NAMED_MAX)}",
+    )
 
 
 def _inherited(state: ClusterState, assigned: set[str]) -> set[str]:

@@ -21,6 +21,7 @@ from cube.model.outcome import Done, Rejected
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.security.trust import TokenRole, secret_hash
 from cube.model.storage.stored_values import FINGERPRINT_BYTES, StoredKind
+from cube.model.volume_claims import records_named
 from cube.volumes.core.leftovers import Leftover, leftovers
 from tests.fakes.served import Served, served
 from tests.support.builders import TERM, Machine, World, job_spec
@@ -335,3 +336,26 @@ async def test_volume_that_the_node_does_not_own_is_not_reported_as_deleted(api:
     assert code == 0
     assert "shop_data" not in [item["name"] for item in json.loads(out)["removed"]]
     assert "volume shop_data on n1: it does not exist, or this cluster did not create it" in err
+    assert not records_named(api.world.state, "shop_data")
+
+
+@pytest.mark.parametrize("line", ["rm blog --purge --yes", "volume rm posts --node n1 --yes"])
+@pytest.mark.parametrize("is_renewed", [False, True])
+async def test_record_of_a_volume_that_was_never_created_is_dropped(
+    line: str, is_renewed: bool
+) -> None:
+    world = World()
+    # A volume that is created again after its removal has a placeholder in the state.
+    for is_last in (False, True) if is_renewed else (True,):
+        world.submit(blog(volume="posts"))
+        (task,) = world.assign("blog", "web", [0], "n1")
+        world.report(task, "rejected", released=True)
+        if not is_last:
+            world.do(c.SetNodeStatus(TERM, task.node_id, NodeStatus.SUSPECT))
+            world.do(c.PurgeJob("blog", 1, ("volume=posts",)))
+            world.do(c.SetNodeStatus(TERM, task.node_id, NodeStatus.READY))
+    world.do(c.DeleteJob("blog"))
+    assert records_named(world.state, "posts")
+    async with served(world) as api:
+        await cube(api, line)
+    assert not records_named(world.state, "posts")

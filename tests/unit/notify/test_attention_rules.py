@@ -17,6 +17,7 @@ from cube.model.findings import describe
 from cube.model.job import DriverName
 from cube.model.launch import DriverInfo
 from cube.model.network.certificates import CertificateStage, SiteCertificate
+from cube.model.resources import Resources
 from cube.model.storage.operations import Contents, VolumeSettings
 from cube.model.storage.volumes import Volume
 from cube.scheduler.why.explain import explain
@@ -68,6 +69,15 @@ def test_failed_rollout_is_reported_after_its_rollback_until_the_next_deploy() -
     cluster.submit(web(1, command=("fixed",)))
     cluster.roll()
     assert said(cluster.state) == []
+
+
+def test_logs_are_not_suggested_for_a_version_without_tasks() -> None:
+    cluster = running()
+    cluster.submit(web(1, resources=Resources(999_000, 1, 0)))
+    cluster.roll()
+    assert said(cluster.state) == [("web v2 failed", "cube why web")]
+    [explanation] = explain(cluster.state, cluster.now_ms, "web")
+    assert explanation.kind == "rolled_back" and not explanation.suggestions
 
 
 def test_failed_cron_run_is_reported_until_a_run_completes() -> None:

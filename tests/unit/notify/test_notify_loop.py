@@ -4,24 +4,28 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from cube.api.attention import findings
 from cube.api.slots import SlotsOfJobs
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.cluster_warnings import Topic, WarningText
 from cube.model.findings import Finding, JobFailed
+from cube.model.ids import TaskId
+from cube.model.job import CronSpec, JobType, ReschedulePolicy
 from cube.model.lifecycle import NodeStatus
 from cube.model.notifications import ATTEMPTS_MAX, NOTICES_MAX, SendError, SendFailure
-from cube.model.outcome import Done
+from cube.model.outcome import Done, Rejected
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.storage.operations import VolumeSettings
 from cube.notify.notify_loop import NotifyLoop
 from cube.scheduler.why.explain import explain
 from cube.statemachine import snapshot
 from tests.fakes.cluster import FakeCluster
-from tests.fakes.scheduler_cluster import Cluster
+from tests.fakes.scheduler_cluster import Cluster, one
 from tests.fakes.sender import FakeSender
-from tests.support.builders import job_spec
+from tests.support.builders import group, job, job_spec
 
 REFUSED = SendFailure(SendError.REJECTED, 500)
 
@@ -190,3 +194,42 @@ async def test_broken_preview_causes_no_message() -> None:
     rig.world.settle()
     await rig.wait(1_000)
     assert "shop" in str(rig.sender.sent) and "pr-1" not in str(rig.sender.sent)
+
+
+@pytest.mark.parametrize("name", ["shop", "pr-1"])
+@pytest.mark.parametrize("kind", ["cron job", "scheduled group", "one-off"])
+async def test_failed_run_causes_a_message_only_if_production_scheduled_it(
+    name: str, kind: str
+) -> None:
+    rig = Rig("ops")
+    world = rig.world
+    world.do(ChangeApp("pr", AppAction.GRANT, ("previews=pr-*.example.com", "allow=process")))
+    world.do(ChangeApp("pr", AppAction.ASSIGN, ("job=pr-1",)))
+    yearly = CronSpec("0 0 1 7 *")
+    once = {"reschedule": ReschedulePolicy(attempts=1, delay_ms=100)}
+    if kind == "cron job":
+        world.submit(job(name, one(**once), type=JobType.CRON, cron=yearly))
+        start: c.Body = c.TriggerJob(name)
+    elif kind == "scheduled group":
+        world.submit(job(name, one() | {"report": group(cron=yearly, count=0, **once)}))
+        start = c.TriggerJob(name, group="report")
+    else:
+        world.submit(job(name, one()))
+        task_id = TaskId("0ff")
+        start = c.StartOneOff(
+            job=name, group="g", slot=0, node_id=world.node("n1"), task_id=task_id
+        )
+    world.roll(60_000)
+    services = set(world.state.tasks)
+    assert not isinstance(world.do(start), Rejected)
+    for _ in range(3):
+        world.settle()
+        for task in world.state.tasks.values():
+            if task.live and task.id not in services:
+                world.fail(task)
+        await rig.wait(2)
+    assert any(task.state == "failed" for task in world.state.tasks.values())
+    await rig.wait(1_000)
+    assert not isinstance(world.do(c.PurgeJob(name, 1, ())), Rejected)
+    await rig.wait(1_000)
+    assert bool(rig.titles()) == (name == "shop" and kind != "one-off")

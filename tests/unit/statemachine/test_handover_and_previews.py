@@ -16,6 +16,7 @@ from cube.model.job import MountSpec, MountType
 from cube.model.outcome import Rejected
 from cube.model.security.apps import App, AppAction, ChangeApp, name_error
 from cube.model.security.trust import TokenRole, secret_hash
+from cube.model.volume_claims import records_named
 from cube.model.volume_options import options_of_set
 from cube.model.volume_sets import set_or_alone
 from tests.fakes.served import Served, served
@@ -236,6 +237,28 @@ async def test_previews_token_deletes_only_volumes_that_were_created_for_it(api:
     done = await as_shop(api, "rm shop-pr-1 --purge --yes")
     assert done.code == 0, done.err
     assert list(api.local_tasks.volumes) == ["shop-pr-1_old"]
+    assert not records_named(api.world.state, "shop-pr-1_old")
+
+
+async def test_previews_grant_stays_until_the_token_and_the_previews_are_gone(api: Served) -> None:
+    create_token(api.world, "shop-pr", GRANT)
+    api.world.do(submit("shop-pr-1"), actor=SHOP)
+    revoke = f"app revoke shop-pr {GRANT}"
+    for remedy in (f"token rm {TOKEN.id}", "rm shop-pr-1 --purge"):
+        refused = await as_operator(api, revoke)
+        assert refused.code == 5 and f"`cube {remedy}`" in refused.err
+        done = await as_operator(api, f"{remedy} --yes")
+        assert done.code == 0, done.err
+    assert (await as_operator(api, revoke)).code == 0
+
+
+def test_previews_can_change_their_domain_but_not_lose_all_domains() -> None:
+    machine = Machine()
+    other = "previews=shop-pr-*.example.org"
+    create_token(machine, "shop-pr", GRANT, other, "port=80")
+    assert isinstance(machine.do(ChangeApp("shop-pr", AppAction.REVOKE, (GRANT, other))), Rejected)
+    machine.do(ChangeApp("shop-pr", AppAction.REVOKE, (GRANT, "port=80")))
+    assert machine.state.apps["shop-pr"].granted == (other,)
 
 
 async def test_preview_deploys_productions_file_without_its_protection(api: Served) -> None:

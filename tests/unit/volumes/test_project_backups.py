@@ -39,6 +39,7 @@ from cube.model.storage.operations import (
     VolumeSettings,
     copied_name,
 )
+from cube.model.volume_claims import claims_of
 from cube.model.volume_sets import set_or_alone
 from cube.ports.volume_backups import StoredBackup
 from cube.ports.volumes import VolumeSnapshot, WalSpan
@@ -399,6 +400,17 @@ def test_set_that_keeps_failing_neither_stops_nor_repeats_the_other_backups() ->
         assert may_copy(files, cluster.state)
         cluster.do(AdvanceVolumeOperation(files.id, OperationStep.DONE, backup=record))
     assert isinstance(cluster.scheduled(DB), StartVolumeOperation)
+
+
+@pytest.mark.parametrize("purged", [(DB, FILES), (DB,), (FILES,)])
+def test_purge_cancels_the_backup_of_the_volumes_that_it_deletes(purged: tuple[str, ...]) -> None:
+    cluster = Shop()
+    cluster.do(cluster.scheduled(FILES))
+    assert cluster.parts().keys() == {DB, FILES}
+    cluster.do(c.PurgeJob("shop", 1, tuple(f"volume={name}" for name in purged)))
+    assert cluster.parts().keys().isdisjoint(purged)
+    assert not any(claims_of(cluster.state, cluster.node("a"), name) for name in purged)
+    assert all(may_copy(part, cluster.state) for part in cluster.parts().values())
 
 
 def test_set_with_a_shorter_interval_is_also_backed_up_alone() -> None:

@@ -14,7 +14,7 @@ from cube.cli.exits import FAILED, TIMED_OUT, CommandError, clean
 from cube.cli.job_state import version_number
 from cube.cli.names import find_group, job_of, names_group
 from cube.cli.output import Style, age, listing, note, out, print_json_result, raw, table
-from cube.cli.waiting.failures import last_output, logs_command, why_failed
+from cube.cli.waiting.failures import failure_hints, last_output, why_failed
 from cube.cli.waiting.rollout import POLL_S
 from cube.cli.waiting.watching import retry_during_outages
 from cube.model.views.jobs import DeploymentView, JobVersionView
@@ -141,10 +141,10 @@ def deployment_show(settings: Settings, name: str) -> None:
         return
     _print_details(settings, view)
     if view.status in ("failed", "rolled_back"):
-        output = last_output(client, client.tasks(view.job), view.version)
-        if output:
+        tasks = client.tasks(view.job)
+        if output := last_output(client, tasks, view.version):
             out(f"\n{output}")
-        note(f"next: {logs_command(view.job, view.version)}   cube why {view.job}")
+        note(f"next: {'   '.join(failure_hints(view.job, view.version, tasks))}")
     else:
         _print_next_steps(view)
 
@@ -205,8 +205,9 @@ def deployment_watch(settings: Settings, name: str) -> None:
     if settings.output == "json":
         raw(client.read_raw(f"/v1/deployments/{view.id}"))
     if view.status != "successful":
-        why = why_failed(client, view, client.tasks(view.job))
-        hint = f"{logs_command(view.job, view.version)}\ncube why {view.job}"
+        tasks = client.tasks(view.job)
+        why = why_failed(client, view, tasks)
+        hint = "\n".join(failure_hints(view.job, view.version, tasks))
         raise CommandError(FAILED, f"{view.id} {view.status.replace('_', ' ')}", why, hint)
 
 

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render
 from cube.manager.forecast import forecast, forecast_job
+from cube.manager.suggestions import why
 from cube.model import commands as c
 from cube.model.diagnostics.forecast import Surroundings
 from cube.model.diagnostics.missing_data import emptied_warnings, missing_data_warnings
@@ -29,7 +30,7 @@ from cube.scheduler.standbys import next_change
 from cube.sites.core.record_status import record_findings
 from cube.volumes.core.backup_schedule import next_backup
 from tests.fakes.scheduler_cluster import Cluster, one
-from tests.support.builders import job
+from tests.support.builders import facts, job
 from tests.support.volume_operations import (
     assign_standby,
     complete,
@@ -180,6 +181,52 @@ def test_preview_gives_up_a_port_and_cannot_take_it_back(held: str, wanted: str)
     cluster.submit(job("pr-1", one(ports=ports[held])))
     cluster.roll()
     assert {task.job for task in cluster.state.tasks.values() if task.live} == {"shop", "pr-2"}
+
+
+def suggestions(cluster: Cluster, name: str) -> str:
+    found = why(cluster.state, cluster.now_ms, name)
+    return "\n".join(hint for explanation in found for hint in explanation.suggestions)
+
+
+@pytest.mark.parametrize("need", [{"resources": WHOLE}, {"ports": {"http": PortSpec(host=8080)}}])
+@pytest.mark.parametrize("holder", ["shop", "pr-2"])
+def test_preview_is_advised_to_shrink_only_other_previews(
+    need: dict[str, Any], holder: str
+) -> None:
+    cluster = with_previews("a")
+    deploy(cluster, holder, **need)
+    cluster.submit(job("pr-1", one(**need)))
+    cluster.settle()
+    hints = suggestions(cluster, "pr-1")
+    assert "add a node" in hints and (holder in hints) == (holder == "pr-2")
+
+
+@pytest.mark.parametrize("mounts", [(), volumes("shop_db")])
+@pytest.mark.parametrize("has_old_task", [False, True])
+@pytest.mark.parametrize("has_preview", [False, True])
+def test_suggested_reservation_includes_the_room_of_tasks_that_would_stop(
+    mounts: object, has_old_task: bool, has_preview: bool
+) -> None:
+    cluster = with_previews("a")
+    shop = {"mounts": mounts, "ports": {"http": PortSpec(host=80)}, **DOCKER}
+    if has_old_task:
+        deploy(cluster, "shop", resources=HALF, **shop)
+    if has_preview:
+        deploy(cluster, "pr-1", resources=Resources(500, 1, 0))
+    cluster.submit(job("shop", one(resources=WHOLE + HALF, **shop)))
+    cluster.settle()
+    assert "cpu = 4 (now 6)" in suggestions(cluster, "shop")
+
+
+def test_suggested_reservation_fits_on_the_node_of_the_volume() -> None:
+    cluster = with_previews("a")
+    shop = {"mounts": volumes("shop_db"), **DOCKER}
+    deploy(cluster, "shop", resources=HALF, **shop)
+    deploy(cluster, "blog", resources=Resources(1000, 1, 0))
+    cluster.do(c.RegisterNode(facts("b")))
+    cluster.submit(job("shop", one(resources=WHOLE + HALF, **shop)))
+    cluster.settle()
+    assert "cpu = 3 (now 6)" in suggestions(cluster, "shop")
 
 
 def test_forecast_neither_lists_a_preview_nor_counts_its_room() -> None:
