@@ -194,11 +194,11 @@ EXAMPLES: dict[str, str] = {
     "job versions": "cube job versions shop",
     "job runs": """
         cube job runs report
-        cube job runs shop/clean
+        cube job runs blog/clean
         """,
     "job trigger": """
         cube job trigger report
-        cube job trigger shop/clean
+        cube job trigger blog/clean
         """,
     "job validate": """
         cube job validate compose.yaml

@@ -58,6 +58,12 @@ _ROLLOUT = "cube update shop/web --detach --env A=$RANDOM"
 _CANARY = r"""sed 's/^parallelism = 1/&\ncanaries = 1/' shop.toml | cube run --yes -
 shown=1 cube update shop/web --env A=$RANDOM"""
 _CRON = """sed 's/^schedule = .*/schedule = "0 0 1 1 *"/' nightly.toml | cube run --detach -"""
+_SCHEDULES = f"""{_CRON}
+cube run --format compose - <<'END'
+name: blog
+services:
+  clean: {{image: busybox, command: "true", x-cube: {{cron: {{schedule: "0 0 1 1 *"}}}}}}
+END"""
 # All nodes share one host in these tests. If an earlier example left a task with a fixed port
 # running, that task could not be moved to another node.
 _DRAINABLE = """for name in $(cube job ls -o name); do
@@ -80,8 +86,8 @@ SETUP_COMMANDS = {
     "image ls": "cube image push shop/web:1",
     "image rm": "cube image push shop/web:1",
     "image show": "cube image push shop/web:1",
-    "job runs": _CRON,
-    "job trigger": _CRON,
+    "job runs": _SCHEDULES,
+    "job trigger": _SCHEDULES,
     "notify rm": "cube notify add phone json://127.0.0.1:9",
     "raft": "rm -f cube.snapshot",
     "raft snapshot": "rm -f cube.snapshot",
