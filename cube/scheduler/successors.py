@@ -18,13 +18,12 @@ from cube.model.ids import NodeId
 from cube.model.job import GroupSpec
 from cube.model.lifecycle import NodeStatus
 from cube.model.next_images import is_refused_in_place
-from cube.model.previews import preview_ids
 from cube.model.reasons import StopReason
 from cube.model.resources import NOTHING, Resources
 from cube.model.task import Task
 from cube.scheduler import filters, rollout
 from cube.scheduler.locality import local_volumes
-from cube.scheduler.placement.preempt import PRIORITY_GAP_MIN
+from cube.scheduler.placement.preempt import giving_way
 from cube.scheduler.removed_groups import has_place
 from cube.scheduler.restart import up_to_date
 from cube.scheduler.work import Blocked, Successor, WorkDraft
@@ -72,32 +71,27 @@ def with_place(
     """
     if any(has_place(draft, request) for request in draft.requests):
         # The tasks that this plan places may take the free room, so the next plan decides.
-        due = [one for one in due if one.spec.resources.fits_in(one.task.resources)]
+        due = [
+            successor
+            for successor in due
+            if successor.spec.resources.fits_in(successor.task.resources)
+        ]
     while due:
         places = _Places(draft, due, tasks)
-        found = [(one, places.take(one)) for one in due]
-        placed = [(one, place) for one, place in found if isinstance(place, Node)]
+        found = [(successor, places.take(successor)) for successor in due]
+        placed = [(successor, place) for successor, place in found if isinstance(place, Node)]
         if len(placed) == len(due):
-            for one, node in placed:
-                if one.reason is StopReason.DRAIN:
-                    draft.promised.add(one.task, node.id)
+            for successor, node in placed:
+                if successor.reason is StopReason.DRAIN:
+                    draft.promised.add(successor.task, node.id)
             return [
-                replace(one, home=node.id) if node.id == one.task.node_id else one
-                for one, node in placed
+                replace(successor, home=node.id) if node.id == successor.task.node_id else successor
+                for successor, node in placed
             ]
         draft.blocked += [place for _, place in found if isinstance(place, Blocked)]
         # The others may have counted on the room of a task that now keeps running.
-        due = [one for one, _ in placed]
+        due = [successor for successor, _ in placed]
     return []
-
-
-def _gives_way(state: ClusterState, job: Job, task: Task) -> bool:
-    """Return True if the task is preempted when one of the job's tasks needs its room."""
-    previews = preview_ids(state.apps, state.jobs)
-    if job.id in previews or task.job_id in previews:
-        return job.id not in previews
-    is_lower = state.jobs[task.job_id].spec.priority <= job.spec.priority - PRIORITY_GAP_MIN
-    return state.settings.preemption and is_lower
 
 
 def _may_recover(successor: Successor, node: Node) -> bool:
@@ -126,7 +120,7 @@ class _Places:
         self._on_node: dict[str, Counter[NodeId]] = {
             name: Counter() for name in draft.job.spec.groups
         }
-        self._free(one.task for one in due)
+        self._free(successor.task for successor in due)
         # removed_groups.free_capacity() stops these when a new task needs their room.
         self._free(task for task in tasks if task.group not in draft.job.spec.groups)
         stopping = [task for task in tasks if task.ending and not task.ended]
@@ -145,18 +139,18 @@ class _Places:
         """Reserve room for the successor and return its node, or return why there is none."""
         node = self._first_fit(successor)
         if node is None:
-            job = self._draft.job
             nodes = self._candidates(successor)
             others = (task for node in nodes for task in self._state.tasks_of_node(node.id))
-            self._free([task for task in others if _gives_way(self._state, job, task)])
+            self._free(giving_way(self._state, self._draft.job, others))
             node = self._first_fit(successor)
         if node is None:
             nodes = sorted(self._candidates(successor), key=lambda node: node.name)
             why = (
-                NodeExplanation(one.id, one.name, self._obstacles(successor, one)) for one in nodes
+                NodeExplanation(node.id, node.name, self._obstacles(successor, node))
+                for node in nodes
             )
             return Blocked(
-                successor, tuple(why), any(_may_recover(successor, one) for one in nodes)
+                successor, tuple(why), any(_may_recover(successor, node) for node in nodes)
             )
         # Several tasks of removed groups may make way for the same successor.
         if successor.reason is not StopReason.GROUP_REMOVED:

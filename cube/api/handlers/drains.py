@@ -110,10 +110,10 @@ def drain_view(
 def _blocked(state: ClusterState, here: Sequence[Task], now_ms: int) -> set[str]:
     """Return the names of the tasks that keep running because no other node can take their group."""
     groups = {
-        (job_id, one.successor.group)
+        (job_id, blocked.successor.group)
         for job_id in {task.job_id for task in here}
-        for one in reconcile(state, state.jobs[job_id], now_ms).blocked
-        if one.successor.reason is StopReason.DRAIN and not one.is_passing
+        for blocked in reconcile(state, state.jobs[job_id], now_ms).blocked
+        if blocked.successor.reason is StopReason.DRAIN and not blocked.is_passing
     }
     return {task.name for task in here if task.live and (task.job_id, task.group) in groups}
 

@@ -18,6 +18,7 @@ derived from the state.
 from __future__ import annotations
 
 import itertools
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import msgspec
@@ -66,6 +67,34 @@ class Reservation(msgspec.Struct, frozen=True):
 def may_preempt(state: ClusterState) -> bool:
     """Return True if a plan may preempt tasks, or must respect a reservation."""
     return bool(state.settings.preemption or state.preempted or preview_ids(state.apps, state.jobs))
+
+
+def _may_use_priority(state: ClusterState, job: Job) -> bool:
+    if not state.settings.preemption or job.spec.priority <= PRIORITY_GAP_MIN:
+        return False
+    # An application needs permission to preempt even its own tasks, because preemption reserves
+    # the node and keeps other jobs off it.
+    app = owner_of(state.apps, NameKind.JOB.of(job.name))
+    return not app or state.apps[app].may_use(NameKind.ALLOW.of("priority"))
+
+
+def giving_way(state: ClusterState, job: Job, tasks: Iterable[Task]) -> list[Task]:
+    """Return tasks from `tasks` that may all be preempted when the job needs their room."""
+    previews = preview_ids(state.apps, state.jobs)
+    if job.id in previews:
+        return []
+    priority_max = job.spec.priority - PRIORITY_GAP_MIN if _may_use_priority(state, job) else 0
+    victims = []
+    counts: Counter[tuple[JobId, str]] = Counter()
+    for task in tasks:
+        if task.job_id in previews:
+            victims.append(task)
+        elif state.jobs[task.job_id].spec.priority <= priority_max:
+            counts[task.job_id, task.group] += task.live
+            allowed = allowance(state, task.job_id, task.group)
+            if not task.live or allowed is None or counts[task.job_id, task.group] <= allowed:
+                victims.append(task)
+    return victims
 
 
 def _reserved_priority(state: ClusterState, job: Job, victims: Iterable[Task]) -> int:
@@ -183,23 +212,10 @@ class Preemption:
 
     def _best_eviction(self, request: PlacementRequest, at: Sequence[NodeId]) -> Eviction | None:
         eviction = self._cheapest(request, at, PREVIEW_PRIORITY)
-        if eviction is None and self._may_use_priority(request):
+        is_extra = bool(request.replaces)  # True if the new task replaces one that is still serving
+        if eviction is None and not is_extra and _may_use_priority(self._state, request.job):
             return self._cheapest(request, at, request.job.spec.priority - PRIORITY_GAP_MIN)
         return eviction
-
-    def _may_use_priority(self, request: PlacementRequest) -> bool:
-        state = self._state
-        is_extra = bool(request.replaces)  # True if the new task replaces one that is still serving
-        if (
-            is_extra
-            or not state.settings.preemption
-            or request.job.spec.priority <= PRIORITY_GAP_MIN
-        ):
-            return False
-        # An application needs permission to preempt even its own tasks, because preemption reserves
-        # the node and keeps other jobs off it.
-        app = owner_of(state.apps, NameKind.JOB.of(request.job.name))
-        return not app or state.apps[app].may_use(NameKind.ALLOW.of("priority"))
 
     def _cheapest(
         self, request: PlacementRequest, at: Sequence[NodeId], priority_max: int

@@ -25,6 +25,7 @@ from cube.model.launch import DriverInfo
 from cube.model.lifecycle import NodeStatus
 from cube.model.reasons import StopReason
 from cube.model.resources import DISK_FACT, DISK_SHORT, Resources
+from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.task import Task
 from cube.model.volume_sets import set_or_alone
 from cube.scheduler.move_targets import move_obstacles
@@ -159,6 +160,28 @@ def test_update_may_count_on_the_room_of_a_removed_group() -> None:
     cluster, _ = started(g=app("one", **memory(1)), h=app("two", **memory(6)))
     deploy(cluster, g=app("one", **memory(7)))
     assert second_deployment(cluster).status is DeploymentStatus.SUCCESSFUL
+
+
+@pytest.mark.parametrize(
+    ("other", "grants", "is_updated"),
+    [
+        ({**memory(6)}, ("allow=priority",), True),
+        ({**memory(6)}, (), False),
+        ({**memory(6), "everywhere": True}, ("allow=priority",), False),
+        ({**memory(2), "count": 3}, ("allow=priority",), False),  # two of the three must stay
+    ],
+)
+def test_update_counts_only_on_tasks_that_it_may_preempt(
+    other: dict[str, Any], grants: tuple[str, ...], is_updated: bool
+) -> None:
+    cluster, old = started(g=app("app"))
+    cluster.do(c.ChangeSettings(preemption=True))
+    cluster.do(ChangeApp("web", AppAction.ASSIGN, ("job=web",)))
+    cluster.do(ChangeApp("web", AppAction.GRANT, ("allow=process", *grants)))
+    cluster.running(job("other", {"g": app("x", **other)}, priority=10), "a")
+    deploy(cluster, g=app("app", **memory(7)))
+    assert (second_deployment(cluster).status is DeploymentStatus.SUCCESSFUL) == is_updated
+    assert are_running(cluster, old) != is_updated
 
 
 def test_renamed_group_keeps_running_if_its_successor_fits_nowhere() -> None:
