@@ -39,7 +39,8 @@ DOCKERFILE = f"""FROM {DJANGO}
 COPY app.py .
 CMD ["python3", "-m", "gunicorn", "--bind", ":8000", "--threads", "8", "app"]
 """
-# POST /KEY stores a file and then a note. GET / lists the notes.
+# POST /KEY stores a file and then a note. GET / lists the notes. Like most applications, it does not
+# flush the file, unless the key begins with `synced`.
 APPLICATION = """
 import os
 from psycopg_pool import ConnectionPool
@@ -51,6 +52,9 @@ def application(request, respond):
         if request["REQUEST_METHOD"] == "POST":
             with open("/uploads" + request["PATH_INFO"], "w") as upload:
                 upload.write("attachment")
+                if request["PATH_INFO"].startswith("/synced"):
+                    upload.flush()
+                    os.fsync(upload.fileno())
             db.execute("insert into notes values (%s)", [request["PATH_INFO"][1:]])
             keys = []
         else:
@@ -102,7 +106,7 @@ class Reader:
 def new_reader(directory: Path, hosts: int = 3) -> Iterator[Reader]:
     """Yield a reader with empty hosts, whose site's name leads to the old machine."""
     with contextlib.ExitStack() as stack:
-        bed = stack.enter_context(rented_hosts(hosts))
+        bed = stack.enter_context(rented_hosts(hosts, has_disks=True))
         for number, host in enumerate(bed.hosts, 1):
             bed.network.forward(number, OPEN_PORTS)
             host.path("/etc/resolv.conf").write_text(f"nameserver {CLIENTS}\n")

@@ -129,7 +129,7 @@ def new_team(directory: Path, **variables: str) -> Iterator[Team]:
     `variables` are added to each agent's environment.
     """
     require("apt-get", "docker", "rsync", "restic", "curl")
-    with networked(len(HOSTS), **variables) as cluster:
+    with networked(len(HOSTS), has_disks=False, **variables) as cluster:
         # The other hosts receive this base image as part of the built images.
         import_image(cluster.network.engine(1), DJANGO)
         import_public_images(cluster)

@@ -5,8 +5,8 @@ the timeline of each power cut. To record the README's picture of a failover, ru
 
     CUBE_TEST_RECORDING=docs/pictures/failover.svg scripts/test tests/application/test_readme_story.py
 
-A power cut unplugs the host and kills all its processes. Unlike a real one, it does not discard
-writes that have not reached the disk.
+A power cut unplugs the host, discards the writes that have not reached its disk, and kills all its
+processes. Uploads that it destroys in this way are only reported.
 """
 
 from __future__ import annotations
@@ -47,6 +47,7 @@ pytestmark = [
 BACK_WITHIN_S = 60.0
 PAUSE_S = 0.2  # between a visitor's writes
 STEADY_WRITES = 10  # this many in a row show that the site is back
+SYNCED = "synced"  # the application flushes the uploads whose keys begin with this
 PLAN, TASKS = "cube plan lose", "cube ps notes"
 SALVAGE = "cube volume salvage notes"
 LINES = list(STEPS)
@@ -60,11 +61,13 @@ class Writer:
 
     def __init__(self, visitor: Visitor, ledger: set[str]) -> None:
         self._visitor, self._ledger = visitor, ledger
+        self._prefixes = itertools.cycle(("", SYNCED))
         self._confirmed_at: list[float] = []
         self._steady_at: list[float] = []  # when the writes since the last failure were sent
 
     def write(self) -> None:
-        key, sent_at = uuid.uuid4().hex, time.monotonic()
+        key = next(self._prefixes) + uuid.uuid4().hex
+        sent_at = time.monotonic()
         with contextlib.suppress(OSError):
             if self._visitor.request("POST", f"/{key}").status == 200:
                 self._ledger.add(key)
@@ -105,6 +108,7 @@ def test_application_moves_to_three_hosts_and_survives_the_loss_of_each_and_then
         ledger = fill_under_compose(reader)
         move_to_cluster(reader, ledger)
         failovers = []
+        destroyed: set[str] = set()
         for number, host in enumerate(reader.bed.hosts[:3], 1):
             timeline = Timeline()
             timeline.add_command(TASKS, tasks := reader.follow(STEPS[TASKS]))
@@ -112,16 +116,20 @@ def test_application_moves_to_three_hosts_and_survives_the_loss_of_each_and_then
             print(timeline)
             if re.search(rf"(?m)^notes\.db\.0 +{host.name} +running", tasks):
                 failovers.append(timeline)
+            on_old_disk = intact_files(host)
             restore_power(reader, number, ledger)
+            missing = ledger - destroyed - stored_files(reader)
             if re.search(rf"(?m)^notes\.web\.0 +{host.name} +running", tasks):
                 reader.follow(STEPS[SALVAGE])
-            assert ledger <= stored_files(reader)
+                destroyed |= {key for key in missing - on_old_disk if not key.startswith(SYNCED)}
+                print(f"{len(missing)} uploads were missing, {len(missing & destroyed)} destroyed")
+            assert ledger - destroyed <= stored_files(reader)
         assert ledger <= stored_notes(reader)
 
         turn_on_backups(reader)
         rehearse(reader, ledger)
         rows = ledger | lose_all_hosts(reader)
-        rebuild(reader, rows, files=ledger)
+        rebuild(reader, rows, files=ledger - destroyed)
     assert failovers
     if RECORDING:
         failovers[0].save_svg(Path(RECORDING))
@@ -161,6 +169,8 @@ def load_public_images(hosts: Sequence[SystemdHost]) -> None:
     with ThreadPoolExecutor() as pool:
         for image in (POSTGRES, CADDY):
             list(pool.map(import_image, engines, itertools.repeat(image)))
+    for host in hosts:
+        host.run("sync", "--file-system", "/var/lib/docker")  # no host could fetch them again
 
 
 def stored_notes(reader: Reader) -> set[str]:
@@ -170,7 +180,15 @@ def stored_notes(reader: Reader) -> set[str]:
 
 
 def stored_files(reader: Reader) -> set[str]:
-    return set(reader.run("cube exec notes.web.1 -- ls -1 /uploads").split())
+    """Return the uploads that are not empty."""
+    listed = reader.run("cube exec notes.web.1 -- ls -l /uploads")
+    return set(re.findall(r"(?m)^-\S+ +\d+ +\S+ +\S+ +[1-9].* (\S+)\s*$", listed))
+
+
+def intact_files(host: SystemdHost) -> set[str]:
+    """Return the uploads that are whole on the disk of a host that is off."""
+    paths = host.engine_data.glob("volumes/notes_uploads*/_data/*")
+    return {path.name for path in paths if path.is_file() and path.read_text() == "attachment"}
 
 
 def cut_power(reader: Reader, number: int, ledger: set[str], timeline: Timeline) -> None:

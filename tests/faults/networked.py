@@ -41,6 +41,12 @@ PAUSE_S = 0.01  # pause between a client's requests, to leave CPU for the server
 class Networked(FaultCluster):
     network: HostsWithEngines
 
+    def add(self, name: str = "") -> Agent:
+        agent = super().add(name)
+        if (root := self.network.root(agent.number)).is_mount():
+            agent.directory.parent.symlink_to(root)
+        return agent
+
     def cube(self, *args: str, at: int = 1, timeout_s: float = 120) -> str:
         """Run a `cube` command on host `at` as the cluster's operator and return its stdout."""
         first = self.agents[0]
@@ -271,18 +277,19 @@ def _build_server(client: docker.APIClient) -> None:
 
 
 @contextlib.contextmanager
-def networked(count: int, **more: str) -> Iterator[Networked]:
+def networked(count: int, *, has_disks: bool = False, **more: str) -> Iterator[Networked]:
     """Yield a cluster of `count` hosts.
 
-    The variables in `more` are added to each agent's environment.
+    The variables in `more` are added to each agent's environment. For `has_disks`, see
+    HostsWithEngines.
     """
-    with empty_hosts(count, **more) as cluster:
+    with empty_hosts(count, has_disks=has_disks, **more) as cluster:
         cluster.form(count)
         yield cluster
 
 
 @contextlib.contextmanager
-def empty_hosts(count: int, **more: str) -> Iterator[Networked]:
+def empty_hosts(count: int, *, has_disks: bool = False, **more: str) -> Iterator[Networked]:
     """Yield a cluster of `count` hosts with Docker Engines, without starting any agents."""
     reason = why_no_engines()
     if reason:
@@ -295,7 +302,7 @@ def empty_hosts(count: int, **more: str) -> Iterator[Networked]:
             "CUBE_NETWORK_INTERFACE": INTERFACE,
             **more,
         }
-        cluster = Networked(directory, HostsWithEngines(count), environment)
+        cluster = Networked(directory, HostsWithEngines(count, has_disks=has_disks), environment)
         try:
             yield cluster
         finally:

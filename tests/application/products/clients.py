@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import abc
+import contextlib
 import hashlib
 import itertools
 import os
@@ -57,6 +58,7 @@ def load_images(cluster: Networked, names: Iterable[str]) -> None:
         ]
     for load in loads:
         load.result()
+    cluster.network.flush()
 
 
 class Product(abc.ABC):
@@ -102,6 +104,13 @@ class Product(abc.ABC):
     @abc.abstractmethod
     def has_file(self, kind: Kind, key: str) -> bool:
         """Return True if the write's file is served intact. Call rows() first."""
+
+    def is_on_disk(self, volumes: Path, kind: Kind, key: str) -> bool:
+        """Return True if the write's file is intact in the volumes of a host that is off."""
+        wanted = picture(key)
+        files = (path for path in volumes.glob(f"{self.project}_*/_data/**/*") if path.is_file())
+        sized = (path for path in files if path.stat().st_size == len(wanted))
+        return any(path.read_bytes() == wanted for path in sized)
 
     @abc.abstractmethod
     def check_integrity(self) -> None:
@@ -326,6 +335,19 @@ class Gitea(Product):
             readme = self.request("GET", f"/api/v1/repos/{USER}/{key}/raw/README.md")
             return readme.text.startswith(f"# {key}\n")
         return self.request("GET", f"/attachments/{self._attachments[key]}").content == picture(key)
+
+    def is_on_disk(self, volumes: Path, kind: Kind, key: str) -> bool:
+        """Count a branch as intact only if its whole repository is."""
+        if kind is UPLOAD:
+            return super().is_on_disk(volumes, kind, key)
+        name, branch = ("main", key) if kind is PUSH else (key.lower(), "HEAD")
+        pattern = f"{self.project}_*/_data/git/repositories/{USER}/{name}.git"
+        for repository in volumes.glob(pattern):
+            with contextlib.suppress(OSError):
+                self._git(f"--git-dir={repository}", "fsck")
+                self._git(f"--git-dir={repository}", "rev-list", "--objects", branch, "--")
+                return True
+        return False
 
     def check_integrity(self) -> None:
         # A directory without objects is what a crash leaves of `git init`.

@@ -1,7 +1,7 @@
 """Take products that have only `max_loss` through power cuts and a restore, on one cluster.
 
-A power cut unplugs the host and kills all its processes. Unlike a real one, it does not discard
-writes that have not reached the disk.
+A power cut unplugs the host, discards the writes that have not reached its disk, and kills all its
+processes. Files that it destroys in this way are only reported.
 """
 
 from __future__ import annotations
@@ -40,6 +40,7 @@ class Client:
     """A user of one product, with a ledger of the acknowledged writes.
 
     `unchecked` has those of the current step, and `kept` the earlier ones that must end up whole.
+    `destroyed` has those whose files the last power cut left neither in use nor on the old disk.
     """
 
     def __init__(self, name: str, product: Product) -> None:
@@ -47,6 +48,7 @@ class Client:
         self.product = product
         self.unchecked: list[Write] = []
         self.kept: list[Write] = []
+        self.destroyed: list[Write] = []
         self._numbers = itertools.count(1)
 
     def keep_writing(self, stopped: threading.Event) -> None:
@@ -84,6 +86,15 @@ class Client:
                 lacks_file=write.kind.has_file and not self.product.has_file(write.kind, write.key),
             )
             for write in writes
+        ]
+
+    def find_destroyed(self, volumes: Path, cut_at: float) -> None:
+        """Look for the missing files in the volumes of the host that has lost power."""
+        earlier = [write for write in self.unchecked if write.sent_at < cut_at]
+        self.destroyed = [
+            write
+            for write in self.inspect(earlier)
+            if write.lacks_file and not self.product.is_on_disk(volumes, write.kind, write.key)
         ]
 
     def volumes(self) -> list[Json]:
@@ -167,6 +178,8 @@ class Scenario:
             agent.kill()
             cluster.network.crash(agent.number)
             self._for_each(Client.wait_for_writes)
+            old_volumes = cluster.network.engine_data(agent.number) / "volumes"
+            self._for_each(lambda client: client.find_destroyed(old_volumes, cut_at))
 
             self.say(f"{agent.name} returns")
             cluster.network.set_plugged(agent.number, True)
@@ -189,13 +202,15 @@ class Scenario:
         self.outages.append(outage)
         self.say(
             f"{client.name}: no write for {outage.back_s:.1f} s; "
-            f"lost the last {outage.lost_s:.1f} s; {_count(writes)}"
+            f"lost the last {outage.lost_s:.1f} s; {_count(writes)}; "
+            f"the cut destroyed {len(client.destroyed)} of the missing files"
         )
         with self._noting_failure(client):
             ledger.check_failover(writes, cut_at, has_postgres=product.has_postgres)
         with self._noting_failure(client):
             product.check_integrity()
-        client.kept += [write for write in writes if write.is_whole or product.has_postgres]
+        salvageable = set(writes) - set(client.destroyed) if product.has_postgres else set()
+        client.kept += [write for write in writes if write.is_whole or write in salvageable]
         client.unchecked = []
 
     def salvage(self) -> None:
@@ -319,7 +334,8 @@ def new_scenario(
     names: Sequence[str], logs: Path, say: Callable[[str], None] = print
 ) -> Iterator[Scenario]:
     """Yield three hosts with the products' images and a repository. Save their logs at the end."""
-    with networked(len(HOSTS), CUBE_CLUSTER_NODE_GRACE="10s") as cluster:  # the default
+    grace = "10s"  # the default
+    with networked(len(HOSTS), has_disks=True, CUBE_CLUSTER_NODE_GRACE=grace) as cluster:
         clients = [Client(name, PRODUCTS[name](cluster, cluster.directory)) for name in names]
         scenario = Scenario(cluster, clients, logs, say)
         try:

@@ -424,7 +424,7 @@ class Project:
 def two_sides() -> Iterator[Networked]:
     """Yield a cluster of three hosts with a backup repository, and a fourth host for Compose."""
     variables = {"CUBE_CLUSTER_NODE_GRACE": "10s", "CUBE_DRIVERS_DOCKER_ALLOW": "bind"}
-    with empty_hosts(COMPOSE_HOST, **variables) as cluster:
+    with empty_hosts(COMPOSE_HOST, has_disks=False, **variables) as cluster:
 
         def prepare(host: int) -> None:
             cluster.network.restart_engine(host)

@@ -184,7 +184,7 @@ class Bank:
 def bank(database: Database) -> Iterator[Bank]:
     """Yield a new cluster whose database is under load. Print the agents' logs on failure."""
     graces = {"CUBE_CLUSTER_NODE_GRACE": f"{NODE_GRACE_S}s", "CUBE_CLUSTER_AGENT_GRACE": "0s"}
-    with networked(len(HOSTS), **graces) as cluster:
+    with networked(len(HOSTS), has_disks=False, **graces) as cluster:
         for host in HOSTS:
             import_image(cluster.network.engine(host), database.service["image"])
         file = cluster.directory / "compose.yaml"

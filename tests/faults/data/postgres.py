@@ -217,14 +217,18 @@ class Bank:
 def new_bank(directory: Path, disk_mb: int = 0, **variables: str) -> Iterator[Bank]:
     """Yield three hosts that have the image, without deploying the job.
 
-    With `disk_mb`, each host keeps its volumes on a disk of that size.
+    With `disk_mb`, each host keeps its volumes on a disk of that size, and a power cut discards
+    unflushed writes.
     """
     require("apt-get", "docker", "psql", "restic", "rsync")
-    with empty_hosts(3, CUBE_CLUSTER_NODE_GRACE="10s", **variables) as cluster:
+    with empty_hosts(
+        3, has_disks=bool(disk_mb), CUBE_CLUSTER_NODE_GRACE="10s", **variables
+    ) as cluster:
         for number in (1, 2, 3) if disk_mb else ():
             cluster.network.add_volumes_disk(number, disk_mb)
         cluster.form(3)
         for agent in cluster.agents:
             import_image(cluster.network.engine(agent.number), POSTGRES)
+        cluster.network.flush()
         yield Bank(Team(cluster, directory))
         cluster.check_logs()

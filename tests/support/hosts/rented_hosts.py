@@ -113,7 +113,7 @@ class Bed(NamedTuple):
 
 
 @contextlib.contextmanager
-def rented_hosts(count: int) -> Iterator[Bed]:
+def rented_hosts(count: int, *, has_disks: bool = False) -> Iterator[Bed]:
     """Yield a laptop, the booted hosts h1, h2, … whose keys it knows, and their network."""
     tree = server_tree()
     executable_for("amd64")  # the laptop could not download its parts
@@ -125,7 +125,9 @@ def rented_hosts(count: int) -> Iterator[Bed]:
         for number in range(1, count + 1):
             name = f"h{number}"
             host = stack.enter_context(
-                contextlib.closing(SystemdHost(name, network.space(number), tree))
+                contextlib.closing(
+                    SystemdHost(name, network.space(number), tree, has_disk=has_disks)
+                )
             )
             with laptop.known_hosts.open("a") as known:
                 known.write(f"{network.address(number)} {_enable_sshd(host)}")

@@ -25,6 +25,7 @@ from pathlib import Path
 
 import cube
 from tests.faults.networks import Hosts, inside
+from tests.raft.disks import HOST_DISK_MB, Disk
 
 BOOT_TIMEOUT_S = 60.0  # this timeout is generous, to allow for a busy machine
 COMMAND_TIMEOUT_S = 120.0
@@ -100,13 +101,19 @@ class SystemdHost:
 
     It starts with the files in `root`, and its changes persist until `close()` is called. They are
     in the directory `changes`. The host boots again by itself if its systemd reboots.
+
+    With `has_disk`, all its changes are on a file system of its own, which can lose power.
     """
 
-    def __init__(self, name: str, network: str, root: Path = Path("/")) -> None:
+    def __init__(
+        self, name: str, network: str, root: Path = Path("/"), *, has_disk: bool = False
+    ) -> None:
         self.name, self._network, self._root = name, network, root
         self._directory = LAYERS / f"cube-test-{os.getpid()}-{name}"
+        self.disk = Disk(self._directory, HOST_DISK_MB) if has_disk else None
         for part in ("upper", "work", "root", "system"):
             (self._directory / part).mkdir(parents=True)
+        self.engine_data = self._directory / "docker"
         self.changes, self.units = self._directory / "upper", self._directory / "system"
         for unit in (*MASKED, *(ENGINE_UNITS if root == Path("/") else ())):
             (self.units / unit).symlink_to("/dev/null")
@@ -244,7 +251,14 @@ class SystemdHost:
         self._pid, self._outer = 0, None
 
     def power_off(self) -> None:
-        """Kill the host abruptly, as a power cut would."""
+        """Cut the host's power. Afterwards, its disk shows what has survived."""
+        if self.disk is not None:
+            self.disk.cut_power()
+        self._kill()
+        if self.disk is not None:
+            self.disk.restore_power()
+
+    def _kill(self) -> None:
         with self._power:
             if self._outer is not None and self._outer.poll() is None:
                 with contextlib.suppress(ProcessLookupError):
@@ -253,8 +267,10 @@ class SystemdHost:
             self._pid, self._outer = 0, None
 
     def close(self) -> None:
-        self.power_off()
+        self._kill()
         self._remove_cgroups()
+        if self.disk is not None:
+            self.disk.remove()
         shutil.rmtree(self._directory, ignore_errors=True)
 
     def _remove_cgroups(self) -> None:
