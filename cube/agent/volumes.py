@@ -225,13 +225,16 @@ class NodeVolumes:
         return None if here == unless else save(engine, image)
 
     async def _copy_image(self, address: str, task_id: str, image: str) -> None:
+        from cube.drivers.docker.arrivals import Arrivals
         from cube.volumes.adapters.image_copies import ImageCopier
 
         trust = self._base.trust
         copier = ImageCopier()
         if not self._base.config.insecure:
             copier = ImageCopier(trust.tls.client, functools.partial(trust.connector, 1))
-        await copier.copy(self.toolbox.engine, address, task_id, image)
+        engine = self.toolbox.engine
+        arrivals = Arrivals(engine, self._base.config.node.data_dir)
+        await copier.copy(engine, arrivals, address, task_id, image)
 
     async def usage(self, engine_name: str) -> VolumeUsage | None:
         return await self.disk.usage(engine_name)

@@ -43,14 +43,20 @@ class Registry:
         self._responses: dict[str, tuple[str, bytes]] = {}
 
     def push(
-        self, name: str, tag: str, content: str, user: str = "", architecture: str = ""
+        self,
+        name: str,
+        tag: str,
+        content: str,
+        user: str = "",
+        architecture: str = "",
+        top: bytes = b"",
     ) -> str:
         """Tag a new image whose /version file holds `content`, and return its digest.
 
         A different `user` yields a different image with the same layer. An `architecture` changes
-        only the image's label, not its programs.
+        only the image's label, not its programs. `top` is the archive of a second layer.
         """
-        layer = _layer(content)
+        layers = [_layer(content), *filter(None, [top])]
         config = json.dumps(
             {
                 # Tests share one Docker Engine, so each registry's images must be unique.
@@ -58,16 +64,16 @@ class Registry:
                 "architecture": architecture or NATIVE,
                 "os": "linux",
                 "config": {"Cmd": ["sh"], "Env": ["PATH=/bin"], "User": user},
-                "rootfs": {"type": "layers", "diff_ids": [_digest(layer)]},
+                "rootfs": {"type": "layers", "diff_ids": [_digest(layer) for layer in layers]},
             }
         ).encode()
-        packed = gzip.compress(layer, 1, mtime=0)
+        packed = [gzip.compress(layer, 1, mtime=0) for layer in layers]
         manifest = json.dumps(
             {
                 "schemaVersion": 2,
                 "mediaType": _MANIFEST,
                 "config": self._blob(name, _CONFIG, config),
-                "layers": [self._blob(name, _LAYER, packed)],
+                "layers": [self._blob(name, _LAYER, blob) for blob in packed],
             }
         ).encode()
         for reference in (tag, _digest(manifest)):

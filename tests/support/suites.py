@@ -111,6 +111,10 @@ FEATURES = {
     "major upgrades of PostgreSQL": (
         "tests/faults/data/test_postgres_upgrade.py::test_upgrade_keeps_everything_and_one_command_goes_back"
     ),
+    "torn images": (
+        "tests/contract/docker/test_docker_torn_images.py"
+        "::test_images_that_were_pulled_just_before_a_power_cut_are_pulled_again"
+    ),
     "changed passwords": "tests/e2e/jobs/test_database_passwords.py",
     "building images": "tests/faults/test_own_images.py::test_image_built_from_source_runs_on_every_host",
     "the single file": (

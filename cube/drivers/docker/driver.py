@@ -273,6 +273,7 @@ class DockerDriver:
         return await asyncio.to_thread(look)
 
     async def recover(self) -> list[Observation]:
+        await self._images.arrivals.review()
         found = await self._engine.call(partial(containers.listing, node_labels=self._labels))
         self._record_listing(found)
         seen = await self._inspect_all([item for item in found if not item.is_kept])
@@ -462,7 +463,10 @@ class DockerDriver:
             found = containers.listing(client, self._labels, task_id)
             return layers.commit_layer(client, found[-1].id, image) if found else image
 
-        return await self._engine.call(commit, layers.COMMIT_TIMEOUT_MS)
+        extended = await self._engine.call(commit, layers.COMMIT_TIMEOUT_MS)
+        if extended != image:
+            await self._images.arrivals.settle(extended)
+        return extended
 
     async def _restore_missing(self, launch: Launch, code: str) -> bool:
         """Restore an image or network that was removed after prepare() ran.

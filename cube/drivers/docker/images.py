@@ -31,6 +31,7 @@ import docker.utils
 import msgspec
 
 from cube.drivers.docker import image_store
+from cube.drivers.docker.arrivals import Arrivals
 from cube.drivers.docker.engine.connection import STREAM_ERRORS, Connection, open_stream
 from cube.drivers.docker.engine.engine import CONNECT_S, Client, Engine, describe
 from cube.drivers.docker.engine.failures import (
@@ -84,6 +85,7 @@ class LocalImage(NamedTuple):
     platform: str = ""
     # containerd's image store can hold several variants under one name, and describes only one
     may_have_variants: bool = False
+    id: str = ""
 
     def is_for(self, wanted: str) -> bool:
         return not (wanted and self.platform) or runs_on(self.platform, wanted)
@@ -117,6 +119,7 @@ class Images:
 
     def __init__(self, engine: Engine, settings: DockerSettings, registry: OwnRegistry) -> None:
         self._engine = engine
+        self.arrivals = Arrivals(engine, settings.data_dir)
         self._settings = settings
         self._registry = registry
         self._pulls = asyncio.Semaphore(PULLS_MAX)
@@ -147,6 +150,7 @@ class Images:
         """
         processor = processor_of(await self._engine.facts())
         _check_platform(launch, (), processor)
+        await self.arrivals.review()
         try:
             digest = await self._ensure_any(launch)
         except DriverFailed as failure:
@@ -157,6 +161,8 @@ class Images:
         local = await self._find(pinned(launch.image, digest))
         if local and local.platform and not (launch.docker.platform and local.may_have_variants):
             _check_platform(launch, (local.platform,), processor)
+        if local:
+            await self.arrivals.settle(local.id)
         return digest
 
     async def _offered(self, launch: Launch) -> tuple[str, ...]:
@@ -405,6 +411,7 @@ class Images:
                 digest or _digest_among(digests, name),
                 Platform(*parts).text,
                 any(digest_in(one) == inspected.get("Id") for one in digests),
+                inspected["Id"],
             )
 
         found = await self._engine.call(ask)
@@ -419,7 +426,7 @@ class Images:
         wanted = canonical(pinned(pull.repository, pull.digest))
         ids, names = await self._engine.call(image_store.ids_by_name)
         try:
-            pulled = await self._pull(pull)
+            pulled = await self.arrivals.fetch(wanted, partial(self._pull, pull))
         except DriverFailed as failure:
             if failure.code != "registry_unreachable":
                 raise

@@ -19,6 +19,7 @@ import aiohttp
 
 from cube.cluster.adapters.http_peers import HttpPeers
 from cube.drivers.docker import image_store
+from cube.drivers.docker.arrivals import Arrivals
 from cube.drivers.docker.engine.connection import STREAM_ERRORS, connect, open_stream
 from cube.drivers.docker.engine.engine import CONNECT_S, Engine, describe
 from cube.drivers.docker.engine.failures import error_of
@@ -97,36 +98,45 @@ async def _load(engine: Engine, chunks: AsyncIterator[bytes]) -> None:
 class ImageCopier(HttpPeers):
     """A client for one copy, which closes itself afterwards."""
 
-    async def copy(self, engine: Engine, address: str, task_id: str, image: str) -> None:
+    async def copy(
+        self, engine: Engine, arrivals: Arrivals, address: str, task_id: str, image: str
+    ) -> None:
         """Copy the image of a task from its node at `address`, unless this engine has it.
 
         `image` is a canonical name with a tag. Raise DriverFailed on failure, with the code
         IMAGE_DIFFERS if a user's image of that name is in the way.
         """
+        await arrivals.review()
         mark = _mark_of(image)
         have = await fingerprint(engine, image)
         old = await engine.call(partial(image_store.inspect, reference=image))
         marked = await engine.call(partial(image_store.inspect, reference=f"{MARKS}:{mark}"))
         is_foreign = old is not None and (marked is None or marked["Id"] != old["Id"])
-        params = {"have": have, "compare": str(int(is_foreign))}
         url = f"{self._scheme}://{address}/v1/internal/tasks/{task_id}/image"
         timeout = aiohttp.ClientTimeout(total=None, connect=CONNECT_S, sock_read=STALL_S)
+        get = partial(self._open().get, url, timeout=timeout, allow_redirects=False)
+
+        async def differs() -> bool:
+            async with get(params={"have": have, "compare": "1"}) as response:
+                if response.status not in (HTTPStatus.NOT_MODIFIED, HTTPStatus.NO_CONTENT):
+                    raise _failed(f"{address} returned HTTP status {response.status}")
+                return response.status == HTTPStatus.NO_CONTENT
+
+        async def download() -> None:
+            async with get(params={"have": "", "compare": "0"}) as response:
+                if response.status != HTTPStatus.OK:
+                    raise _failed(f"{address} returned HTTP status {response.status}")
+                await _load(engine, response.content.iter_any())
+
         try:
-            async with (
-                contextlib.aclosing(self),
-                self._open().get(
-                    url, params=params, timeout=timeout, allow_redirects=False
-                ) as response,
-            ):
-                if response.status == HTTPStatus.NOT_MODIFIED:
+            async with contextlib.aclosing(self):
+                if old is not None and not await differs():
                     return
-                if response.status == HTTPStatus.NO_CONTENT:
+                if is_foreign:
                     raise DriverFailed(
                         IMAGE_DIFFERS, f"{image} refers to a different image", transient=True
                     )
-                if is_foreign or response.status != HTTPStatus.OK:
-                    raise _failed(f"{address} returned HTTP status {response.status}")
-                await _load(engine, response.content.iter_any())
+                await arrivals.fetch(image, download)
         except (aiohttp.ClientError, *STREAM_ERRORS) as error:
             raise _failed(describe(error)) from None
         await engine.call(lambda client: client.tag(image, MARKS, mark))

@@ -11,18 +11,21 @@ import hashlib
 import io
 import os
 import re
+import secrets
 import shutil
 import ssl
 import subprocess
 import sys
 import tarfile
 import tempfile
+import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
 import docker.errors
 
+from cube.drivers.docker.arrivals import flush_store
 from cube.drivers.docker.engine.engine import Client
 from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import FailureCode
@@ -118,12 +121,17 @@ def ensure_image(client: Client, image: ToolsImage) -> None:
     with contextlib.suppress(docker.errors.NotFound):
         client.inspect_image(image.name)  # type: ignore[no-untyped-call]
         return
+    # The image gets its real tag only once a power cut can no longer tear it.
+    temporary_tag = f"unflushed-{secrets.token_hex(4)}"
     with tempfile.TemporaryFile() as archive:
         _write_archive(archive, image.files)
         archive.seek(0)
         client.import_image_from_data(
-            archive, image.repository, image.tag, changes=[f"LABEL {LABEL_TOOLS_IMAGE}=1"]
+            archive, image.repository, temporary_tag, changes=[f"LABEL {LABEL_TOOLS_IMAGE}=1"]
         )
+    flush_store(client.info()["DockerRootDir"])
+    with contextlib.suppress(docker.errors.NotFound):  # another process may have been faster
+        client.tag(f"{image.repository}:{temporary_tag}", image.repository, image.tag)
     # A failed import can still have the status 200.
     client.inspect_image(image.name)  # type: ignore[no-untyped-call]
     for listed in client.images(image.repository, filters={"label": LABEL_TOOLS_IMAGE}):
@@ -139,6 +147,7 @@ def _write_archive(archive: io.BufferedRandom, files: Mapping[str, Path]) -> Non
         for name, path in files.items():
             entry = tarfile.TarInfo(name)
             entry.mode = 0o755
+            entry.mtime = time.time()  # so that the engine cannot reuse a torn layer
             # Several names can share one file, as with BusyBox.
             if (first := first_names.setdefault(path, name)) != name:
                 entry.type = tarfile.LNKTYPE

@@ -10,6 +10,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
+from cube.drivers.docker.arrivals import Arrivals
 from cube.drivers.docker.engine.engine import Engine
 from cube.drivers.docker.engine.settings import DockerSettings
 from cube.model.errors import DriverFailed
@@ -43,7 +44,8 @@ async def test_users_image_is_compared_by_content_and_never_replaced() -> None:
 
         async def copy(task: str = "known") -> str:
             try:
-                await ImageCopier().copy(target, f"{server.host}:{server.port}", task, MINE)
+                address = f"{server.host}:{server.port}"
+                await ImageCopier().copy(target, Arrivals(target, ""), address, task, MINE)
             except DriverFailed as error:
                 return error.code
             return ""

@@ -45,7 +45,7 @@ async def test_docker_hub_login_is_sent_only_for_docker_hub_images(
         return work(mock.Mock(get=request))
 
     monkeypatch.setattr(images, "open_stream", request)
-    manager = images.Images(mock.Mock(call=call), mock.Mock(), mock.Mock())
+    manager = images.Images(mock.Mock(call=call), mock.Mock(data_dir=""), mock.Mock())
     with contextlib.suppress(DriverFailed):
         await manager.digest_of(image, login)
     with contextlib.suppress(DriverFailed):

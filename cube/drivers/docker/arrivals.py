@@ -1,0 +1,274 @@
+"""Keep images that a power cut has torn from being used.
+
+The engine flushes its records of a new image, but not the files that it unpacks. After a power cut
+it lists an image whose files are empty, and reuses such layers in later pulls. Therefore:
+
+- The engine's disk is flushed before an image is first used, wherever that came from.
+- A durable mark covers each download until that flush. A mark from an earlier boot means that the
+  image may be torn. No task has used it yet, so it is removed, and fetched again when it is needed.
+- An interrupted download also leaves layers without an image, which only the removal of an image
+  frees. Until it has been repeated, every new image is downloaded, removed and downloaded again.
+  With containerd's image store, the download's lease must go as well.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ctypes
+import datetime
+import hashlib
+import logging
+import os
+import secrets
+import subprocess
+import time
+from collections.abc import Awaitable, Callable, Collection
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+
+from cube.drivers.docker import image_store
+from cube.drivers.docker.engine.engine import Client, Engine
+from cube.drivers.process.host import boot_id
+from cube.host.file_disk import sync_directory, write_atomically
+from cube.model.errors import DriverFailed
+from cube.model.images.references import canonical, digest_in
+from cube.model.launch import ROOT_FACT
+
+log = logging.getLogger(__name__)
+
+DIRECTORY = "arriving-images"  # inside the data directory
+OWN_TAGS = "cube.invalid/"  # the prefix of the tags in which Cube keeps notes about an image
+CONTAINERD_ROOT = "/var/lib/containerd"  # the default; the engine does not report it
+# A flush also waits for everything else on the disk. After these times it goes on in the background.
+DOWNLOAD_FLUSH_S = 60.0
+OTHER_FLUSH_S = 2.0
+DOUBT_S = 30 * 86_400  # how long to expect an interrupted download to be repeated
+FLUSHED_MAX = 1_000  # images remembered as flushed
+REMOVAL_TIMEOUT_MS = 300_000
+CTR_TIMEOUT_S = 60
+T = TypeVar("T")
+
+_flusher = ThreadPoolExecutor(1, "docker-flush")  # so that a hung disk takes no other threads
+
+
+class Mark(msgspec.Struct, frozen=True):
+    """A download of the image `name`. `known_ids` are the images that the engine had before it."""
+
+    name: str
+    known_ids: frozenset[str]
+    began_s: float
+    boot: str
+    pid: int
+
+    def covers(self, image_id: str, names: Collection[str], created_s: float) -> bool:
+        """Return True if the image came from this download, and nobody has tagged it since.
+
+        A power cut can also undo the last names that the engine gave it.
+        """
+        names = {canonical(name) for name in names if not name.startswith(OWN_TAGS)}
+        other_tags = {name for name in names if not digest_in(name)} - {self.name}
+        if image_id in self.known_ids or other_tags:
+            return False
+        if digest_in(self.name) and names:
+            return self.name in names
+        repository = self.name.rpartition(":")[0]
+        is_related = any(name == self.name or name.startswith(f"{repository}@") for name in names)
+        may_be_built_here = created_s >= int(self.began_s)
+        return (is_related or not names) and not may_be_built_here
+
+
+class Arrivals:
+    """The new images of one engine. Use it from a single event loop."""
+
+    def __init__(self, engine: Engine, data_dir: str) -> None:
+        """Create the object. Without `data_dir`, it neither marks nor flushes anything."""
+        self._engine = engine
+        self._directory = Path(data_dir, DIRECTORY) if data_dir else None
+        self._reviewing = asyncio.Lock()
+        self._repairing = asyncio.Lock()
+        self._repair: Mark | None = None  # the download that holds `_repairing`
+        self._flushed: set[str] = set()
+        self._engine_root = ""  # as of review(), because a flush must not depend on the engine
+
+    async def review(self) -> None:
+        """Deal with the downloads that an earlier agent left unfinished. Later calls do nothing."""
+        async with self._reviewing:
+            if self._engine_root or self._directory is None:
+                return
+            facts = await self._engine.facts()
+            root = facts[ROOT_FACT] or "/"
+            for path, mark in await asyncio.to_thread(self._read_marks):
+                if mark.boot != boot_id():
+                    log.warning("docker_download_interrupted_by_reboot image=%s", mark.name)
+                    if facts["storage"] != "overlay2":
+                        await asyncio.to_thread(_drop_leases, self._engine.socket_path)
+                    await self._discard(mark)
+                    with contextlib.suppress(OSError):
+                        path.rename(path.with_name(f"{_key(mark.name)}.torn"))
+                elif mark.pid != os.getpid():
+                    _flusher.submit(_flush_and_unmark, root, path)
+            self._engine_root = root
+
+    async def fetch(self, name: str, download: Callable[[], Awaitable[T]]) -> T:
+        """Call `download`, which gives the engine the image with this canonical name."""
+        if self._directory is None:
+            return await download()
+        await self.review()
+        known_ids, _ = await self._engine.call(image_store.ids_by_name)
+        mark = Mark(name, frozenset(known_ids), time.time(), boot_id(), os.getpid())
+        path = self._directory / f"{secrets.token_hex(8)}.mark"
+        try:
+            await asyncio.to_thread(_write_mark, path, mark)
+            if not await asyncio.to_thread(self._is_in_doubt):
+                return await download()
+            result = await self._download_twice(mark, download)
+            with contextlib.suppress(OSError):
+                path.with_name(f"{_key(name)}.torn").unlink()
+            return result
+        finally:
+            task = asyncio.current_task()
+            await self._flush(0 if task and task.cancelling() else DOWNLOAD_FLUSH_S, path)
+
+    async def _download_twice(self, mark: Mark, download: Callable[[], Awaitable[T]]) -> T:
+        # One at a time, or two images could keep a shared layer from being freed.
+        async with self._repairing:
+            known_ids, _ = await self._engine.call(image_store.ids_by_name)
+            self._repair = mark = msgspec.structs.replace(mark, known_ids=frozenset(known_ids))
+            try:
+                result = await download()
+                return await download() if await self._discard(mark) else result
+            finally:
+                self._repair = None
+
+    async def settle(self, image_id: str) -> None:
+        """Wait until a power cut can no longer tear this image, unless that takes too long."""
+        if self._directory is None or image_id in self._flushed:
+            return
+        if self._repair is not None and image_id not in self._repair.known_ids:
+            async with self._repairing:
+                pass
+        marks = await asyncio.to_thread(self._read_marks)
+        may_be_downloaded = any(image_id not in mark.known_ids for _, mark in marks)
+        await self._flush(DOWNLOAD_FLUSH_S if may_be_downloaded else OTHER_FLUSH_S)
+        if len(self._flushed) >= FLUSHED_MAX:
+            self._flushed.clear()
+        self._flushed.add(image_id)
+
+    async def _flush(self, wait_s: float, mark_path: Path | None = None) -> None:
+        """Flush the engine's disk and then remove the mark, even if the caller stops waiting."""
+        flushing = _flusher.submit(_flush_and_unmark, self._engine_root, mark_path)
+        await asyncio.wait([asyncio.wrap_future(flushing)], timeout=wait_s)
+
+    async def _discard(self, mark: Mark) -> bool:
+        """Remove the download's image unless a container uses it. Return True if it was removed."""
+        try:
+            return await self._engine.call(partial(_remove_image, mark=mark), REMOVAL_TIMEOUT_MS)
+        except DriverFailed as failure:
+            if failure.code == "engine_down":
+                raise
+            log.warning("docker_doubtful_image_kept image=%s cause=%r", mark.name, failure.message)
+            return False
+
+    def _read_marks(self) -> list[tuple[Path, Mark]]:
+        found = []
+        for path in self._directory.glob("*.mark") if self._directory else ():
+            with contextlib.suppress(OSError, msgspec.DecodeError):
+                found.append((path, msgspec.json.decode(path.read_bytes(), type=Mark)))
+        return found
+
+    def _is_in_doubt(self) -> bool:
+        """Return True if the engine may have torn layers that belong to no image."""
+        is_in_doubt = False
+        for path in self._directory.glob("*.torn") if self._directory else ():
+            with contextlib.suppress(OSError):
+                if time.time() - path.stat().st_mtime > DOUBT_S:
+                    path.unlink()
+                else:
+                    is_in_doubt = True
+        return is_in_doubt
+
+
+def _key(name: str) -> str:
+    return hashlib.sha256(name.encode()).hexdigest()
+
+
+def _write_mark(path: Path, mark: Mark) -> None:
+    try:
+        path.parent.mkdir(mode=0o700, exist_ok=True)
+        sync_directory(path.parent)
+        write_atomically(path, msgspec.json.encode(mark))
+    except OSError as error:
+        log.warning("docker_download_not_marked image=%s cause=%s", mark.name, error)
+
+
+def _remove_image(client: Client, mark: Mark) -> bool:
+    # Use only the list, because the engine may be unable to inspect a torn image.
+    used_ids = {container.get("ImageID") for container in client.containers(all=True)}
+    is_removed = False
+    for image in client.images():
+        names = image_store.names_of(image)
+        if image["Id"] not in used_ids and mark.covers(image["Id"], names, image["Created"]):
+            for name in (*names, image["Id"]):
+                image_store.remove_reference(client, name)
+            is_removed = True
+    return is_removed
+
+
+def _drop_leases(socket_path: str) -> None:
+    """Delete the leases by which containerd would keep the layers of dead downloads for a day.
+
+    Docker's API cannot do that. Leases that expire belong to operations, and those that are older
+    than the engine's socket have ended.
+    """
+
+    def leases(*args: str) -> str:
+        command = ["ctr", "--namespace", "moby", "leases", *args]
+        return subprocess.run(
+            command, check=True, capture_output=True, text=True, timeout=CTR_TIMEOUT_S
+        ).stdout
+
+    try:
+        started_s = int(os.stat(socket_path).st_mtime)
+        for line in leases("list", 'labels."containerd.io/gc.expire"').splitlines()[1:]:
+            lease, created, _ = line.split(maxsplit=2)
+            if datetime.datetime.fromisoformat(created).timestamp() <= started_s:
+                leases("delete", "--sync", lease)
+    except (OSError, ValueError, subprocess.SubprocessError) as error:
+        log.warning("docker_doubtful_layers_kept cause=%s", error)
+
+
+def _flush_and_unmark(engine_root: str, mark_path: Path | None) -> None:
+    if flush_store(engine_root) and mark_path is not None:
+        with contextlib.suppress(OSError):
+            mark_path.unlink()
+            sync_directory(mark_path.parent)
+
+
+def flush_store(engine_root: str) -> bool:
+    """Flush the file systems that hold the engine's images, and return True on success. This blocks."""
+    libc = ctypes.CDLL(None, use_errno=True)
+    roots = [engine_root, *filter(os.path.isdir, [CONTAINERD_ROOT])]
+    try:
+        # Only root may open the engine's directories.
+        readable = {os.stat(path).st_dev: path for path in map(_nearest_readable, roots)}
+        for path in readable.values():
+            fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+            try:
+                if libc.syncfs(fd):
+                    raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+            finally:
+                os.close(fd)
+    except OSError as error:
+        log.warning("docker_images_not_flushed cause=%s", error)
+        return False
+    return True
+
+
+def _nearest_readable(name: str) -> Path:
+    path = Path(name)
+    return next((one for one in (path, *path.parents) if os.access(one, os.R_OK)), path)

@@ -1,0 +1,205 @@
+"""Tests that no task runs on an image that a real power cut has torn."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gzip
+import io
+import subprocess
+import tarfile
+import threading
+import uuid
+from collections.abc import AsyncIterator, Iterator
+from unittest import mock
+
+import msgspec
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
+
+from cube.drivers.docker import arrivals
+from cube.drivers.docker.driver import DockerSettings
+from cube.drivers.docker.engine.engine import Engine
+from cube.model.launch import Launch
+from cube.volumes.adapters import toolbox_image
+from cube.volumes.adapters.image_copies import ImageCopier
+from tests.contract.docker_rig import DockerRig, run, shell
+from tests.contract.driver_cases import ended, new_task_id, read, text
+from tests.e2e.harness import wait_for
+from tests.e2e.registry import Registry, registry
+from tests.faults.engines import HostsWithEngines, why_no_engines
+from tests.faults.networks import inside
+
+pytestmark = [pytest.mark.root, pytest.mark.docker]
+
+
+class Host(DockerRig):
+    """A driver whose data directory shares a disk with its engine."""
+
+    def __init__(self, hosts: HostsWithEngines, patch: pytest.MonkeyPatch) -> None:
+        self.hosts = hosts
+        self._patch = patch
+        patch.setenv("CONTAINERD_ADDRESS", str(hosts.containerd(1)))
+        self.versions_after_cut: list[str] = []
+        settings = DockerSettings(host=hosts.engine(1), data_dir=str(hosts.root(1)))
+        super().__init__(hosts.engine(1), settings)
+
+    def asking(self, image: str, digest: str = "") -> Launch:
+        launch = shell(self.launch(new_task_id()), "cat /version")
+        return msgspec.structs.replace(launch, image=image, image_digest=digest)
+
+    async def version_of(self, image: str, digest: str = "") -> str:
+        launch = self.asking(image, digest)
+        await run(self, launch)
+        await ended(self, launch.task_id)
+        return text(await read(self, launch.task_id))
+
+    def layer_count(self) -> int:
+        """Count the complete layers in either kind of image store."""
+        command = ["ctr", "--namespace", "moby", "snapshots", "list"]
+        snapshots = subprocess.check_output(command, text=True).count("Committed")
+        return snapshots + len(list(self.hosts.engine_data(1).glob("image/*/layerdb/sha256/*")))
+
+    async def reboot(self) -> None:
+        """Cut the power, note what the unpacked /version files hold, and start everything again."""
+        self.hosts.crash(1)
+        await self.kill_agent()
+        boot_id = str(uuid.uuid4())
+        self._patch.setattr(arrivals, "boot_id", lambda: boot_id)
+        unpacked = self.hosts.root(1).glob("engine/**/version")
+        self.versions_after_cut = [path.read_text() for path in unpacked]
+        self.hosts.start_engine(1)
+        await self.restart()
+        await self.driver.recover()
+
+    @contextlib.contextmanager
+    def never_flushing(self) -> Iterator[None]:
+        """Leave the disk as it is just before a flush."""
+        with self._patch.context() as patch:
+            patch.setattr(arrivals, "flush_store", lambda _: False)
+            yield
+
+
+@pytest.fixture
+async def host(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Host]:
+    if reason := why_no_engines():
+        pytest.skip(reason)
+    with contextlib.closing(HostsWithEngines(1, has_disks=True)) as hosts:
+        made = Host(hosts, monkeypatch)
+        await made.open()
+        yield made
+        await made.close()
+
+
+@pytest.fixture
+def origin(host: Host) -> Iterator[Registry]:
+    with contextlib.ExitStack() as stack:
+        with inside(f"/run/netns/{host.hosts.space(1)}"):
+            served = stack.enter_context(registry())
+        yield served
+
+
+def layer_with(name: str) -> bytes:
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w") as tar:
+        tar.addfile(tarfile.TarInfo(name))
+    return buffer.getvalue()
+
+
+async def test_images_that_were_pulled_just_before_a_power_cut_are_pulled_again(
+    host: Host, origin: Registry
+) -> None:
+    origin.push("web", "1", "shared")
+    pinned = origin.push("worker", "1", "shared", top=layer_with("worker"))
+    images = [(f"{origin.address}/web:1", ""), (f"{origin.address}/worker:1", pinned)]
+    with host.never_flushing():
+        for image in images:
+            await host.driver.prepare(host.asking(*image))
+    await host.reboot()
+    assert host.versions_after_cut == [""]
+    assert [await host.version_of(*image) for image in images] == ["shared", "shared"]
+
+
+async def test_layer_of_a_pull_that_a_power_cut_interrupted_is_not_reused_by_another_image(
+    host: Host, origin: Registry, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for tag in "12":
+        origin.push("web", tag, "base", top=layer_with(tag))
+    answer = origin.answer
+    is_cut = threading.Event()
+
+    def answer_without_top_layer(path: str, authorization: str) -> tuple[int, str, bytes]:
+        response = answer(path, authorization)
+        if response[2] == gzip.compress(layer_with("1"), 1, mtime=0):
+            is_cut.wait()
+        return response
+
+    monkeypatch.setattr(origin, "answer", answer_without_top_layer)
+    count = host.layer_count()
+    with host.never_flushing():
+        pull = asyncio.create_task(host.driver.prepare(host.asking(f"{origin.address}/web:1")))
+        await asyncio.to_thread(
+            wait_for, "the base is unpacked", lambda: host.layer_count() > count
+        )
+        pull.cancel()  # which takes effect only after the cut
+        await host.reboot()
+    is_cut.set()
+    assert host.versions_after_cut == [""]
+    assert await host.version_of(f"{origin.address}/web:2") == "base"
+
+
+async def test_prepared_images_survive_a_power_cut_and_need_no_registry(
+    host: Host, origin: Registry
+) -> None:
+    pulled = f"{origin.address}/web:1"
+    origin.push("web", "1", "pulled")
+    origin.push("other", "1", "by hand")
+    await host.driver.prepare(host.asking(pulled))
+    host.client.pull(f"{origin.address}/other:1")
+    host.client.tag(f"{origin.address}/other:1", "mine")
+    await host.driver.prepare(host.asking("mine"))
+    origin.login = "changed:password"
+    await host.reboot()
+    assert [await host.version_of(image) for image in (pulled, "mine")] == ["pulled", "by hand"]
+
+
+async def test_standbys_copy_of_an_image_is_made_again_after_a_power_cut(
+    host: Host, origin: Registry
+) -> None:
+    origin.push("web", "1", "copied")
+    name = f"{origin.address}/web:1"
+    host.client.pull(name)
+    archive = b"".join(host.client.get_image(name))
+    host.client.remove_image(name)
+
+    async def answer(request: web.Request) -> web.Response:
+        return web.Response(status=304) if request.query["have"] else web.Response(body=archive)
+
+    async def copy() -> None:
+        engine = Engine(host.settings)
+        marks = arrivals.Arrivals(engine, host.settings.data_dir)
+        await ImageCopier().copy(engine, marks, f"{home.host}:{home.port}", "task", name)
+        await engine.close()
+
+    app = web.Application()
+    app.router.add_get("/v1/internal/tasks/task/image", answer)
+    origin.login = "changed:password"
+    async with TestServer(app) as home:
+        with host.never_flushing():
+            await copy()
+        await host.reboot()
+        assert "copied" not in host.versions_after_cut
+        await copy()
+    assert await host.version_of(name) == "copied"
+
+
+async def test_helper_image_survives_power_cuts_during_and_after_its_import(host: Host) -> None:
+    image = toolbox_image.plan_image(())
+    cut_short = mock.patch.object(toolbox_image, "flush_store", side_effect=InterruptedError)
+    with cut_short, pytest.raises(InterruptedError):
+        toolbox_image.ensure_image(host.client, image)
+    await host.reboot()
+    toolbox_image.ensure_image(host.client, image)
+    await host.reboot()
+    assert "No such file" in await host.version_of(image.name)  # which only a working `cat` says
