@@ -98,7 +98,7 @@ def why_unavailable(directory: Path) -> str:
     """Return the reason why this machine cannot simulate power cuts, or "" if it can."""
     if os.geteuid() != 0:
         return "needs root, to mount disks that can lose power"
-    if reason := why_missing("mkfs.ext4", "mount", "umount", "losetup"):
+    if reason := why_missing("mkfs.ext4", "mount", "umount"):
         return reason
     disk: Disk | None = None
     try:
