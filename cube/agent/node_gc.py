@@ -11,7 +11,6 @@ from cube.images.image_gc_loop import ImageGc
 from cube.model.cluster import ClusterState
 from cube.model.diagnostics.node_gc import DiskSpace
 from cube.model.ids import NodeId
-from cube.model.launch import ROOT_FACT
 from cube.ports.clock import Clock
 from cube.ports.disk import Disk
 from cube.ports.driver import Driver
@@ -36,12 +35,12 @@ def make_node_gc(
 ) -> GarbageCollector:
     """Create the node's garbage collector. Call this before the drivers are opened."""
     is_caught_up = feed.caught_up.is_set
-    # caches each driver's root directory, because a stopped engine cannot be queried for it
+    # caches each driver's image directory, because a stopped engine cannot be queried for it
     roots: dict[str, str] = {}
 
-    def engine_root(driver: str) -> str:
+    def image_root(driver: str) -> str:
         info = facts.infos.get(driver)
-        if info is not None and (root := info.attributes.get(ROOT_FACT)):
+        if info is not None and (root := info.image_root):
             roots[driver] = root
         return roots.get(driver, "")
 
@@ -55,7 +54,7 @@ def make_node_gc(
         state=state,
         is_caught_up=is_caught_up,
         drivers=drivers,
-        path_of=engine_root,
+        path_of=image_root,
         disk_space=disk_space,
         settings=image_settings(config),
     )

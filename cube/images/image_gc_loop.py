@@ -170,8 +170,8 @@ class ImageGc:
         store = self._drivers[driver]
         assert isinstance(store, ImageStore)
         asked_at_ms = self._clock.now_ms()
-        images = await store.images()
         memory = self._memories[driver]
+        images = await store.images([record.id for record in memory.records])
         repositories = self._state().repositories.values()
         stored = {image.digest for repository in repositories for image in repository.images}
         found = memory.assess(images, self.wanted(), stored, asked_at_ms, self._clock.now_ms())

@@ -255,6 +255,9 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True):
 
 # Names of driver attributes that other parts of Cube rely on.
 ROOT_FACT = "root"  # the directory that holds the data written by the driver's tasks
+# The directory that holds the images and the containers' own files. Only an engine with containerd's
+# image store has this attribute, because any other keeps them under ROOT_FACT.
+IMAGE_ROOT_FACT = "image_root"
 # A node attribute that is set when the node's copy of the cluster state differs from other nodes'
 # copies or was replaced. The value is "differs", "disputed" or "replaced" (see
 # cube.statemachine.divergence), followed by a log index.
@@ -272,6 +275,11 @@ class DriverInfo(msgspec.Struct, frozen=True):
     healthy: bool
     reason: str = ""
     attributes: dict[str, str] = {}
+
+    @property
+    def image_root(self) -> str:
+        """Return the directory that holds the driver's images, or "" if it is not known."""
+        return self.attributes.get(IMAGE_ROOT_FACT) or self.attributes.get(ROOT_FACT, "")
 
     @property
     def is_low_on_disk(self) -> bool:

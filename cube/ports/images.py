@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Protocol, runtime_checkable
 
 from cube.model.images.references import ImagePulled, ImageSeen
@@ -24,8 +24,11 @@ class ImageStore(Protocol):
         """
         ...
 
-    async def images(self) -> list[ImageSeen]:
-        """Return all of the engine's images, including those that Cube did not pull, sorted by id."""
+    async def images(self, expected: Collection[str] = ()) -> list[ImageSeen]:
+        """Return all of the engine's images, including those that Cube did not pull, sorted by id.
+
+        The ids in `expected` are looked up one by one if the engine leaves them out of its list.
+        """
         ...
 
     async def digest_of(self, image: str, login: str, *, is_anonymous: bool = False) -> str:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import msgspec
 
 from cube.images.core.disk import LowSpaceDetector
-from cube.model.launch import ROOT_FACT, DriverInfo
+from cube.model.launch import IMAGE_ROOT_FACT, ROOT_FACT, DriverInfo
 from cube.model.resources import DISK_FACT, DISK_SHORT
 from cube.model.units import format_size
 
@@ -21,9 +21,9 @@ class DiskPressure:
     """A monitor of the free space on the disks that drivers need.
 
     `data_dir` holds the Raft log, as well as the output and files of process tasks. A driver's
-    `root` holds the data of that driver's tasks. `free_bytes` returns the free space at a path, or
-    None if the path is not on this host (as with Docker Desktop). `inodes` likewise returns the free
-    and the total inodes.
+    `root` and `image_root` hold the data of that driver's tasks. `free_bytes` returns the free space
+    at a path, or None if the path is not on this host (as with Docker Desktop). `inodes` likewise
+    returns the free and the total inodes.
     """
 
     def __init__(
@@ -47,7 +47,8 @@ class DiskPressure:
 
     def mark_low_disk(self, info: DriverInfo) -> DriverInfo:
         """Return the driver's info, marked as unhealthy if a disk that it needs is low on space."""
-        paths = (self._data_dir, info.attributes.get(ROOT_FACT, ""))
+        roots = (info.attributes.get(fact, "") for fact in (ROOT_FACT, IMAGE_ROOT_FACT))
+        paths = (self._data_dir, *roots)
         lacks = [
             lack
             for path in filter(None, dict.fromkeys(paths))

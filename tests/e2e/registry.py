@@ -38,6 +38,7 @@ class Registry:
     def __init__(self, address: str) -> None:
         self.address = address
         self.login = ""
+        self.gzip_level = 1
         self.pulled: list[str] = []
         # Maps each URL path to the media type and body of its response.
         self._responses: dict[str, tuple[str, bytes]] = {}
@@ -50,18 +51,16 @@ class Registry:
         A different `user` yields a different image with the same layer. An `architecture` changes
         only the image's label, not its programs.
         """
-        layer = _layer(content)
+        layer = _layer(content, self.address)
         config = json.dumps(
             {
-                # Tests share one Docker Engine, so each registry's images must be unique.
-                "author": self.address,
                 "architecture": architecture or NATIVE,
                 "os": "linux",
                 "config": {"Cmd": ["sh"], "Env": ["PATH=/bin"], "User": user},
                 "rootfs": {"type": "layers", "diff_ids": [_digest(layer)]},
             }
         ).encode()
-        packed = gzip.compress(layer, 1, mtime=0)
+        packed = gzip.compress(layer, self.gzip_level, mtime=0)
         manifest = json.dumps(
             {
                 "schemaVersion": 2,
@@ -110,7 +109,7 @@ def _digest(data: bytes) -> str:
     return f"sha256:{hashlib.sha256(data).hexdigest()}"
 
 
-def _layer(content: str) -> bytes:
+def _layer(content: str, origin: str) -> bytes:
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w", format=tarfile.GNU_FORMAT) as tar:
 
@@ -120,6 +119,8 @@ def _layer(content: str) -> bytes:
             tar.addfile(entry, io.BytesIO(data))
 
         add("version", content.encode(), 0o644)
+        # Tests share one Docker Engine, so each registry's images and layers must be unique.
+        add("origin", origin.encode(), 0o644)
         # This binary comes from the busybox-static package.
         add("bin/busybox", Path("/bin/busybox").read_bytes(), 0o755)
         for applet in _APPLETS:

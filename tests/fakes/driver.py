@@ -226,7 +226,7 @@ class FakeDriver:
         """Set the callback for image pulls. See cube.ports.images.ImageStore."""
         self._on_pulled = on_pulled
 
-    async def images(self) -> list[ImageSeen]:
+    async def images(self, expected: Collection[str] = ()) -> list[ImageSeen]:
         self._check_engine()
         return self._host.images.seen()
 

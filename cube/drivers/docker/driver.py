@@ -426,7 +426,8 @@ class DockerDriver:
             )
             log_driver = facts["log_driver"]
             config = container_config(launch, self._labels, self._settings, log_driver, endpoint)
-            config = with_mac_address(config, launch.mac_address, client.api_version)
+            mac_address = launch.mac_address or endpoint.mac_address
+            config = with_mac_address(config, mac_address, client.api_version)
             seen = start_below(parent, config | {"Image": image}, start_with)
             if seen.handle:
                 self._footprints.started(launch.task_id, seen.handle)
@@ -649,8 +650,9 @@ class DockerDriver:
         """Register a callback for completed image pulls. See cube.ports.images.ImageStore."""
         self._on_pulled = on_pulled
 
-    async def images(self) -> list[ImageSeen]:
-        return await self._engine.call(image_store.images, timeout_ms=LIST_IMAGES_TIMEOUT_MS)
+    async def images(self, expected: Collection[str] = ()) -> list[ImageSeen]:
+        listing = partial(image_store.images, expected=expected)
+        return await self._engine.call(listing, timeout_ms=LIST_IMAGES_TIMEOUT_MS)
 
     async def digest_of(self, image: str, login: str, *, is_anonymous: bool = False) -> str:
         return await self._images.digest_of(image, login, is_anonymous=is_anonymous)

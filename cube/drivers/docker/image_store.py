@@ -13,7 +13,7 @@ from cube.drivers.docker.engine.engine import CONNECT_S, Client
 from cube.drivers.docker.engine.failures import explain, shorten
 from cube.drivers.docker.labels import KEPT_PREFIX, LABEL_TASK_NAME, NAME_PREFIX, Raw
 from cube.model.errors import DriverFailed
-from cube.model.images.references import ImageSeen, canonical
+from cube.model.images.references import ImageSeen, canonical, repository
 
 USERS_MAX = 5  # maximum number of containers listed per image; a few examples are enough
 REMOVE_TIMEOUT_S = (
@@ -23,12 +23,15 @@ NOT_FOUND = 404
 CONFLICT = 409
 
 
-def images(client: Client) -> list[ImageSeen]:
+def images(client: Client, expected: Collection[str] = ()) -> list[ImageSeen]:
     """Return all images on the engine. See cube.ports.images.ImageStore."""
     users: dict[str, list[str]] = {}
     for container in client.containers(all=True):
         users.setdefault(str(container.get("ImageID", "")), []).append(_user(container))
     listed: list[Mapping[str, Any]] = client.images(all=True)
+    # Engine 26 does not list an image if it had one of the layers already, compressed differently.
+    unlisted = set(expected) - {entry["Id"] for entry in listed}
+    listed += filter(None, (inspect(client, image_id) for image_id in unlisted))
     bases = {str(entry.get("ParentId") or "") for entry in listed}
     found_images = [
         ImageSeen(
@@ -60,16 +63,32 @@ def ids_by_name(client: Client) -> tuple[set[str], dict[str, str]]:
     return {str(image["Id"]) for image in listed}, names
 
 
-def name_by_digest(client: Client, digest: str) -> str:
-    """Return a name for the image with this digest, from any repository, or "" if there is none."""
+def name_by_digest(client: Client, digest: str, *, id_is_digest: bool) -> str:
+    """Return a name for the image with this digest, from any repository, or "" if there is none.
+
+    `id_is_digest` holds in the containerd store, where an image may have lost its names.
+    """
     listed: list[Mapping[str, Any]] = client.images()
     names = (name for image in listed for name in names_of(image) if name.endswith(f"@{digest}"))
-    return min(names, default="")
+    name = min(names, default="")
+    return digest if not name and id_is_digest and inspect(client, digest) else name
+
+
+def has_name(client: Client, name: str) -> bool:
+    """Return True if an image was given this name, which is in the engine's short form."""
+    return any(name in names_of(image) for image in client.images(filters={"reference": name}))
 
 
 def names_of(image: Mapping[str, Any]) -> tuple[str, ...]:
-    """Return an image's tags followed by its digests, given the engine's list or inspect data."""
-    names = [*(image.get("RepoTags") or ()), *(image.get("RepoDigests") or ())]
+    """Return the names that an image was given, from the engine's list or inspect data.
+
+    The containerd store lists a name with a digest among the tags. It also makes up a digest from
+    each tag and the image's id, even for an image that no registry has ever had.
+    """
+    tags = image.get("RepoTags") or ()
+    made_up = {f"{repository(canonical(tag))}@{image['Id']}" for tag in tags}
+    digests = [name for name in image.get("RepoDigests") or () if "@" in name]
+    names = [*tags, *(name for name in digests if canonical(name) not in made_up)]
     return tuple(str(name) for name in names if "<none>" not in name)
 
 
@@ -80,7 +99,7 @@ def remove_image(client: Client, image_id: str, names: Collection[str]) -> bool:
     However, the image's other names would already have been removed by then, so check first that
     the image is unused.
     """
-    match = next((image for image in images(client) if image.id == image_id), None)
+    match = next((image for image in images(client, [image_id]) if image.id == image_id), None)
     if match is None:
         return False
     if match.users:

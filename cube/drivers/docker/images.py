@@ -8,6 +8,11 @@ The pull policy `missing` uses a local image if there is one. `always` looks up 
 registry, unless a digest is given. `never` does not pull. Resolved tags are not cached, because
 other clients can retag images at any time.
 
+A job is pinned to the digest that ensure() returns, so other nodes must be able to pull that digest.
+The containerd store also gives a digest to an image that was built, loaded, committed or retagged
+here, and does not say where an image came from. Its digest therefore counts only once it has been
+pulled. That downloads nothing, and leaves a name with the digest, as any pull does in the old store.
+
 An image on the engine may have been pulled with another login, or built locally. A job that belongs
 to an application may therefore use an image from an external registry only after that registry has
 granted access to the job's own login. The grant is recorded as a tag under PROOFS, so that restarts
@@ -29,6 +34,7 @@ import docker.auth
 import docker.errors
 import docker.utils
 import msgspec
+import requests
 
 from cube.drivers.docker import image_store
 from cube.drivers.docker.engine.connection import STREAM_ERRORS, Connection, open_stream
@@ -36,6 +42,7 @@ from cube.drivers.docker.engine.engine import CONNECT_S, Client, Engine, describ
 from cube.drivers.docker.engine.failures import (
     engine_down,
     error_of,
+    may_hide_wrong_login,
     own_pull_failed,
     pull_failed,
     registry_failed,
@@ -65,6 +72,8 @@ PULL_IDLE_TIMEOUT_S = 120.0
 KNOWN_MAX = 1_000
 # a user is waiting for the tag lookup; registries answer within a second
 TAG_LOOKUP_TIMEOUT_S = 10.0
+# a task is waiting, although its image is here and may be one that no registry has
+CONFIRM_TIMEOUT_S = 5.0
 MISSING = "image_missing"  # error code for an image that is neither local nor in its registry
 _NOT_FOUND = (MISSING, IMAGE_ABSENT)
 POLICIES = ("missing", "always", "never")
@@ -82,8 +91,6 @@ class LocalImage(NamedTuple):
     name: str
     digest: str
     platform: str = ""
-    # containerd's image store can hold several variants under one name, and describes only one
-    may_have_variants: bool = False
 
     def is_for(self, wanted: str) -> bool:
         return not (wanted and self.platform) or runs_on(self.platform, wanted)
@@ -123,6 +130,8 @@ class Images:
         # Local images by requested reference. Only entries with a digest are trusted, because a tag
         # can be moved at any time.
         self._present: dict[str, LocalImage] = {}
+        # The digests of local images that their registries did not confirm. Each is asked for once.
+        self._unconfirmed: set[str] = set()
         self.on_pulled: Callable[[ImagePulled], None] = lambda _: None
 
     def forget(self, launch: Launch) -> bool:
@@ -155,7 +164,9 @@ class Images:
             raise
         # The engine pulls and starts a foreign image without complaint if it has no other variant.
         local = await self._find(pinned(launch.image, digest))
-        if local and local.platform and not (launch.docker.platform and local.may_have_variants):
+        # The containerd store can hold several variants under one name, and describes only one.
+        may_be_another = launch.docker.platform and await self._engine.has_containerd_store()
+        if local and local.platform and not may_be_another:
             _check_platform(launch, (local.platform,), processor)
         return digest
 
@@ -282,9 +293,10 @@ class Images:
         # A digest always identifies the same image, so even "always" need not contact the registry.
         may_use_local = policy != "always" or bool(digest)
         wanted = normalized(launch.docker.platform)
+        pull = Pull(image, digest, self._login_for(launch, source), source, wanted)
         found = await self._find(reference) if may_use_local else None
         if found is not None and (found.is_for(wanted) or policy == "never"):
-            return digest or found.digest
+            return await self._use_local(launch, pull, found)
         if policy == "never":
             manual_reference = pinned(source, digest) if source else reference
             raise DriverFailed(
@@ -305,12 +317,50 @@ class Images:
             # Another task may have pulled the same image during the wait.
             found = await self._find(reference) if may_use_local else None
             if found is not None and found.is_for(wanted):
-                return digest or found.digest
-            login = self._login_for(launch, source)
-            digest = await self._pull_and_report(Pull(image, digest, login, source, wanted))
+                return await self._use_local(launch, pull, found)
+            pulled = await self._pull_and_report(pull)
+            if pulled and not digest and await self._engine.has_containerd_store():
+                await self._confirm(pull._replace(digest=pulled))
             _ = self._present.pop(reference, None)
             _ = await self._find(reference)  # this lookup validates and caches the pulled image
-        return digest
+        return pulled
+
+    async def _use_local(self, launch: Launch, pull: Pull, found: LocalImage) -> str:
+        """Return the digest to report for an image that is here, or "" if no registry has it."""
+        if not found.digest or not await self._engine.has_containerd_store():
+            return found.digest
+        may_ask = launch.docker.pull != "never" and not launch.low_disk
+        if not pull.digest:
+            pull = pull._replace(digest=found.digest)
+            return found.digest if await self._is_confirmed(pull, may_ask=may_ask) else ""
+        if pull.source and found.name in (pinned(pull.image, pull.digest), pull.digest):
+            # The image was built here. Without a pull, the clean-up would never remove it.
+            await self._is_confirmed(pull, may_ask=may_ask)
+        return pull.digest
+
+    async def _is_confirmed(self, pull: Pull, *, may_ask: bool) -> bool:
+        """Return True if the digest has been pulled from its repository, before or now."""
+        name = _short_name(pull.repository, pull.digest)
+        if await self._engine.call(partial(image_store.has_name, name=name)):
+            return True
+        if not may_ask or name in self._unconfirmed:
+            return False
+        if await self._confirm(pull):
+            return True
+        if len(self._unconfirmed) >= KNOWN_MAX:
+            self._unconfirmed.pop()
+        self._unconfirmed.add(name)
+        return False
+
+    async def _confirm(self, pull: Pull) -> bool:
+        """Pull the digest of an image that is here. Return False if that fails or is slow."""
+        try:
+            async with asyncio.timeout(CONFIRM_TIMEOUT_S):
+                await (self._pull_and_report(pull) if pull.source else self._pull(pull))
+        except (DriverFailed, TimeoutError) as error:
+            log.info("docker_digest_unconfirmed image=%s cause=%r", pull.image, str(error))
+            return False
+        return True
 
     async def _without_pull(self, launch: Launch, reference: str, source: str) -> str:
         """Return the registry's digest for the image if that is here already, or raise DriverFailed."""
@@ -348,11 +398,7 @@ class Images:
         registry, _ = _repository(image)
 
         def ask(client: Client) -> Raw:
-            response = client.get(
-                f"{client.base_url}/v{client.api_version}/distribution/{quote(image)}/json",
-                headers={} if is_anonymous else header_for(registry, login),
-                timeout=(CONNECT_S, TAG_LOOKUP_TIMEOUT_S),
-            )
+            response = _look_up(client, image, {} if is_anonymous else header_for(registry, login))
             if not response.ok:
                 raise registry_failed(error_of(response.content))
             described: Raw = response.json()
@@ -387,25 +433,21 @@ class Images:
         known = self._present.get(reference) if digest_in(reference) else None
         if known is not None:
             return known
+        id_is_digest = await self._engine.has_containerd_store()
 
         def ask(client: Client) -> LocalImage | None:
             name = reference
             digest = digest_in(reference)
             inspected = image_store.inspect(client, name)
             if inspected is None and digest:
-                name = image_store.name_by_digest(client, digest)
+                name = image_store.name_by_digest(client, digest, id_is_digest=id_is_digest)
                 inspected = image_store.inspect(client, name) if name else None
             if inspected is None:
                 return None
             check_paths((inspected.get("Config") or {}).get("WorkingDir") or "")
             digests = inspected.get("RepoDigests") or ()
             parts = (inspected.get(key) or "" for key in ("Os", "Architecture", "Variant"))
-            return LocalImage(
-                name,
-                digest or _digest_among(digests, name),
-                Platform(*parts).text,
-                any(digest_in(one) == inspected.get("Id") for one in digests),
-            )
+            return LocalImage(name, digest or _digest_among(digests, name), Platform(*parts).text)
 
         found = await self._engine.call(ask)
         if found is not None:
@@ -417,7 +459,9 @@ class Images:
     async def _pull_and_report(self, pull: Pull) -> str:
         """Pull the image, and call on_pulled if the pull gave it a new name on the engine."""
         wanted = canonical(pinned(pull.repository, pull.digest))
-        ids, names = await self._engine.call(image_store.ids_by_name)
+        inspect = partial(image_store.inspect, reference=wanted)
+        before = await self._engine.call(inspect) or {}
+        ids, _ = await self._engine.call(image_store.ids_by_name)
         try:
             pulled = await self._pull(pull)
         except DriverFailed as failure:
@@ -426,9 +470,8 @@ class Images:
             raise await self._unreachable(pull) from None
         # If the pull is not reported, the image stays until it is removed manually.
         with contextlib.suppress(DriverFailed):
-            _, names_now = await self._engine.call(image_store.ids_by_name)
-            image_id = names_now.get(wanted)
-            if image_id is not None and names.get(wanted) != image_id:
+            image_id = (await self._engine.call(inspect) or {}).get("Id")
+            if image_id is not None and before.get("Id") != image_id:
                 self.on_pulled(
                     ImagePulled(
                         id=image_id,
@@ -534,6 +577,32 @@ def _repository(name: str) -> tuple[str, str]:
     return registry, path.removeprefix("library/") if registry == docker.auth.INDEX_NAME else path
 
 
+def _short_name(image: str, digest: str) -> str:
+    """Return the image's repository with a digest, as the engine lists it."""
+    registry, path = _repository(image)
+    return (
+        f"{path}@{digest}" if registry == docker.auth.INDEX_NAME else f"{registry}/{path}@{digest}"
+    )
+
+
+def _look_up(client: Client, image: str, headers: dict[str, str]) -> requests.Response:
+    return client.get(
+        f"{client.base_url}/v{client.api_version}/distribution/{quote(image)}/json",
+        headers=headers,
+        timeout=(CONNECT_S, TAG_LOOKUP_TIMEOUT_S),
+    )
+
+
+async def _clarified(engine: Engine, pull: Pull, headers: dict[str, str], message: str) -> str:
+    """Return a failed pull's message, or the registry's own if it has rejected the login."""
+    if not headers or not may_hide_wrong_login(message):
+        return message
+    image = pinned(pull.repository, pull.digest)
+    response = await engine.call(partial(_look_up, image=image, headers=headers))
+    is_rejected = response.status_code == requests.codes.unauthorized
+    return error_of(response.content) if is_rejected else message
+
+
 async def _run_pull(engine: Engine, pull: Pull) -> str:
     """Pull the image, and return the digest that the engine reports, or "" if it reports none.
 
@@ -543,16 +612,18 @@ async def _run_pull(engine: Engine, pull: Pull) -> str:
         repository, tag = docker.utils.parse_repository_tag(pull.repository)
         registry, _ = _repository(pull.repository)
         query = {"fromImage": repository, "tag": pull.digest or tag or "latest"}
+        headers = await look_up_header(registry, pull.login)
         async with open_stream(
             engine,
             "POST",
             "/images/create",
             query={**query, "platform": pull.platform} if pull.platform else query,
-            headers=await look_up_header(registry, pull.login),
+            headers=headers,
             idle_timeout_s=PULL_IDLE_TIMEOUT_S,
         ) as connection:
             if not connection.is_ok:
-                raise pull.failed(await connection.error_message())
+                message = await connection.error_message()
+                raise pull.failed(await _clarified(engine, pull, headers, message))
             return await _read_progress(connection, pull)
     except STREAM_ERRORS as error:
         raise engine_down(

@@ -108,7 +108,6 @@ def container_config(
         "Healthcheck": {} if options.healthcheck else {"Test": ["NONE"]},
         "Hostname": options.hostname,
         "NetworkingConfig": _networking(launch, endpoint),
-        "MacAddress": endpoint.mac_address,
         "Domainname": options.domainname,
         "Tty": options.tty,
         "OpenStdin": options.stdin_open,
@@ -125,7 +124,7 @@ def with_mac_address(config: dict[str, Any], mac_address: str, api_version: str)
     """Return the container's config with a MAC address, if given, for its first bridge."""
     if not mac_address:
         return config
-    if version_lt(api_version, "1.44"):  # since then, the address belongs to an endpoint
+    if version_lt(api_version, "1.44"):  # since 1.52, only an endpoint may have the address
         return config | {"MacAddress": mac_address}
     mode = config["HostConfig"].get("NetworkMode", "default")
     mode = "bridge" if mode == "default" else mode

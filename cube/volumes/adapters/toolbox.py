@@ -375,9 +375,11 @@ class Toolbox:
 
         The engine knows the cluster's own images only under the address of the node's registry.
         """
+        with _engine_failures():
+            id_is_digest = await self.engine.has_containerd_store()
 
         def find(client: Client) -> str:
-            name = image_store.name_by_digest(client, digest) if digest else ""
+            name = digest and image_store.name_by_digest(client, digest, id_is_digest=id_is_digest)
             found = image_store.inspect(client, name or pinned(image, digest))
             return str(found["Id"]) if found else ""
 

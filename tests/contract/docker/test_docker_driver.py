@@ -276,7 +276,7 @@ async def test_engine_settings_are_fetched_again_when_cache_expires(
 ) -> None:
     """SIGHUP can change the engine's runtimes without breaking any connection."""
     reported = iter(({"runtimes": "runc"}, {"runtimes": "nvidia,runc"}))
-    monkeypatch.setattr(engine_module, "_read_facts", lambda _: next(reported))
+    monkeypatch.setattr(engine_module, "_read_facts", lambda _, **__: next(reported))
     engine = Engine(DockerSettings(host=docker_host))
     try:
         assert await engine.facts() == await engine.facts() == {"runtimes": "runc"}

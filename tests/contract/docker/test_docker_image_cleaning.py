@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+import shutil
 from pathlib import Path
 
 import msgspec
@@ -18,17 +19,18 @@ from cube.images.image_gc_loop import ImageGc
 from tests.contract.docker_rig import DockerRig, shell
 from tests.contract.driver_cases import ended, new_task_id
 from tests.contract.image_cases import launch_with_image
-from tests.contract.private_engine import PrivateEngine, private_engine
+from tests.contract.private_engine import private_engine
 from tests.e2e.registry import Registry, registry
 from tests.support.builders import World
 
-DISK_MIB = 64
+DISK_MIB = 192
 CONTENT_BYTES = 6 << 20  # size of each image's content, in addition to 2 MiB for busybox
 FULL_PERCENT = 40
 
 
-def make_collector(rig: DockerRig, engine: PrivateEngine, disk: FileDisk) -> ImageGc:
+async def make_collector(rig: DockerRig, disk: FileDisk) -> ImageGc:
     """Return an image collector set up as in the agent, for a cluster with no tasks on this host."""
+    info = await rig.driver.fingerprint()
     return ImageGc(
         node_id=rig.node_id,
         disk=disk,
@@ -36,7 +38,7 @@ def make_collector(rig: DockerRig, engine: PrivateEngine, disk: FileDisk) -> Ima
         state=lambda: World().state,
         is_caught_up=lambda: True,
         drivers={"docker": rig.driver},
-        path_of=lambda _: str(engine.home / "data"),
+        path_of=lambda _: info.image_root,
         disk_space=machine.disk_space,
         settings=ImageSettings(unused_for_ms=0, disk_percent=FULL_PERCENT, free_min_bytes=0),
     )
@@ -62,26 +64,29 @@ async def test_unused_images_are_removed_only_until_disk_has_enough_space(tmp_pa
         await rig.open()
         disk = FileDisk(tmp_path)
         try:
-            collector = make_collector(rig, engine, disk)
+            collector = await make_collector(rig, disk)
             assert isinstance(rig.driver, DockerDriver)
             manual = f"{store.address}/app:hand"
             store.push("app", "hand", "by hand")
             rig.client.pull(manual)
             await rig.driver.prepare(launch_with_image(rig, manual, "always"))
+            empty = shutil.disk_usage(engine.home / "data")
             used, *unused = [await pull(rig, store, tag) for tag in ("1", "2", "3", "4")]
+            # The containerd store keeps each layer both packed and unpacked.
+            image_bytes = (empty.free - shutil.disk_usage(engine.home / "data").free) // 4
             launch = shell(launch_with_image(rig, used), "exit 0")
             await rig.driver.start(launch)
             await ended(rig, launch.task_id)
             await collector.save()
             # A restarted agent remembers which images it pulled.
             await rig.restart()
-            collector = make_collector(rig, engine, disk)
+            collector = await make_collector(rig, disk)
             space = machine.disk_space(str(engine.home / "data"))
             assert space is not None
             wanted_bytes = space.total_bytes * (100 - FULL_PERCENT) // 100
             filler = engine.home / "data" / "filler"
             with filler.open("wb") as file:  # Fill the disk so that two images must be removed.
-                file.write(b"x" * (space.free_bytes - wanted_bytes + CONTENT_BYTES * 3 // 2))
+                file.write(b"x" * (space.free_bytes - wanted_bytes + image_bytes * 3 // 2))
             assert await collector.run_once() == 2
             assert local_image_names(rig) >= {used, manual, unused[2]}
             assert local_image_names(rig).isdisjoint(unused[:2])

@@ -16,6 +16,7 @@ import pytest
 
 from cube.images.core.image_gc import ImageMemory
 from cube.model.errors import DriverFailed
+from cube.model.images.references import ImagePulled
 from cube.model.job import DockerOptions
 from cube.model.launch import Launch
 from cube.ports.images import ImageStore
@@ -304,6 +305,63 @@ async def test_image_that_exists_only_locally_has_no_digest(rig: DockerRig) -> N
     assert await rig.driver.prepare(rig.launch(new_task_id())) == ""
 
 
+@pytest.mark.parametrize("origin", ["committed", "loaded", "retagged"])
+async def test_local_image_has_no_digest_although_its_registry_has_that_tag(
+    rig: DockerRig, store: Registry, origin: str
+) -> None:
+    repository, image = f"{store.address}/app", f"{store.address}/app:1"
+    store.push("app", "1", "the registry's")
+    store.push("other", "1", "local")
+    rig.client.pull(f"{store.address}/other:1")
+    if origin == "retagged":
+        rig.client.tag(f"{store.address}/other:1", repository, "1")
+    else:
+        container = rig.client.create_container(f"{store.address}/other:1", ["true"])
+        rig.client.commit(container["Id"], repository, "1")
+        rig.client.remove_container(container["Id"])
+    if origin == "loaded":
+        archive = b"".join(rig.client.get_image(image))
+        rig.client.remove_image(image)
+        list(rig.client.load_image(archive))
+    assert await run_and_read(rig, launch_with_image(rig, image)) == ("", "local")
+    pull_count = len(store.pulled)
+    for policy in ("missing", "never"):
+        assert await rig.driver.prepare(launch_with_image(rig, image, pull=policy)) == ""
+    assert len(store.pulled) == pull_count, "the registry is asked at most once"
+
+
+async def test_pulled_images_keep_their_digests_without_registry_after_tag_has_moved(
+    rig: DockerRig, store: Registry
+) -> None:
+    image = f"{store.address}/app:1"
+    manual = store.push("app", "1", "manual")
+    rig.client.pull(image)
+    assert await rig.driver.prepare(launch_with_image(rig, image)) == manual
+    pulled = store.push("app", "1", "pulled")
+    await rig.driver.prepare(launch_with_image(rig, image, pull="always"))
+    store.login = "nobody:knows"
+    await rig.restart()
+    assert await run_and_read(rig, launch_with_image(rig, image)) == (pulled, "pulled")
+    old = launch_with_image(rig, image, image_digest=manual)
+    assert await run_and_read(rig, old) == (manual, "manual")
+
+
+async def test_wrong_password_does_not_make_task_run_another_image_than_its_pinned_one(
+    rig: DockerRig, store: Registry
+) -> None:
+    image = f"{store.address}/app:1"
+    store.push("app", "1", "stale")
+    rig.client.pull(image)
+    pinned = store.push("app", "1", "pinned")
+    store.login = "reader:word"
+    for login in ("", "reader:wrong"):
+        with pytest.raises(DriverFailed) as failed:
+            await rig.driver.prepare(
+                launch_with_image(rig, image, image_digest=pinned, login=login)
+            )
+        assert failed.value.code == "image_denied"
+
+
 async def test_private_image_is_pulled_with_job_credentials_without_leaking_password(
     rig: DockerRig, store: Registry, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -502,6 +560,24 @@ async def test_application_can_reuse_its_pulled_image_while_registry_is_down(
         for container in rig.containers():
             rig.client.remove_container(container["Id"], force=True)
         remove_images(rig, store)
+
+
+async def test_image_whose_layer_was_here_with_another_compression_can_be_removed(
+    rig: DockerRig, store: Registry
+) -> None:
+    assert isinstance(rig.driver, ImageStore)
+    store.push("base", "1", "one")
+    rig.client.pull(f"{store.address}/base:1")
+    store.gzip_level = 2
+    store.push("app", "1", "one", user="1000")
+    pulls: list[ImagePulled] = []
+    rig.driver.report_pulls(pulls.append)
+    await rig.driver.prepare(launch_with_image(rig, f"{store.address}/app:1"))
+    [pulled] = pulls
+    [found] = [entry for entry in await rig.driver.images([pulled.id]) if entry.id == pulled.id]
+    assert await rig.driver.remove_image(found.id, found.names)
+    with pytest.raises(docker.errors.NotFound):
+        rig.client.inspect_image(pulled.id)
 
 
 async def test_image_pulled_for_application_can_be_garbage_collected(

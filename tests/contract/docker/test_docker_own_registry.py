@@ -112,10 +112,10 @@ async def rig(docker_host: str, store: Distribution) -> AsyncIterator[OwnRig]:
     await rig.close()
 
 
-def push(rig: OwnRig, store: Distribution, content: str, user: str = "") -> str:
+def push(rig: OwnRig, store: Distribution, content: str) -> str:
     """Push an image with this content to the cluster and return its digest."""
     with registry() as origin:
-        digest = origin.push("web", "1", content, user)
+        digest = origin.push("web", "1", content)
         store.copy(f"{origin.address}/web:1", JOB_IMAGE)
     rig.digests.add(digest)
     return digest
@@ -157,7 +157,11 @@ async def test_cached_image_is_not_pulled_again_from_built_in_registry(
 
 
 async def test_layer_shared_by_two_images_is_pulled_once(rig: OwnRig, store: Distribution) -> None:
-    first, second = push(rig, store, "one"), push(rig, store, "one", user="1000")
+    with registry() as origin:
+        first, second = origin.push("web", "1", "one"), origin.push("web", "2", "one", "1000")
+        for tag in "12":
+            store.copy(f"{origin.address}/web:{tag}", f"shop/web:{tag}")
+    rig.digests |= {first, second}
     assert first != second
     await rig.printed_version(rig.asking(first))
     assert store.blobs_sent() == 2, "a layer and a configuration"
@@ -192,6 +196,21 @@ async def test_image_from_built_in_registry_is_reported_as_pulled_and_can_be_rem
     assert found.names == (pulled.name,)
     assert await driver.remove_image(found.id, found.names) is True
     assert pulled.name not in rig.names()
+
+
+async def test_image_that_was_pushed_from_this_engine_is_reported_for_the_clean_up(
+    rig: OwnRig, store: Distribution
+) -> None:
+    assert isinstance(rig.driver, ImageStore)
+    pulls: list[ImagePulled] = []
+    rig.driver.report_pulls(pulls.append)
+    digest = push(rig, store, "one")
+    rig.client.pull(f"{store.address}/{JOB_IMAGE}")
+    rig.client.tag(f"{store.address}/{JOB_IMAGE}", "shop/web", "1")
+    rig.client.remove_image(f"{store.address}/{JOB_IMAGE}")  # the image now looks as if built here
+    for _ in range(2):
+        assert await rig.driver.prepare(rig.asking(digest)) == digest
+    assert [(pulled.was_here, pulled.is_from_cluster) for pulled in pulls] == [(True, True)]
 
 
 async def prepare_error(rig: OwnRig, launch: Launch) -> DriverFailed:
@@ -238,7 +257,8 @@ async def test_engine_can_pull_from_registry_port_of_agent_only_with_password_su
         await port.open(api.server.app)
         try:
             await rig.restart()
-            assert "unauthorized" in (await prepare_error(rig, rig.asking(pushed.digest))).message
+            refusal = await prepare_error(rig, rig.asking(pushed.digest))
+            assert "unauthorized" in refusal.message.lower()
             rig.password = port.password
             await rig.restart()
             launch = rig.asking(pushed.digest, login="user:for-another-registry")

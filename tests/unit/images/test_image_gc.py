@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any
 
 import msgspec
@@ -208,7 +208,7 @@ class RejectingEngine:
     def report_pulls(self, on_pulled: Any) -> None:
         self.on_pulled = on_pulled
 
-    async def images(self) -> list[ImageSeen]:
+    async def images(self, expected: Collection[str] = ()) -> list[ImageSeen]:
         if self.is_hung:
             raise DriverFailed("engine_down", "not responding", transient=True)
         return [ImageSeen(id=one, names=(f"{one}:1",)) for one in self.ids]

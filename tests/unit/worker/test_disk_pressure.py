@@ -8,7 +8,7 @@ import pytest
 from cube.host import machine
 from cube.images.core.disk import LowSpaceDetector
 from cube.model import commands as c
-from cube.model.launch import ROOT_FACT, DriverInfo
+from cube.model.launch import IMAGE_ROOT_FACT, ROOT_FACT, DriverInfo
 from cube.model.resources import DISK_FACT, DISK_SHORT
 from cube.scheduler.why.explain import explain
 from cube.worker.disk_pressure import DiskPressure
@@ -31,6 +31,7 @@ def test_disk_pressure_starts_below_minimum_free_space_and_ends_25_percent_above
         ({"/data": 9 * GIB, "/engine": 9 * GIB}, None),
         ({"/data": GIB - 1, "/engine": 9 * GIB}, "/data"),
         ({"/data": 9 * GIB, "/engine": GIB - 1}, "/engine"),
+        ({"/engine": 9 * GIB, "/images": GIB - 1}, "/images"),
         ({"/data": 9 * GIB}, None),
         ({}, None),
     ],
@@ -39,7 +40,7 @@ def test_driver_is_unhealthy_while_a_disk_it_needs_is_low_on_space(
     free: dict[str, int], short_on: str | None
 ) -> None:
     watch = DiskPressure("/data", GIB, free.get)
-    info = DriverInfo("docker", True, "", {"version": "1", ROOT_FACT: "/engine"})
+    info = DriverInfo("docker", True, "", {ROOT_FACT: "/engine", IMAGE_ROOT_FACT: "/images"})
     found = watch.mark_low_disk(info)
     if short_on is None:
         assert found is info

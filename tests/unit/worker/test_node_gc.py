@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 import pytest
 
@@ -104,7 +104,7 @@ class Slow(FakeDriver):
 
     hangs = False
 
-    async def images(self) -> list[ImageSeen]:
+    async def images(self, expected: Collection[str] = ()) -> list[ImageSeen]:
         if self.hangs:
             await asyncio.sleep(1000)
         return await super().images()

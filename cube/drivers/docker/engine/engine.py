@@ -21,6 +21,7 @@ from typing import TypeVar
 import docker
 import docker.errors
 
+from cube.drivers.docker.engine.containerd import containerd_root
 from cube.drivers.docker.engine.emulators import emulated_platforms
 from cube.drivers.docker.engine.failures import (
     ENGINE_ERRORS,
@@ -35,7 +36,7 @@ from cube.drivers.docker.engine.settings import DEFAULT_SOCKET, DockerSettings
 from cube.drivers.docker.engine.transport import connect
 from cube.model.errors import DriverFailed
 from cube.model.images.platforms import EMULATES
-from cube.model.launch import ROOT_FACT
+from cube.model.launch import IMAGE_ROOT_FACT, ROOT_FACT
 
 log = logging.getLogger(__name__)
 
@@ -51,6 +52,7 @@ PING_REUSE_S = 1.0  # how long the result of a failed ping is reused
 
 _NO_SOCKET = ("FileNotFoundError", "No such file or directory")
 _REFUSED = ("ConnectionRefusedError", "Connection refused")
+_CONTAINERD_STORE = ["driver-type", "io.containerd.snapshotter.v1"]
 
 Client = docker.APIClient
 
@@ -159,8 +161,11 @@ class Engine:
         """
         if not self._facts or self._loop.time() - self._facts_at >= FACTS_S:
             self._facts_at = self._loop.time()
-            self._facts = await self.call(_read_facts)
+            self._facts = await self.call(partial(_read_facts, socket_path=self.socket_path))
         return self._facts
+
+    async def has_containerd_store(self) -> bool:
+        return IMAGE_ROOT_FACT in await self.facts()
 
     @contextlib.asynccontextmanager
     async def stream_slot(self) -> AsyncIterator[None]:
@@ -337,10 +342,10 @@ def _userns(security: Iterable[str]) -> str:
     return next((name for name in names if name in ("userns", "rootless")), "")
 
 
-def _read_facts(client: Client) -> dict[str, str]:
+def _read_facts(client: Client, socket_path: str) -> dict[str, str]:
     info = client.info()
     emulated = emulated_platforms()
-    return {
+    facts = {
         **({EMULATES: ",".join(emulated)} if emulated else {}),
         "version": str(info.get("ServerVersion", "")),
         "api_version": str(client.api_version),
@@ -355,3 +360,7 @@ def _read_facts(client: Client) -> dict[str, str]:
         ROOT_FACT: str(info.get("DockerRootDir", "")),
         "runtimes": ",".join(sorted(info.get("Runtimes") or {})),
     }
+    if _CONTAINERD_STORE in (info.get("DriverStatus") or ()):
+        address = (info.get("Containerd") or {}).get("Address", "")
+        facts[IMAGE_ROOT_FACT] = containerd_root(socket_path, address) or facts[ROOT_FACT]
+    return facts

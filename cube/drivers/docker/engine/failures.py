@@ -1,6 +1,6 @@
 """Classify the engine's errors by matching its free-form messages against known phrases.
 
-The phrases were collected from engine 20.10. Later versions use similar wording.
+The phrases come from engines 20.10, 26 and 29, with both kinds of image store.
 """
 
 from __future__ import annotations
@@ -32,6 +32,10 @@ NO_RUNTIME = "containerd is not running"
 # (phrase, code, transient, hint). The first match wins.
 _PHRASES: tuple[tuple[str, str, bool, str], ...] = (
     ("invalid reference format", "image_invalid", False, "use the form registry/name:tag"),
+    # The containerd store wraps these two in the words for a missing image.
+    ("no matching manifest|no match for platform|not (match|provide) the (specified|detected) .*platform",
+     IMAGE_PLATFORM, False, "the image is for another architecture"),
+    ("no basic auth credentials", "image_denied", False, "the registry requires a login"),
     ("no such image", "image_missing", False, "run docker pull on the node, or change the pull policy"),
     ("manifest unknown", "image_missing", False, "check the image's name and tag"),
     ("manifest for .* not found", "image_missing", False, "check the image's name and tag"),
@@ -39,10 +43,8 @@ _PHRASES: tuple[tuple[str, str, bool, str], ...] = (
     ("repository does not exist", "image_missing", False, "check the image's name"),
     ("failed to resolve reference .* not found|name unknown", "image_missing", False,
      "check the image's name"),
-    ("no basic auth credentials|unauthorized|authentication required|403 forbidden|resource is denied",
+    ("unauthorized|authentication required|403 forbidden|resource is denied",
      "image_denied", False, "the registry requires a login"),
-    ("no matching manifest|no match for platform|not (match|provide) the (specified|detected) .*platform",
-     IMAGE_PLATFORM, False, "the image is for another architecture"),
     ("toomanyrequests|too many requests", "pull_failed", True, "rate limited by the registry"),
     ("mac to .*address already in use", "still_running", True, "still in use by an earlier container"),
     ("port is already allocated|address already in use", "port_taken", False, ""),
@@ -56,8 +58,9 @@ _PHRASES: tuple[tuple[str, str, bool, str], ...] = (
     ("no command specified", "command_not_found", False, "the image has no command; set command"),
     ("unable to find (user|group)|no matching entries in (passwd|group)", "user_missing", False, ""),
     ("bind source path does not exist", "mount_missing", False, ""),
-    ("error gathering device information", "device_missing", False, ""),
-    ("could not select device driver", "device_missing", False, "no GPU runtime on this node"),
+    ("error gathering device information|unresolvable cdi devices", "device_missing", False, ""),
+    ("could not select device driver|failed to discover gpu vendor|cdi spec not found",
+     "device_missing", False, "no GPU runtime on this node"),
     ("network .* not found|no such network", "network_missing", False, ""),
     ("no space left on device|disk quota exceeded", "disk_full", True,
      "free some space, or run docker system prune"),
@@ -126,6 +129,11 @@ def refusal(status: int, text: str) -> DriverFailed:
         return DriverFailed(code, f"Docker Engine: {text}", transient=is_transient)
     code, transient, hint = known
     return DriverFailed(code, f"{text} ({hint})" if hint else text, transient=transient)
+
+
+def may_hide_wrong_login(text: str) -> bool:
+    """Return True for the pull error that means either a missing repository or a wrong password."""
+    return "pull access denied" in text
 
 
 def pull_failed(image: str, text: str) -> DriverFailed:

@@ -91,6 +91,10 @@ GET = 'Get "https://registry.example/v2/": '
         ("manifest unknown", "image_missing"),
         ('failed to resolve reference "docker.io/library/timeout:2": not found', "image_missing"),
         ("no matching manifest for linux/amd64 in the manifest list entries", "image_platform"),
+        ("no matching manifest for linux/amd64 in the manifest list entries: no match for platform in "
+         "manifest: not found", "image_platform"),
+        ("pull access denied, repository does not exist or may require authorization: authorization "
+         "failed: no basic auth credentials", "image_denied"),
         ("denied: requested access to the resource is denied", "image_denied"),
         ("pull access denied for i, repository does not exist or may require 'docker login'",
          "image_missing"),

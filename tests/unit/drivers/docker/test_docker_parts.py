@@ -18,6 +18,7 @@ from cube.drivers.docker.engine.failures import explain, own_pull_failed, shorte
 from cube.drivers.docker.engine.settings import DockerSettings, default_pids
 from cube.drivers.docker.health import listed_health
 from cube.drivers.docker.labels import NodeLabels, network_names, observe, time_ns
+from cube.drivers.docker.mesh import Endpoint
 from cube.drivers.docker.networks import routes, subnets
 from cube.drivers.docker.request import check_allowed, container_config, with_mac_address
 from cube.model.errors import DriverFailed
@@ -319,6 +320,15 @@ def test_mac_address_goes_where_the_api_version_expects_it(mode: str, network: s
     assert new["NetworkingConfig"] == {"EndpointsConfig": {network: {"MacAddress": mac}}}
 
 
+def test_confined_container_has_no_container_wide_mac_address() -> None:
+    """Engine 29 refuses to create a container that has one."""
+    network = LaunchNetwork(parent="cube0", gateway="10.210.0.1", address="10.210.0.2")
+    launch = msgspec.structs.replace(LAUNCH, network=network)
+    endpoint = Endpoint("06:c0:be:00:00:01")
+    config = container_config(launch, MARKS, DockerSettings(), "json-file", endpoint)
+    assert "MacAddress" not in with_mac_address(config, endpoint.mac_address, "1.52")
+
+
 def test_error_lists_all_missing_permissions_and_the_container_can_start_once_they_are_granted() -> (
     None
 ):
@@ -410,6 +420,8 @@ PORT = "driver failed programming external connectivity on endpoint x (0caff367f
          "mount_missing"),
         ('error gathering device information while adding custom device "/dev/x": no such file or '
          "directory", "device_missing"),
+        ("failed to discover GPU vendor from CDI: no known GPU vendor found", "device_missing"),
+        ("CDI device injection failed: unresolvable CDI devices nvidia.com/gpu=all", "device_missing"),
         (f"{PORT}Error starting userland proxy: listen tcp4 192.0.2.1:2: bind: cannot assign "
          "requested address", "address_missing"),
         (f"{PORT}Error starting userland proxy: listen tcp4 127.0.0.1:2: bind: address already in "
