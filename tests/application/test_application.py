@@ -22,10 +22,10 @@ from tests.application.team import (
     import_public_images,
     new_team,
 )
-from tests.contract.private_engine import current_docker, has_containerd_store
 from tests.e2e.harness import wait_for
 from tests.faults.networked import empty_hosts
 from tests.faults.networks import CLIENTS
+from tests.support.programs import CURRENT_ENGINE
 from tests.support.servers.s3 import CREDENTIALS, PASSWORD, S3Server, s3_server
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark.timeout(1200)]
@@ -41,9 +41,9 @@ class Migration(migrations.Migration):
 
 
 @pytest.fixture
-def team(tmp_path: Path) -> Iterator[Team]:
-    with current_docker(), new_team(tmp_path) as made:
-        assert has_containerd_store(made.cluster.network.engine(1))
+def team(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Team]:
+    monkeypatch.setenv("PATH", str(CURRENT_ENGINE), prepend=":")  # for Debian 13's command line
+    with new_team(tmp_path) as made:
         yield made
 
 

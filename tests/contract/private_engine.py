@@ -12,10 +12,9 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-import docker
 import pytest
 
-from tests.support.programs import PREFIXES, require
+from tests.support.programs import require
 
 CHECKOUT = Path(__file__).resolve().parents[2]
 PROGRAMS = ("dockerd", "containerd", "ip", "busybox")
@@ -99,20 +98,3 @@ def private_engine(*flags: str, own_network: bool = False) -> Iterator[PrivateEn
         yield engine
     finally:
         engine.stop()
-
-
-@contextlib.contextmanager
-def current_docker() -> Iterator[None]:
-    """Give the engines started in this block a current Docker with the containerd image store."""
-    programs = PREFIXES / "docker-trixie"
-    if not programs.is_dir():
-        pytest.skip("needs a current Docker Engine: run scripts/tools/current-docker")
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("PATH", str(programs), prepend=os.pathsep)
-        patch.setenv("CUBE_TEST_IMAGE_STORE", "containerd")
-        yield
-
-
-def has_containerd_store(host: str) -> bool:
-    with contextlib.closing(docker.APIClient(base_url=host)) as client:
-        return ["driver-type", "io.containerd.snapshotter.v1"] in client.info()["DriverStatus"]

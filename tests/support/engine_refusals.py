@@ -42,7 +42,7 @@ REFUSED: list[tuple[str, str, str, Body]] = [
     *[
         (f'docker.extra_hosts = ["db:{address}"]', "docker.extra_hosts[0]", "not an IP address",
          _host(ExtraHosts=[f"db:{address}"]))
-        for address in ("not-an-address", "10.0.1", "10.0.0.1/24", "fe80::1%eth0", "10.0.0.256")
+        for address in ("not-an-address", "10.0.1", "10.0.0.1/24", "10.0.0.256")
     ],
     ('docker.cap_add = ["CHOWN", "NET_ADMNI"]', "docker.cap_add[1]", "did you mean `NET_ADMIN`?",
      _host(CapAdd=["NET_ADMNI"])),

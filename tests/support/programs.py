@@ -15,6 +15,12 @@ from typing import Any
 import pytest
 
 PREFIXES = Path("~/.cache/cube-tests").expanduser()  # see scripts/tools/conda-programs
+CURRENT_ENGINE = PREFIXES / "docker-trixie"  # see scripts/test-engine
+ENGINE_CHOICE = os.environ.get("CUBE_TEST_ENGINE", "")
+ENGINE_CONFIG = (
+    {} if ENGINE_CHOICE == "installed" else {"features": {"containerd-snapshotter": True}}
+)
+ENGINE_PROGRAMS = ("dockerd", "containerd", "containerd-shim-runc-v2", "docker-proxy")
 _LINES = Path(__file__).with_name("packages.txt").read_text().splitlines()
 _ROWS = [line.partition("#")[0].split() for line in _LINES]
 PACKAGES = {program: row[0] for row in _ROWS for program in row[1:]}
@@ -25,6 +31,8 @@ ESSENTIAL = frozenset({"bash", "env", "false", "sh", "sleep", "tar"})
 def find_program(name: str) -> str | None:
     """Return the path of the pinned build of a program, or else of the installed one, or None."""
     directories = [str(PREFIXES / name / "bin"), *os.get_exec_path(), "/usr/sbin", "/sbin"]
+    if name in ENGINE_PROGRAMS and not ENGINE_CHOICE:
+        directories.insert(0, str(CURRENT_ENGINE))
     return shutil.which(name, path=os.pathsep.join(directories))
 
 
@@ -32,7 +40,11 @@ def why_missing(*programs: str) -> str:
     """Return a reason to skip that names the missing programs' packages, or "" if there are none."""
     packages = {name: PACKAGES[name] for name in programs}
     missing = sorted({package for name, package in packages.items() if not find_program(name)})
-    return f"needs apt-get install {' '.join(missing)}" if missing else ""
+    if missing:
+        return f"needs apt-get install {' '.join(missing)}"
+    if "dockerd" in programs and not ENGINE_CHOICE and not CURRENT_ENGINE.is_dir():
+        return "needs Debian 13's Docker Engine: run scripts/tools/current-docker"
+    return ""
 
 
 def require(*programs: str) -> None:

@@ -197,12 +197,23 @@ CI = {
     "gate": _ci_suite(
         "the contracts and one test of each feature",
         *FEATURES.values(),
-        *(path for path in _CONTRACTS if not path.endswith("test_current_docker.py")),
+        *_CONTRACTS,
     ),
     "full": _ci_suite(
         "every test that the bare system did not cover",
         *(path for path in ALL.paths if path not in (*UNIT_FOLDERS, "tests/contract")),
         *_CONTRACTS,
+    ),
+    "old-engine": replace(
+        _ci_suite("the contracts that depend on the engine, on the installed one"),
+        paths=(
+            *(path for path in _CONTRACTS if "/test_docker_" in path),
+            "tests/contract/docker/test_toolbox.py",
+            "tests/contract/images/test_registry_tools.py",
+            "tests/contract/test_reaping.py",
+            "tests/contract/volumes/test_standby_image_copies.py",
+        ),
+        environment={"CUBE_TEST_ENGINE": "installed"},
     ),
 }
 

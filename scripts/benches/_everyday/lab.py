@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from tests.faults.networks import CLIENTS, Hosts
-from tests.support.programs import find_program
+from tests.support.programs import ENGINE_CONFIG, ENGINE_PROGRAMS, find_program
 
 ROOT = Path(__file__).resolve().parents[3]
 REGISTRY_PORT = 5000
@@ -34,8 +34,6 @@ _ENVIRONMENT = {
     "DOCKER_BUILDKIT": "0",
     "LANG": "C.UTF-8",
 }
-# Each lab has its own copies. Otherwise two labs would share the pages, and each count half of them.
-_ENGINE_PROGRAMS = ("dockerd", "containerd", "containerd-shim-runc-v2", "docker-proxy")
 # These reap each other, so their CPU time cannot be told apart.
 _CONTAINER_PROGRAMS = re.compile("sh|cat|runc|containerd-shim|docker-init|server|wget")
 
@@ -97,6 +95,7 @@ class Host:
 
     def start_engine(self) -> None:
         options = f"--insecure-registry {REGISTRY} --cgroup-parent /{_CGROUP}"
+        options += " --config-file daemon.json"
         self.spawn("dockerd", f"env PATH={self._directory}:$PATH dockerd {options}")
         wait_until(lambda: self.run("docker version"))
 
@@ -136,8 +135,10 @@ class Lab:
 
     def __init__(self, count: int, images: Path, stack: contextlib.ExitStack) -> None:
         self.directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="everyday-")))
-        for name in _ENGINE_PROGRAMS:
-            shutil.copy(run("which", name).strip(), self.directory)
+        # Each lab has its own copies, or two labs would share the pages and each count half of them.
+        for name in ENGINE_PROGRAMS:
+            shutil.copy(find_program(name) or name, self.directory)
+        (self.directory / "daemon.json").write_text(json.dumps(ENGINE_CONFIG))
         self.network = stack.enter_context(contextlib.closing(Hosts(count)))
         self.hosts: list[Host] = []
         for number in range(1, count + 1):

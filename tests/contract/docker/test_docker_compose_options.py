@@ -43,7 +43,7 @@ async def test_options_for_sysctls_dns_and_namespaces_are_applied_to_container(
     try:
         script = (
             "cat /proc/sys/net/core/somaxconn /proc/sys/kernel/shm_rmid_forced; hostname; id -G; "
-            "grep -E 'search|options' /etc/resolv.conf; "
+            "grep -E '^(search|options)' /etc/resolv.conf; "
             "cp /bin/busybox /run/true && /run/true && echo runs; "
             "ls -d /proc/[0-9]* 2>/dev/null | wc -l"
         )

@@ -98,8 +98,8 @@ class TestWithoutLiveRestore:
     async def test_tasks_stopped_by_engine_shutdown_are_reported_immediately(
         self, engine: PrivateEngine, rig: DockerRig
     ) -> None:
-        """An engine that is shutting down still responds on open connections, but it would kill any
-        newly started attempt.
+        """An old engine that is shutting down still responds on open connections, but it would kill
+        any newly started attempt. A newer one only keeps sending events.
         """
         graceful = rig.launch(new_task_id())
         slow = shell(rig.launch(new_task_id()), f"trap 'sleep 1; exit 0' TERM; {WAIT_FOREVER}")
@@ -107,7 +107,9 @@ class TestWithoutLiveRestore:
         engine.signal(signal.SIGTERM)
 
         async def is_known() -> bool:
-            return (await rig.driver.inspect(graceful.task_id, 1)).state is RunState.EXITED
+            with contextlib.suppress(DriverFailed):
+                return (await rig.driver.inspect(graceful.task_id, 1)).state is RunState.EXITED
+            return False
 
         await until(is_known, rig.patience_s)
         with pytest.raises(DriverFailed) as failed:

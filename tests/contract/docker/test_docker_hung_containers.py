@@ -18,7 +18,7 @@ from cube.model.errors import DriverFailed
 from cube.model.launch import Launch, RunState
 from tests.contract.docker_rig import WAIT_FOREVER, DockerRig, run, shell
 from tests.contract.driver_cases import new_task_id, until, wait_for_output
-from tests.contract.private_engine import PrivateEngine, current_docker, private_engine
+from tests.contract.private_engine import PrivateEngine, private_engine
 
 pytestmark = [pytest.mark.docker, pytest.mark.root, pytest.mark.promise("P2")]
 
@@ -26,11 +26,9 @@ THREADS = 2
 NEVER_MS = 600_000
 
 
-@pytest.fixture(scope="module", params=["installed", "current"])
-def engine(request: pytest.FixtureRequest) -> Iterator[PrivateEngine]:
-    with contextlib.ExitStack() as stack:
-        with current_docker() if request.param == "current" else contextlib.nullcontext():
-            engine = stack.enter_context(private_engine())
+@pytest.fixture(scope="module")
+def engine() -> Iterator[PrivateEngine]:
+    with private_engine() as engine:
         yield engine
 
 
@@ -96,7 +94,6 @@ async def test_hung_container_blocks_neither_recovery_nor_other_tasks_and_stops_
     assert (await driver.start(second)).handle != handle
 
 
-@pytest.mark.parametrize("engine", ["installed"], indirect=True)
 async def test_hung_container_that_ignores_its_signal_is_killed_and_its_fifo_is_not_resumed(
     rig: DockerRig,
 ) -> None:
@@ -108,16 +105,16 @@ async def test_hung_container_that_ignores_its_signal_is_killed_and_its_fifo_is_
     assert (await run(rig, successor)).state is RunState.RUNNING
 
 
-@pytest.mark.parametrize("engine", ["installed"], indirect=True)
 async def test_hung_container_out_of_reach_never_counts_as_stopped(
     rig: DockerRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its processes are invisible here, as they are with an engine on another host."""
-    if not rig.client.version()["Version"].startswith("20."):
-        pytest.skip("this engine can stop such a container by itself")
     trap = await with_fifo(rig, "/etc/passwd")
     await hang(rig, trap)
     monkeypatch.setattr(reach, "processes_of", lambda _: [])
+    if not rig.client.version()["Version"].startswith("20."):  # newer ones can stop it themselves
+        assert (await rig.driver.stop(trap.task_id, 1, "SIGKILL", 0)).exit_code == 137
+        return
     for refused in (
         lambda: rig.driver.stop(trap.task_id, 1, "SIGKILL", 0),
         lambda: rig.driver.remove(trap.task_id, keep_logs=True),

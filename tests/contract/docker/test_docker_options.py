@@ -311,9 +311,9 @@ async def test_privileged_container_has_all_capabilities_of_engine(docker_host: 
         launch = with_options(
             shell(rig.launch(new_task_id()), "grep CapBnd /proc/1/status"), privileged=True
         )
-        if (
-            own_capabilities != (1 << last + 1) - 1
-        ):  # The tests run in a container, which cannot grant capabilities that it lacks.
+        # Engine 20.10 tries to grant even the capabilities that it lacks, as in a container.
+        is_old = rig.client.version()["Version"].startswith("20.")
+        if is_old and own_capabilities != (1 << last + 1) - 1:
             with pytest.raises(DriverFailed, match="caps"):
                 await run(rig, launch)
             return

@@ -171,7 +171,8 @@ async def test_docker_cli_can_log_in_push_and_pull(
     await docker("import", "-", name, stdin=layer("file", os.urandom(3 << 20)))
     assert "credentials" in await docker("push", name, code=1)
     await log_in(TokenRole.VIEWER)
-    assert "requires a deployer's token" in await docker("push", name, code=1)
+    refusal = await docker("push", name, code=1)  # Engine 26 shows only the status
+    assert "requires a deployer's token" in refusal or "403 Forbidden" in refusal
     await log_in(TokenRole.DEPLOYER)
     pushed = await docker("push", name)
     digest = shop.api.world.state.repositories["shop/web"].tags["1"]

@@ -16,7 +16,7 @@ from cube.drivers.docker.labels import LABEL_TASK, Raw
 from cube.host.file_disk import FileDisk
 from cube.model.ids import TaskId
 from cube.network.adapters.linux.identity import TaskIdentities
-from tests.contract.private_engine import current_docker, private_engine
+from tests.contract.private_engine import private_engine
 
 pytestmark = [pytest.mark.root, pytest.mark.docker, pytest.mark.needs("ip", "nsenter", "nft")]
 
@@ -26,7 +26,6 @@ TASK_ID = TaskId("task")
 @pytest.fixture(scope="module")
 def client() -> Iterator[docker.APIClient]:
     with (
-        current_docker(),
         private_engine(own_network=True) as engine,
         docker.APIClient(engine.host, version="auto") as client,
     ):

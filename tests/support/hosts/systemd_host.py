@@ -11,6 +11,7 @@ scripts/tools/systemd-hosts starts hosts for interactive use.
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import shlex
 import shutil
@@ -25,6 +26,7 @@ from pathlib import Path
 
 import cube
 from tests.faults.networks import Hosts, inside
+from tests.support.programs import ENGINE_CONFIG, ENGINE_PROGRAMS, find_program
 
 BOOT_TIMEOUT_S = 60.0  # this timeout is generous, to allow for a busy machine
 COMMAND_TIMEOUT_S = 120.0
@@ -76,8 +78,10 @@ mount -t devpts -o newinstance,ptmxmode=0666 devpts dev/pts
 mount -t tmpfs -o mode=1777 tmpfs dev/shm
 mount --bind "$D/system" etc/systemd/system
 mount --bind "$D/journal" var/log/journal
-mkdir -p "$D/docker" var/lib/docker
-mount --bind "$D/docker" var/lib/docker  # the engine's overlays cannot be on another overlay
+for name in docker containerd; do  # the engine's overlays cannot be on another overlay
+  mkdir -p "$D/$name" var/lib/$name
+  mount --bind "$D/$name" var/lib/$name
+done
 hostname "$NAME"
 echo "$NAME" > etc/hostname
 echo "$MACHINE" > etc/machine-id
@@ -170,7 +174,12 @@ class SystemdHost:
         self.run("find", "-H", *map(str, trees), *repair)
 
     def start_engine(self) -> None:
-        """Enable Debian's own units for Docker, and give the engine the busybox image."""
+        """Run the tests' engine under Debian's own units, and give it the busybox image."""
+        replace = '[ "$1" -ef "$(command -v "$0")" ] || ln -sf "$1" "$(command -v "$0")"'
+        for name in ENGINE_PROGRAMS:
+            self.run("sh", "-c", replace, name, find_program(name) or name)
+        configure = 'mkdir -p /etc/docker; echo "$0" > /etc/docker/daemon.json'
+        self.run("sh", "-c", configure, json.dumps(ENGINE_CONFIG))
         self.run("systemctl", "unmask", *ENGINE_UNITS)
         self.run("systemctl", "enable", "--now", *ENGINE_UNITS)
         script = Path(cube.__file__).parents[1] / "scripts" / "tools" / "busybox-image"
