@@ -67,6 +67,7 @@ def test_same_seeds_give_the_same_raft_history_in_every_process() -> None:
     assert first == second != other
 
 
+@pytest.mark.campaign
 @pytest.mark.parametrize(
     ("name", "rule"),
     [

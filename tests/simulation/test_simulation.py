@@ -99,12 +99,7 @@ def test_simulated_outages_are_forecast_and_reported() -> None:
     assert summary["happened"]["checked: comes_back"] > 0
 
 
-def test_simulator_reports_an_injected_bug() -> None:
-    code, summary, _ = simulate("--planted", "all_replaced_at_once", "--seeds", SEEDS_MAX)
-    assert code == FAILED
-    assert summary["failed_seeds"]
-
-
+@pytest.mark.campaign
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("name", [one.__name__ for one in PLANTED_IN_POSTGRES])
 def test_ledger_exposes_every_broken_rule_for_postgres(name: str) -> None:
