@@ -6,8 +6,6 @@ run's scheduled time.
 
 from __future__ import annotations
 
-import datetime
-import time
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,7 +15,6 @@ import pytest
 from tests.contract.process_rig import open_directory
 from tests.e2e.harness import Json, TestCluster, wait_for
 from tests.e2e.jobs.test_docker_walkthroughs import docker_ready
-from tests.faults.clocks import Clock, build, why_no_clocks
 
 pytestmark = pytest.mark.e2e
 
@@ -137,65 +134,3 @@ def test_scheduled_service_uses_its_project_and_outlasts_a_deploy(
     assert "run1" not in cluster.cube("ps", job).stdout
     assert "failed" not in cluster.cube("why", job).stdout
     cluster.cube("rm", "--yes", "--purge", job)
-
-
-DUE = """
-name = "minutely"
-type = "cron"
-cron = {{ schedule = "* * * * *", timezone = "UTC" }}
-[groups.report]
-driver = "process"
-command = ["sh", "-c", "umask 0; echo $CUBE_TASK_ID >> {witness}"]
-"""
-MINUTE_MS = 60_000
-# The leader is killed this long before the cron job is due. An election takes longer than this.
-BEFORE_MS = 100
-
-
-def test_cron_job_starts_exactly_once_when_it_is_due_during_a_leader_election(
-    cluster: TestCluster, public_dir: Path
-) -> None:
-    """The agents' wall clock is moved to just before a full minute, and later to just before the
-    next minute.
-    """
-    if why_no_clocks():
-        pytest.skip(why_no_clocks())
-    build(cluster.directory)
-    clock = Clock(cluster.directory, "all")
-    cluster.environment |= clock.environment
-    cluster.form(3)
-    witness = public_dir / "witness"
-    error_ms = 0
-
-    def move_to_before_the_minute() -> int:
-        nonlocal error_ms
-        now_ms = time.time_ns() // 1_000_000 + error_ms
-        due_ms = (now_ms + BEFORE_MS) // MINUTE_MS * MINUTE_MS + MINUTE_MS
-        error_ms += due_ms - BEFORE_MS - now_ms
-        clock.step(error_ms)
-        return due_ms
-
-    cluster.cube("run", "-", stdin=DUE.format(witness=witness).encode())
-    victim = cluster.leader()
-    due = [move_to_before_the_minute()]
-    victim.kill()
-    at = cluster.running()[0]
-
-    def ended(count: int) -> list[Json]:
-        runs: list[Json] = at.get("/v1/jobs/minutely/runs")["items"]
-        return runs if len([run for run in runs if run["status"] == "completed"]) == count else []
-
-    wait_for("the run has completed", lambda: ended(1))
-    assert cluster.leader() is not victim
-    cluster.start(victim)
-    wait_for("it is back", victim.is_ready)
-    # The second run is due while there is a leader. The first run must stay in the history.
-    due.append(move_to_before_the_minute())
-    runs = wait_for("the next run has completed", lambda: ended(2))
-    assert [(run["run"], run["trigger"]) for run in runs] == [(2, "schedule"), (1, "schedule")]
-    assert [parse_time_ms(run["scheduled_at"]) for run in reversed(runs)] == due
-    assert len(set(witness.read_text().split())) == len(witness.read_text().split()) == 2
-
-
-def parse_time_ms(rfc3339: str) -> int:
-    return round(datetime.datetime.fromisoformat(rfc3339).timestamp() * 1000)

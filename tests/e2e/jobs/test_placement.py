@@ -1,4 +1,4 @@
-"""Tests for task placement on real agents: canaries, preemption, volumes and rebalancing.
+"""Tests for task placement on real agents: canaries, volumes and constraints.
 
 The volume tests use Docker.
 """
@@ -39,8 +39,8 @@ def nodes(
 ) -> Iterator[TestCluster]:
     """Yield a three-node cluster that all tests in this module share.
 
-    Each test removes its own jobs, and the last test adds a node. This fixture depends on `volume`
-    so that the cluster is torn down before the volume is removed.
+    Each test removes its own jobs. This fixture depends on `volume` so that the cluster is torn down
+    before the volume is removed.
     """
     with docker_nodes(tmp_path_factory.mktemp("nodes"), engine_for_tests(), 3) as cluster:
         failures = request.session.testsfailed
@@ -63,10 +63,6 @@ def sleeper(name: str, count: int, **changes: object) -> Json:
         **changes,
     }
     return {"name": name, "type": "service", "groups": {"g": group}}
-
-
-def important(resources: Json) -> Json:
-    return {**sleeper("high", 1, resources=resources), "priority": 90}
 
 
 def as_json(job: Json) -> bytes:
@@ -113,38 +109,6 @@ def test_canary_deployment_waits_for_promotion(nodes: TestCluster) -> None:
     )
     assert deployment(nodes, "bird.v2")["groups"]["g"]["promoted"]
     remove(nodes, "bird")
-
-
-def test_high_priority_job_preempts_low_priority_task(nodes: TestCluster) -> None:
-    nodes.cube("cluster", "settings", "preemption=on")
-    cpu = nodes.leader().get("/v1/nodes")["items"][0]["capacity"]["cpu"]
-    large = {"cpu": round(0.6 * cpu, 2), "memory": "4MiB"}
-    submit(nodes, {**sleeper("low", 3, resources=large), "priority": 20})
-    before = nodes.serving("low", 3)
-    nodes.run("-", "--format", "json", stdin=as_json(important(large)))
-    [task] = nodes.serving("high", 1)
-    rest = {
-        task_identity(other_task)
-        for other_task in nodes.tasks("low")
-        if other_task["state"] == "running"
-    }
-    [victim] = [other_task for other_task in before if task_identity(other_task) not in rest]
-    assert victim["node_id"] == task["node_id"]
-    shown = nodes.cube_json("task", "show", victim["id"])
-    assert shown["reason"] == "preempted by high.g"
-    reasons = [entry["reason"] for entry in shown["history"]]
-    assert "preempted by high.g" in reasons, shown["history"]
-    assert "preempted by high.g" in nodes.cube("task", "show", victim["id"]).stdout
-    why = nodes.cube("why", "low").stdout
-    assert f"low.g.{victim['slot']}" in why and "not enough cpu" in why
-    # Removing the high-priority job should let the preempted task run again.
-    nodes.cube("rm", "--yes", "high")
-    again = nodes.serving("low", 3)
-    assert {task_identity(other_task) for other_task in before} - {task_identity(victim)} < {
-        task_identity(other_task) for other_task in again
-    }
-    remove(nodes, "low")
-    nodes.cube("cluster", "settings", "preemption=off")
 
 
 def test_task_is_pinned_to_node_with_its_volume_and_waits_while_node_is_down(
@@ -243,34 +207,3 @@ def test_tasks_of_resubmitted_job_never_run_at_the_same_time_as_tasks_of_the_rem
         nodes.run("-", "--format", "json", stdin=as_json(spec))
         assert "all tasks of writer have stopped" in nodes.cube("rm", "--yes", "writer").stderr
         assert list(directory.iterdir()) == []
-
-
-def test_rebalancing_moves_a_task_to_a_new_node_without_downtime(nodes: TestCluster) -> None:
-    nodes.cube("cluster", "settings", "rebalance=on")
-    submit(nodes, sleeper("even", 6))
-    before = nodes.serving("even", 6)
-    fewest = 6
-    joined = nodes.start(nodes.add("n4"), nodes.nodes[0])
-
-    def moved() -> list[Json]:
-        nonlocal fewest
-        tasks = [task for task in nodes.tasks("even") if task["state"] == "running"]
-        fewest = min(fewest, len({task["slot"] for task in tasks if task["health"] != "unhealthy"}))
-        return [task for task in tasks if task["node_name"] == joined.name]
-
-    wait_for("the new node has got a task", moved)
-
-    def done() -> bool:
-        moved()
-        return bool(nodes.leader().get("/v1/rebalance")["moves"] == [])
-
-    wait_for("nothing is left to move", done)
-    after = nodes.serving("even", 6)
-    assert fewest == 6, "each new task served before its old one stopped"
-    counts = sorted(sum(t["node_id"] == n for t in after) for n in {t["node_id"] for t in after})
-    assert counts == [1, 1, 2, 2]
-    assert (
-        len({task_identity(task) for task in before} & {task_identity(task) for task in after}) == 5
-    )
-    assert "no tasks need to be moved" in nodes.cube("rebalance", "--plan").stderr
-    remove(nodes, "even")

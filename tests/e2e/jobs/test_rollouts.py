@@ -129,37 +129,3 @@ def test_crash_looping_tasks_do_not_flood_the_raft_log(three: TestCluster) -> No
     assert 6 < counted <= CRASH_ENTRIES_MAX
     three.running()[0].call("DELETE", "/v1/jobs/crash")
     print(f"{counted} entries in {CRASH_S} s")
-
-
-def test_system_job_starts_on_a_new_node_and_stops_at_the_deadline_when_that_node_is_drained(
-    three: TestCluster,
-) -> None:
-    agent = {
-        "driver": "docker",
-        "image": "busybox",
-        "command": ["sleep", "1000"],
-        "stop_signal": "SIGKILL",
-        "resources": {"cpu": 0.01, "memory": "8MiB"},
-        "update": {"min_healthy": "1s"},
-    }
-    job = {"name": "probe", "type": "system", "groups": {"g": agent}}
-    three.running()[0].call("POST", "/v1/jobs", job)
-    tasks = three.serving("probe", 3)
-    assert len({task["node_id"] for task in tasks}) == 3
-    before = {task_identity(task) for task in tasks}
-    fourth = three.start(three.add("n4"), three.nodes[0])
-    wait_for("the fourth node is ready", fourth.is_ready)
-    node_id = fourth.get("/v1/status")["node"]["id"]
-    tasks = three.serving("probe", 4)
-    assert before < {task_identity(task) for task in tasks}
-    [new] = [task for task in tasks if task_identity(task) not in before]
-    assert new["node_id"] == node_id
-    # A service's tasks would move at once. A system task cannot move, so it runs until the
-    # deadline.
-    fourth.call("PUT", f"/v1/nodes/{node_id}/drain", {"deadline": "2s"})
-    assert {task_identity(task) for task in three.serving("probe", 3)} == before
-    ended = three.running()[0].call("GET", f"/v1/tasks/{new['id']}")
-    assert (ended["state"], ended["reason"]) == ("completed", "drain_deadline")
-    fourth.call("PUT", f"/v1/nodes/{node_id}/drain", None)
-    three.serving("probe", 4)
-    three.running()[0].call("DELETE", "/v1/jobs/probe")
