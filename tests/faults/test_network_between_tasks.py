@@ -180,12 +180,9 @@ def test_container_that_shares_the_network_of_another_service_can_resolve_names(
             cluster.cube("exec", "partners.client.0", "--", "nc", "-w", "5", name, "8080")
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def shop() -> Iterator[Networked]:
-    """Yield a three-host cluster that runs `web` on every host and `db` on one host.
-
-    Each test must restore this setup.
-    """
+    """Yield a three-host cluster that runs `web` on every host and `db` on one host."""
     with networked(3) as cluster:
         for number in EVERYWHERE:
             add_server(cluster.network.engine(number))
@@ -407,7 +404,6 @@ def test_address_that_a_client_resolved_once_follows_the_service(
         changing.result()
     with pytest.raises(ConnectionRefusedError):
         wait_for_web(shop)[0].dial(cached, 80)  # it shares no network with app
-    shop.cube("stop", "cached")
 
 
 def test_quorum_gets_three_hosts_under_unequal_load_and_restarts_one_member_at_a_time(
@@ -424,7 +420,6 @@ def test_quorum_gets_three_hosts_under_unequal_load_and_restarts_one_member_at_a
     logs = [shop.cube("exec", f"quorum.{name}.0", "--", "cat", "/data/log") for name in MEMBERS]
     shop.cube("restart", "quorum/m1")
     assert shop.cube("exec", "quorum.m1.0", "--", "grep", "-c", "up", "/data/log").strip() == "3"
-    shop.cube("rm", "--yes", "--purge", "quorum")
     events = sorted(
         (float(at), what) for log in logs for what, at, _ in map(str.split, log.splitlines())
     )
@@ -484,7 +479,6 @@ def test_port_is_not_published_on_a_host_where_another_program_already_listens_o
         # minute.
         session.close()
     shop.wait_for("the port is free, and published", lambda: is_git(shop, 3))
-    shop.cube("stop", "git")
 
 
 def is_reset(one: socket.socket) -> bool:
@@ -521,14 +515,13 @@ def page_at(cluster: Networked, host: int, address: str = "127.0.0.1") -> str:
 
 
 def shorten_grace(cluster: Networked) -> None:
-    if cluster.environment["CUBE_CLUSTER_NODE_GRACE"] != "3s":
-        cluster.environment["CUBE_CLUSTER_NODE_GRACE"] = "3s"
-        cluster.environment["CUBE_CLUSTER_AGENT_GRACE"] = "0s"
-        for agent in cluster.agents:
-            agent.kill()
-            cluster.start(agent)
-        for agent in cluster.agents:
-            cluster.wait_ready(agent)
+    cluster.environment["CUBE_CLUSTER_NODE_GRACE"] = "3s"
+    cluster.environment["CUBE_CLUSTER_AGENT_GRACE"] = "0s"
+    for agent in cluster.agents:
+        agent.kill()
+        cluster.start(agent)
+    for agent in cluster.agents:
+        cluster.wait_ready(agent)
 
 
 def test_traffic_avoids_a_dead_host_and_that_host_can_rejoin_as_a_new_node(shop: Networked) -> None:
@@ -609,4 +602,3 @@ def test_loopback_port_follows_a_task_that_leaves_its_unchanged_file_behind(
         "the write is pointed out",
         lambda: "data it wrote to site.index.html" in str(home.try_get("/v1/attention")),
     )
-    shop.cube("stop", "site")

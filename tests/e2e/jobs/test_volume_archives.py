@@ -50,7 +50,7 @@ volumes:
 """
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
     """Yield a cluster whose job has started with an imported ./data, and a second volume."""
     directory = tmp_path_factory.mktemp("archives")

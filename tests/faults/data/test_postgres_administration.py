@@ -1,6 +1,6 @@
 """Tests that a database with `standby: postgres` can be administered like any other.
 
-The tests share a cluster, in which only two nodes take tasks, so an old home is the next standby.
+Only two of the three nodes take tasks, so an old home is the next standby.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import re
 import shlex
 import subprocess
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -25,6 +26,15 @@ pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark
 COMPOSE = find_program("docker-compose")
 RELOAD = "select pg_reload_conf()"
 DISCONNECT = "select pg_terminate_backend(pid, 60000) from pg_stat_replication"
+CHANGES = (
+    ["alter role cube_standby password 'from a dump'"],
+    ["alter role cube_standby nologin"],
+    ["alter role cube_standby valid until '2020-01-01'"],
+    ["alter role cube_standby nosuperuser noreplication connection limit 0"],
+    ["drop role cube_standby"],
+    [f"{DISCONNECT}; select pg_drop_replication_slot(slot_name) from pg_replication_slots"],
+    ["alter system reset all", RELOAD],
+)
 STRICT_RULES = r"""printf '%s\n' 'local all all peer map=owner' 'host all bank all scram-sha-256' \
     'host all,replication all all reject' >"$PGDATA/pg_hba.conf"
 echo owner postgres bank >"$PGDATA/pg_ident.conf" """
@@ -44,9 +54,9 @@ services:
 """
 
 
-@pytest.fixture(scope="module")
-def bank(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Bank]:
-    with new_bank(tmp_path_factory.mktemp("bank")) as made:
+@pytest.fixture
+def bank(tmp_path: Path) -> Iterator[Bank]:
+    with new_bank(tmp_path) as made:
         made.team.cube("node", "cordon", "n3")
         made.deploy(options="-c max_prepared_transactions=1")
         yield made
@@ -126,24 +136,13 @@ def test_clean_restore_of_a_whole_server_has_no_errors(bank: Bank) -> None:
     wait_until_streaming(bank)
 
 
-@pytest.mark.parametrize(
-    "statements",
-    [
-        ["alter role cube_standby password 'from a dump'"],
-        ["alter role cube_standby nologin"],
-        ["alter role cube_standby valid until '2020-01-01'"],
-        ["alter role cube_standby nosuperuser noreplication connection limit 0"],
-        ["drop role cube_standby"],
-        [f"{DISCONNECT}; select pg_drop_replication_slot(slot_name) from pg_replication_slots"],
-        ["alter system reset all", RELOAD],
-    ],
-    ids=["password", "login", "expiry", "rights", "role", "slot", "settings"],
-)
-def test_cube_repairs_what_the_user_has_changed(bank: Bank, statements: list[str]) -> None:
+def test_cube_repairs_what_the_user_has_changed(bank: Bank) -> None:
     bank.wait_until_in_sync()
-    bank.sql(*statements, DISCONNECT)
-    wait_until_streaming(bank)
-    bank.wait("WAL is limited", lambda: bank.sql("show max_slot_wal_keep_size") == "4GB")
+    for statements in CHANGES:
+        print(statements)
+        bank.sql(*statements, DISCONNECT)
+        wait_until_streaming(bank)
+        bank.wait("WAL is limited", lambda: bank.sql("show max_slot_wal_keep_size") == "4GB")
 
 
 @pytest.mark.promise("P2")

@@ -7,6 +7,7 @@ import random
 import shlex
 import time
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -19,9 +20,9 @@ pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark
 CONNECTIONS_MAX = 12
 
 
-@pytest.fixture(scope="module")
-def bank(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Bank]:
-    with new_bank(tmp_path_factory.mktemp("bank"), DISK_MB) as made:
+@pytest.fixture
+def bank(tmp_path: Path) -> Iterator[Bank]:
+    with new_bank(tmp_path, DISK_MB) as made:
         made.deploy(options=f"-c max_connections={CONNECTIONS_MAX}")
         yield made
 
@@ -111,20 +112,19 @@ def test_probe_tells_a_server_that_admits_nobody_from_a_full_disk(
         assert probe(strike) == "no_space"
 
 
-@pytest.mark.parametrize(
-    ("damage", "verdict"),
-    [
-        ("true", "working"),
-        ("rm -r base/*", "damaged"),
-        ("echo x >global/pg_filenode.map", "damaged"),
-        ("chmod 0 global/pg_filenode.map", "damaged"),
-        ("chmod 500 pg_wal", "damaged"),
-    ],
-)
-def test_probe_finds_damage_that_leaves_the_server_running(
-    bank: Bank, damage: str, verdict: str
-) -> None:
+def test_probe_finds_damage_that_leaves_the_server_running(bank: Bank) -> None:
+    expected = {
+        "true": "working",
+        "rm -r base/*": "damaged",
+        "echo x >global/pg_filenode.map": "damaged",
+        "chmod 0 global/pg_filenode.map": "damaged",
+        "chmod 500 pg_wal": "damaged",
+    }
     copy = 'cd "$(mktemp -d)"; mkdir base pg_wal; cp -a "$PGDATA/global" .; cp -a "$PGDATA/base/1" base'
-    script = f"{copy}; {damage}; echo | PGDATA=$PWD sh -c {shlex.quote(PROBE)}"
+
+    def verdict(damage: str) -> str:
+        script = f"{copy}; {damage}; echo | PGDATA=$PWD sh -c {shlex.quote(PROBE)}"
+        return bank.team.cube("exec", "bank.db.0", "--", "sh", "-c", script).strip()
+
     bank.sql("select 1")
-    assert bank.team.cube("exec", "bank.db.0", "--", "sh", "-c", script).strip() == verdict
+    assert {damage: verdict(damage) for damage in expected} == expected

@@ -9,6 +9,7 @@ import re
 import signal
 import time
 from collections.abc import Iterator
+from pathlib import Path
 
 import docker
 import pytest
@@ -52,14 +53,18 @@ DOCKERFILES = {
 }
 
 
-@pytest.fixture(scope="module")
-def bank(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Bank]:
-    with new_bank(tmp_path_factory.mktemp("bank")) as made:
-        for agent in made.team.cluster.agents:
-            import_image(made.team.cluster.network.engine(agent.number), NEWEST, IMAGES)
+@pytest.fixture
+def bank(tmp_path: Path) -> Iterator[Bank]:
+    with new_bank(tmp_path) as made:
         made.deploy("off", OPTIONS)
         made.sql("create table ledger (n bigint primary key)")
         made.deploy("postgres", OPTIONS)
+        yield made
+
+
+@pytest.fixture
+def undeployed(tmp_path: Path) -> Iterator[Bank]:
+    with new_bank(tmp_path) as made:
         yield made
 
 
@@ -146,7 +151,6 @@ def test_move_copies_a_database_whose_unlogged_table_a_swap_would_empty(bank: Ba
     bank.wait("it is replayed", lambda: list(files.glob("volumes/bank_db*/_data/base/*/*_init")))
     bank.team.cube("volume", "move", VOLUME, target.name)
     assert bank.sql("select n from cache") == "1"
-    bank.sql("drop table cache")
 
 
 def test_commits_go_on_without_the_standby_but_its_stale_copy_is_not_promoted(bank: Bank) -> None:
@@ -228,9 +232,6 @@ def test_backup_freezes_nothing_and_its_restore_accepts_commits(bank: Bank) -> N
     bank.team.cube("volume", "restore", VOLUME, "--yes")
     bank.sql("insert into ledger values (0)")
     bank.check_ledger()
-    # Cube follows a restore with a new base backup, which would block the next test's move.
-    bank.team.cube("cluster", "settings", "volume_repository=off")
-    bank.wait("no backup is running", lambda: not bank.volume().get("operation"))
 
 
 def test_unsafe_setting_ends_the_protection_until_it_is_undone(bank: Bank) -> None:
@@ -249,7 +250,6 @@ def test_default_of_a_role_that_would_not_wait_ends_the_protection(bank: Bank) -
     bank.sql("alter role bank in database bank set synchronous_commit = local")
     reason = "synchronous_commit=local for role bank in database bank"
     bank.wait("it is reported", lambda: reason in " ".join(bank.team.cube("status").split()))
-    bank.sql("alter role bank in database bank reset all")
 
 
 @pytest.mark.promise("P2")
@@ -262,7 +262,6 @@ def test_users_objects_and_defaults_do_not_redirect_cubes_queries(bank: Bank) ->
     bank.sql(*defaults, agent)
     bank.team.cube("volume", "move", VOLUME, target.name)
     assert bank.wait_until_in_sync()[:2] == (target, home)
-    bank.sql("alter database postgres reset all")
 
 
 def test_commits_do_not_wait_for_a_standby_that_cube_cannot_watch(bank: Bank) -> None:
@@ -274,8 +273,6 @@ def test_commits_do_not_wait_for_a_standby_that_cube_cannot_watch(bank: Bank) ->
     bank.sql("select pg_reload_conf()", agent)
     bank.wait("commits go on alone", lambda: bank.sql("show synchronous_standby_names") == "")
     assert not bank.volume()["standby"]["in_sync"]
-    bank.team.cube(*in_data_directory, "cat hba >pg_hba.conf && rm hba")
-    bank.sql("select pg_reload_conf()")
 
 
 def test_new_password_of_the_standbys_role_ends_the_sessions_of_the_old_one(bank: Bank) -> None:
@@ -332,9 +329,9 @@ def test_turning_the_option_off_leaves_a_plain_database(bank: Bank) -> None:
     bank.check_ledger()
 
 
-def test_old_home_is_seeded_if_the_next_primary_never_had_its_wal(bank: Bank) -> None:
-    bank.team.cube("rm", "--purge", "--yes", "bank")  # so that no host has an old copy
-    cluster, bank = bank.team.cluster, Bank(bank.team)
+def test_old_home_is_seeded_if_the_next_primary_never_had_its_wal(undeployed: Bank) -> None:
+    bank = undeployed
+    cluster = bank.team.cluster
     bank.deploy()
     first, second, third = bank.wait_until_in_sync()
     with bank.writing():
@@ -354,11 +351,13 @@ def test_old_home_is_seeded_if_the_next_primary_never_had_its_wal(bank: Bank) ->
 
 
 def test_newest_server_with_busybox_keeps_its_settings_and_rewinds_its_old_home(
-    bank: Bank,
+    undeployed: Bank,
 ) -> None:
-    team, cluster = bank.team, bank.team.cluster
-    team.cube("rm", "--purge", "--yes", "bank")
-    assert "the image has no psql" in Bank(team, add_image(bank, NOT_POSTGRES)).deploy(code=1)
+    team, cluster = undeployed.team, undeployed.team.cluster
+    for agent in cluster.agents:
+        import_image(cluster.network.engine(agent.number), NEWEST, IMAGES)
+    impostor = Bank(team, add_image(undeployed, NOT_POSTGRES))
+    assert "the image has no psql" in impostor.deploy(code=1)
     team.cube("rm", "--purge", "--yes", "bank")
     team.cube("node", "cordon", "n3")  # so that only the old home can become the next standby
     bank = Bank(team, NEWEST, VOLUME_PATH)

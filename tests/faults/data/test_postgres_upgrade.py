@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
@@ -39,9 +40,9 @@ volumes: {db: null, dumps: null}
 """
 
 
-@pytest.fixture(scope="module")
-def bank(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Bank]:
-    with new_bank(tmp_path_factory.mktemp("bank"), DISK_MB) as made:
+@pytest.fixture
+def bank(tmp_path: Path) -> Iterator[Bank]:
+    with new_bank(tmp_path, DISK_MB) as made:
         for agent in made.team.cluster.agents:
             import_image(made.team.cluster.network.engine(agent.number), NEWEST, IMAGES)
         made.deploy()

@@ -72,7 +72,7 @@ class World(NamedTuple):
             return answer.status, answer.read().decode().strip()
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
     require("caddy", "pebble", "named")
     directory = tmp_path_factory.mktemp("certified")

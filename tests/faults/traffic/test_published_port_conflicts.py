@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
+from cube.model.network.ingress import INGRESS_JOB
 from tests.e2e.harness import ROOT
 from tests.faults.engines import why_no_engines
 from tests.faults.networked import networked
+from tests.faults.traffic.test_sites import Shop, new_shop
 
 pytestmark = [
     pytest.mark.e2e,
@@ -19,6 +23,12 @@ pytestmark = [
 ]
 FILE = ROOT / "tests" / "e2e" / "cases" / "replicas-one-port.yaml"
 LISTENER = "import socket, time; s = socket.create_server(('', 18080)); time.sleep(600)"
+
+
+@pytest.fixture
+def shop(tmp_path: Path) -> Iterator[Shop]:
+    with new_shop(tmp_path) as made:
+        yield made
 
 
 def test_cli_reports_the_node_on_which_a_published_port_is_already_in_use() -> None:
@@ -36,3 +46,25 @@ def test_cli_reports_the_node_on_which_a_published_port_is_already_in_use() -> N
         finally:
             other.kill()
             other.wait()
+
+
+def test_cli_explains_that_another_program_is_using_port_80_on_a_node(shop: Shop) -> None:
+    cluster = shop.cluster
+    cluster.cube("stop", INGRESS_JOB)
+    assert f"job {INGRESS_JOB} is stopped" in cluster.cube("why", "shop")
+    # Once no job needs the port, other programs can bind it.
+    cluster.cube("rm", "--yes", "shop")
+    cluster.cube("rm", "--yes", INGRESS_JOB)
+    listen = f"import socket; s = socket.create_server(('{cluster.agents[1].host}', 80)); input()"
+    taking = cluster.network.wrap(2, [sys.executable, "-c", listen])
+    cluster.wait_for("port 80 is free", lambda: not cluster.tasks("proxy"))
+    with subprocess.Popen(taking, stdin=subprocess.PIPE) as other:
+        try:
+            shop.sites.pop()
+            shop.run("three")
+            cluster.wait_for(
+                "it is told",
+                lambda: "on n2, another program is using port 80" in cluster.cube("why", "shop"),
+            )
+        finally:
+            other.kill()

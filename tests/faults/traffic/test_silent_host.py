@@ -98,7 +98,7 @@ class Shop:
             watching.result()
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     require("caddy", "named")
     directory = tmp_path_factory.mktemp("shop")

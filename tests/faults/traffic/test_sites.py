@@ -7,8 +7,6 @@ import http.client
 import json
 import socket
 import ssl
-import subprocess
-import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -264,19 +262,26 @@ def logged(shop: Shop, path: str) -> list[dict[str, Any]]:
     return [request for request in map(json.loads, lines) if request["path"] == path]
 
 
-@pytest.fixture(scope="module")
-def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
+@contextlib.contextmanager
+def new_shop(directory: Path) -> Iterator[Shop]:
     require("caddy")
     with networked(2) as cluster:
         for agent in cluster.agents:
             import_proxy(cluster.network.engine(agent.number))
         cluster.cube("cluster", "settings", f"ingress_image={IMAGE}")
-        made = Shop(cluster, tmp_path_factory.mktemp("shop"))
+        made = Shop(cluster, directory)
         assert f"https://{HOST}" in made.run("one")
         # No task was restarted, even though the tasks started before the network existed.
         assert {task["attempt"] for task in cluster.tasks("proxy") + cluster.tasks("web")} == {1}
         yield made
         cluster.check_logs()
+
+
+@pytest.fixture(scope="module")
+def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
+    """Yield a site that the tests share. Each must leave it served, and remove its own jobs."""
+    with new_shop(tmp_path_factory.mktemp("shop")) as made:
+        yield made
 
 
 def test_every_node_serves_site_and_redirects_http_to_https(shop: Shop) -> None:
@@ -597,25 +602,3 @@ def test_container_does_not_pass_for_a_machine_of_its_hosts_lan(shop: Shop) -> N
         cluster.cube("rm", "--yes", "office")
         cluster.cube("cluster", "settings", "ingress_trusted_proxies=")
     shop.wait()
-
-
-def test_cli_explains_that_another_program_is_using_port_80_on_a_node(shop: Shop) -> None:
-    cluster = shop.cluster
-    cluster.cube("stop", INGRESS_JOB)
-    assert f"job {INGRESS_JOB} is stopped" in cluster.cube("why", "shop")
-    # Once no job needs the port, other programs can bind it.
-    cluster.cube("rm", "--yes", "shop")
-    cluster.cube("rm", "--yes", INGRESS_JOB)
-    listen = f"import socket; s = socket.create_server(('{cluster.agents[1].host}', 80)); input()"
-    taking = cluster.network.wrap(2, [sys.executable, "-c", listen])
-    cluster.wait_for("port 80 is free", lambda: not cluster.tasks("proxy"))
-    with subprocess.Popen(taking, stdin=subprocess.PIPE) as other:
-        try:
-            shop.sites.pop()
-            shop.run("three")
-            cluster.wait_for(
-                "it is told",
-                lambda: "on n2, another program is using port 80" in cluster.cube("why", "shop"),
-            )
-        finally:
-            other.kill()
