@@ -5,7 +5,7 @@ on:
   workflow_call:
     inputs:
       full:
-        description: Run every test, not only the gate.
+        description: Test every feature, not only the gate.
         type: boolean
         default: false
 

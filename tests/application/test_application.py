@@ -64,6 +64,7 @@ def test_application_loses_no_writes_during_rollout_rollback_or_deployment_to_st
     assert int(team.cube("exec", "notes.db.0", "--", *query)) == report["acknowledged"] + 1
 
 
+@pytest.mark.variation
 def test_application_keeps_its_data_through_a_drain_and_the_loss_of_all_hosts(
     team: Team, tmp_path: Path
 ) -> None:

@@ -24,7 +24,13 @@ from tests.faults.data.postgres import finished_second
 from tests.faults.networks import CLIENTS
 from tests.support.servers.receivers import webhook
 
-pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark.timeout(1200)]
+pytestmark = [
+    pytest.mark.e2e,
+    pytest.mark.root,
+    pytest.mark.docker,
+    pytest.mark.timeout(1200),
+    pytest.mark.variation,
+]
 
 VOLUME = "notes_pgdata"
 RESCUE = f"""

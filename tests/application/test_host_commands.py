@@ -155,6 +155,7 @@ def test_bad_input_is_refused_before_any_host_is_changed(bed: Bed) -> None:
     assert not (laptop.home / ".config").exists()
 
 
+@pytest.mark.variation
 def test_two_commands_serve_the_application_over_https_and_it_survives_a_reboot(
     bed: Bed, name_server: Bind
 ) -> None:
@@ -199,6 +200,7 @@ def test_two_commands_serve_the_application_over_https_and_it_survives_a_reboot(
     assert ask_bank(bed, "select n, timeline_id > 1 from ledger, pg_control_checkpoint()") == "7|t"
 
 
+@pytest.mark.variation
 def test_add_finishes_after_interruptions_then_changes_nothing_and_later_extends(
     bed: Bed, unpacked: Path
 ) -> None:
@@ -234,6 +236,7 @@ def test_add_finishes_after_interruptions_then_changes_nothing_and_later_extends
     assert [node["status"] for node in items(bed, "node", "ls")].count("ready") == 3
 
 
+@pytest.mark.variation
 def test_upgrade_from_a_release_fails_no_request_and_stops_at_a_broken_program(
     bed: Bed, unpacked: Path, tmp_path: Path
 ) -> None:

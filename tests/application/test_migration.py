@@ -106,6 +106,7 @@ def check_data(team: Team) -> None:
     wait_for("the worker has stored a new upload", lambda: has_upload(team, "moved"))
 
 
+@pytest.mark.variation
 def test_application_keeps_its_rows_and_uploads_on_other_hosts_and_on_the_same_host(
     tmp_path: Path,
 ) -> None:

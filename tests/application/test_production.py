@@ -129,6 +129,7 @@ def team(tmp_path: Path) -> Iterator[Team]:
         yield made
 
 
+@pytest.mark.variation
 def test_team_can_do_every_task_in_the_guides_to_everyday_tasks_and_notifications(
     team: Team,
 ) -> None:

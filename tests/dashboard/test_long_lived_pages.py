@@ -32,6 +32,7 @@ SET_HIDDEN_JS = """(hidden) => {
 }"""
 
 
+@pytest.mark.variation
 async def test_open_dashboard_page_handles_token_revocation_leader_loss_and_hidden_browser_tab(
     tmp_path: Path,
 ) -> None:

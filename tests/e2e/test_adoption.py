@@ -17,6 +17,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.docker]
 ROUNDS = 5
 
 
+@pytest.mark.variation
 def test_tasks_and_unrelated_workloads_survive_agent_crashes(
     tmp_path: Path, engine: docker.APIClient, request: pytest.FixtureRequest
 ) -> None:

@@ -67,6 +67,7 @@ def test_api_doc_examples_run_and_return_documented_keys(
             assert list(found) == list(json.loads(wanted)), output
 
 
+@pytest.mark.variation
 def test_fuzzed_requests_get_only_documented_responses(target: fuzz.Target) -> None:
     """This is a short version of `scripts/campaigns/fuzz-api`."""
     tried = fuzz.Fuzz(target, examples(30) // 10)

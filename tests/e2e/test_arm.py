@@ -47,6 +47,7 @@ def unpack(executable: Path, programs: Path) -> None:
     compileall.compile_dir(directory / "lib", quiet=1)
 
 
+@pytest.mark.variation
 @pytest.mark.timeout(600)
 def test_arm_agent_joins_an_x86_cluster_and_reports_its_architecture(tmp_path: Path) -> None:
     emulating()  # skips before anything is started

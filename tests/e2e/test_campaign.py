@@ -10,6 +10,7 @@ from tests.e2e.harness import TestCluster
 pytestmark = pytest.mark.e2e
 
 
+@pytest.mark.variation
 def test_cluster_converges_to_desired_state_after_random_faults(cluster: TestCluster) -> None:
     cluster.form(NODES)
     campaign = Campaign(cluster, seed=1)

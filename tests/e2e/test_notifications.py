@@ -76,6 +76,7 @@ def test_dead_leader_and_lost_quorum_are_each_reported_once(cluster: TestCluster
         assert not path.is_file() or TOKEN.encode() not in path.read_bytes(), path
 
 
+@pytest.mark.variation
 def test_survivor_of_two_reports_the_loss_and_shows_that_its_lease_has_ended(
     cluster: TestCluster,
 ) -> None:

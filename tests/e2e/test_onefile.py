@@ -57,6 +57,7 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return out
 
 
+@pytest.mark.variation
 def test_single_file_build_is_reproducible(built: Path) -> None:
     # Use the lowest gzip level, because higher levels would double the test's run time.
     payload, _ = building.pack(staging.stage("amd64", staging.read_sources(), print), level=1)
@@ -108,6 +109,7 @@ def test_single_file_runs_processes_and_containers_on_host_without_python(
         host.end()
 
 
+@pytest.mark.variation
 def test_replacing_the_executable_upgrades_agent_without_restarting_tasks(
     built: Path, host: CleanRoot
 ) -> None:
@@ -140,6 +142,7 @@ def test_replacing_the_executable_upgrades_agent_without_restarting_tasks(
     wait_for("the old copy is deleted", lambda: not old.exists())
 
 
+@pytest.mark.variation
 @pytest.mark.docker
 def test_docker_image_builds_from_the_single_file_executable(built: Path, tmp_path: Path) -> None:
     host = engine_for_tests()

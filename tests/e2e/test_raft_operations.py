@@ -17,6 +17,7 @@ from tests.e2e.harness import Node, TestCluster, task_identity, wait_for
 pytestmark = pytest.mark.e2e
 
 
+@pytest.mark.variation
 def test_leadership_is_transferred_on_request_and_when_the_leader_is_drained(
     cluster: TestCluster,
 ) -> None:
@@ -58,6 +59,7 @@ def test_leadership_is_transferred_on_request_and_when_the_leader_is_drained(
     assert cluster.leader().get("/v1/status")["term"] == term + 1
 
 
+@pytest.mark.variation
 def test_cluster_without_quorum_is_recovered_from_a_single_survivor(cluster: TestCluster) -> None:
     cluster.form(3)
     cluster.run("--name", "x", "--count", "3", "--", "sleep", "1000")
@@ -110,6 +112,7 @@ def test_cluster_without_quorum_is_recovered_from_a_single_survivor(cluster: Tes
     wait_for("they have it all", lambda: jobs_at(writes) == {"x", "y", "z", "w", "v"})
 
 
+@pytest.mark.variation
 def test_old_voter_cannot_disrupt_a_recovered_cluster(cluster: TestCluster) -> None:
     """The recovered cluster rejects the old voter with an explanation and is otherwise unaffected."""
     cluster.form(3)
@@ -144,6 +147,7 @@ def test_old_voter_cannot_disrupt_a_recovered_cluster(cluster: TestCluster) -> N
     assert "w" not in try_jobs_at(back)
 
 
+@pytest.mark.variation
 def test_snapshot_saved_on_a_follower_can_be_restored_on_a_new_node(cluster: TestCluster) -> None:
     cluster.form(3)
     cluster.run("--name", "x", "--count", "2", "--", "sleep", "1000")

@@ -85,6 +85,7 @@ def test_dead_voter_is_replaced_by_learner(quick: TestCluster) -> None:
     assert roles == ["leader", "learner", "voter", "voter"]
 
 
+@pytest.mark.variation
 def test_voter_replacement_completes_when_leader_dies_midway(quick: TestCluster) -> None:
     """The leader may die at any moment, even between removing a voter and adding its replacement."""
     quick.form(5)
@@ -110,6 +111,7 @@ def test_voter_replacement_completes_when_leader_dies_midway(quick: TestCluster)
     writer.check()
 
 
+@pytest.mark.variation
 def test_removing_a_voter_that_is_down_promotes_the_learner(cluster: TestCluster) -> None:
     cluster.form(4)
     voters = cluster.voters(3)
@@ -142,6 +144,7 @@ def test_removing_a_voter_that_is_down_promotes_the_learner(cluster: TestCluster
     assert not victim.is_ready()
 
 
+@pytest.mark.variation
 def test_node_joins_even_if_leader_dies_right_after_admitting_it(
     quick: TestCluster, tmp_path: Path
 ) -> None:

@@ -49,6 +49,7 @@ def test_three_agents_become_one_cluster(cluster: TestCluster) -> None:
     assert {path.stat().st_mode & 0o777 for path in keys} == {0o600}
 
 
+@pytest.mark.variation
 def test_agents_started_with_bootstrap_expect_form_a_single_cluster(
     cluster: TestCluster, tmp_path: Path
 ) -> None:
@@ -148,6 +149,7 @@ def test_killing_the_leader_leaves_tasks_on_other_nodes_running(cluster: TestClu
     }
 
 
+@pytest.mark.variation
 def test_paused_leader_is_replaced_and_stops_its_stale_tasks_on_resume(
     cluster: TestCluster,
 ) -> None:
@@ -190,6 +192,7 @@ def test_restarted_agent_adopts_its_running_tasks(cluster: TestCluster) -> None:
         assert all(task["restarts"] == 0 for task in tasks)
 
 
+@pytest.mark.variation
 def test_jobs_and_tasks_survive_killing_all_agents(cluster: TestCluster) -> None:
     cluster.form(3)
     cluster.cube("run", HELLO)
@@ -217,6 +220,7 @@ def test_jobs_and_tasks_survive_killing_all_agents(cluster: TestCluster) -> None
     cluster.serving("other", 3)
 
 
+@pytest.mark.variation
 def test_acknowledged_writes_survive_repeated_leader_crashes(cluster: TestCluster) -> None:
     cluster.form(3)
     stop = threading.Event()
@@ -258,6 +262,7 @@ def test_acknowledged_writes_survive_repeated_leader_crashes(cluster: TestCluste
         )
 
 
+@pytest.mark.variation
 def test_graceful_agent_restart_moves_no_tasks(cluster: TestCluster) -> None:
     """A node that announces its restart may be away for up to a minute before it is marked down. A
     leader transfers leadership before it stops.

@@ -28,6 +28,7 @@ def from_now_s(rfc3339: str) -> float:
     return datetime.datetime.fromisoformat(rfc3339).timestamp() - time.time()
 
 
+@pytest.mark.variation
 def test_cluster_time_recovers_from_clocks_set_far_ahead(cluster: TestCluster) -> None:
     """The first node starts in 2099. Later, the leader's clock jumps two hours ahead."""
     if why_no_clocks():

@@ -19,6 +19,7 @@ pytestmark = pytest.mark.e2e
 EVENTS = 10
 
 
+@pytest.mark.variation
 def test_random_membership_changes_lose_no_writes() -> None:
     with on_loopback() as cluster:
         churn = Churn(cluster, seed=1, pause_s_max=0.5)
@@ -28,6 +29,7 @@ def test_random_membership_changes_lose_no_writes() -> None:
     print(f"longest gap {max(churn.gaps_s):.2f} s", "\n".join(churn.story))
 
 
+@pytest.mark.variation
 def test_node_rejoins_even_if_all_peers_it_knew_are_dead() -> None:
     """The restarted node cannot reach any of its former peers. However, the current members know
     about the node and contact it through gossip.

@@ -46,6 +46,7 @@ def proposer(log: Log) -> Proposer:
     return result
 
 
+@pytest.mark.variation
 @pytest.mark.parametrize("is_begun", [True, False])
 async def test_command_from_a_deposed_leader_is_rejected_because_its_term_is_stale(
     tmp_path: Path, is_begun: bool

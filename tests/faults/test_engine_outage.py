@@ -43,6 +43,7 @@ volumes:
 """
 
 
+@pytest.mark.variation
 def test_node_without_its_engine_gives_up_the_tasks_that_can_run_elsewhere(tmp_path: Path) -> None:
     with networked(3) as cluster:
         team, (home, *others) = Team(cluster, tmp_path), cluster.agents

@@ -31,6 +31,7 @@ def test_three_node_cluster_stays_linearizable_under_host_faults(
     assert not result.undecided
 
 
+@pytest.mark.variation
 @pytest.mark.parametrize("nemesis", ON_FIVE)
 def test_five_node_cluster_stays_linearizable_under_partitions(
     five: FaultCluster, nemesis: str

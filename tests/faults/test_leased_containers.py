@@ -90,6 +90,7 @@ def test_container_has_exited_when_its_replacement_is_placed(
     cluster.check_logs()
 
 
+@pytest.mark.variation
 def test_container_keeps_running_when_its_agent_restarts_within_the_lease(
     cluster: Networked,
 ) -> None:
@@ -127,6 +128,7 @@ services:
 """
 
 
+@pytest.mark.variation
 def test_running_project_gets_a_lease_and_fails_over_in_order(cluster: Networked) -> None:
     file = cluster.directory / "wiki.yaml"
     file.write_text(PROJECT)

@@ -128,6 +128,7 @@ for at in env["DB"], env["CUBE_SERVICE_API_HTTP"], env["CUBE_SERVICE_DB_HOST"] +
 """
 
 
+@pytest.mark.variation
 def test_service_is_reachable_at_the_address_given_in_an_environment_variable(
     tmp_path: Path,
 ) -> None:
@@ -172,6 +173,7 @@ def test_unpublished_port_in_the_task_network_is_forwarded_through_every_host(
             assert cluster.run(agent.number, *command).startswith("root:")
 
 
+@pytest.mark.variation
 def test_container_that_shares_the_network_of_another_service_can_resolve_names() -> None:
     with networked(2) as cluster:
         # `web` reaches `client` using the host name `tunnel`.
@@ -274,6 +276,7 @@ def test_name_lookups_and_open_connections_and_published_ports_survive_agent_cra
     assert all(container.asked()[1] <= 1 for container in containers)
 
 
+@pytest.mark.variation
 def test_idle_connections_survive_switching_between_wireguard_and_vxlan(shop: Networked) -> None:
     """The transport changes from WireGuard to VXLAN and back. Connections that are idle during the
     switch must survive.
@@ -297,6 +300,7 @@ def test_idle_connections_survive_switching_between_wireguard_and_vxlan(shop: Ne
             wait_for_answers(shop, containers)
 
 
+@pytest.mark.variation
 def test_node_blocked_by_firewalld_is_identified_by_cube_status_and_cube_why(
     shop: Networked,
 ) -> None:
@@ -322,11 +326,13 @@ def test_node_blocked_by_firewalld_is_identified_by_cube_status_and_cube_why(
     wait_for_web(shop)
 
 
+@pytest.mark.variation
 def test_every_container_has_an_egress_filter_on_its_interface(shop: Networked) -> None:
     for container in wait_for_web(shop):
         assert "hook egress" in container.rules()
 
 
+@pytest.mark.variation
 def test_no_request_to_published_port_fails_during_rolling_update(
     shop: Networked, tmp_path: Path
 ) -> None:
@@ -362,6 +368,7 @@ services:
 """
 
 
+@pytest.mark.variation
 def test_address_that_a_client_resolved_once_follows_the_service(
     shop: Networked, tmp_path: Path
 ) -> None:
@@ -406,6 +413,7 @@ def test_address_that_a_client_resolved_once_follows_the_service(
         wait_for_web(shop)[0].dial(cached, 80)  # it shares no network with app
 
 
+@pytest.mark.variation
 def test_quorum_gets_three_hosts_under_unequal_load_and_restarts_one_member_at_a_time(
     shop: Networked, tmp_path: Path
 ) -> None:
@@ -426,6 +434,7 @@ def test_quorum_gets_three_hosts_under_unequal_load_and_restarts_one_member_at_a
     assert [what for _, what in events] == ["up"] * 3 + ["down", "up"] * 3
 
 
+@pytest.mark.variation
 def test_killing_docker_engine_does_not_interrupt_task_traffic(shop: Networked) -> None:
     """With live-restore, containers keep running, and their traffic does not depend on the engine.
     Without live-restore, the tasks are restarted.
@@ -450,6 +459,7 @@ def test_killing_docker_engine_does_not_interrupt_task_traffic(shop: Networked) 
     wait_for_web(shop)
 
 
+@pytest.mark.variation
 def test_port_is_not_published_on_a_host_where_another_program_already_listens_on_it(
     shop: Networked, tmp_path: Path
 ) -> None:
@@ -524,6 +534,7 @@ def shorten_grace(cluster: Networked) -> None:
         cluster.wait_ready(agent)
 
 
+@pytest.mark.variation
 def test_traffic_avoids_a_dead_host_and_that_host_can_rejoin_as_a_new_node(shop: Networked) -> None:
     """New connections reach other tasks within seconds, and open connections are reset once the
     node is marked down. After the node is removed, its host rejoins with an empty data directory.
@@ -573,6 +584,7 @@ def test_traffic_avoids_a_dead_host_and_that_host_can_rejoin_as_a_new_node(shop:
     shop.wait_for("it has a task that finds db", lambda: len(set(shop.homes("web"))) == 3)
 
 
+@pytest.mark.variation
 def test_loopback_port_follows_a_task_that_leaves_its_unchanged_file_behind(
     shop: Networked, tmp_path: Path
 ) -> None:

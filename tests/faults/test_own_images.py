@@ -67,6 +67,7 @@ def test_image_built_from_source_runs_on_every_host(cluster: Networked, tmp_path
     assert "from this cluster" in cluster.cube("status", "own")
 
 
+@pytest.mark.variation
 def test_removed_image_and_its_build_steps_leave_every_engine(
     cluster: Networked, tmp_path: Path
 ) -> None:
@@ -89,6 +90,7 @@ def test_removed_image_and_its_build_steps_leave_every_engine(
     cluster.wait_for("the engines have only their earlier images", is_clean)
 
 
+@pytest.mark.variation
 def test_image_runs_even_if_the_node_that_received_it_dies_right_after_the_push(
     cluster: Networked, tmp_path: Path
 ) -> None:

@@ -155,6 +155,7 @@ CASES: dict[str, Callable[[Agent, Agent], list[Agent]]] = {
 }
 
 
+@pytest.mark.variation
 @pytest.mark.parametrize("case", CASES)
 def test_singleton_task_never_runs_at_the_same_time_as_its_replacement_during_a_partition(
     cluster: FaultCluster, witness: Witness, case: str

@@ -15,7 +15,7 @@ from tests.faults.cluster import Agent, FaultCluster
 from tests.faults.nemeses import Nemesis
 from tests.faults.registers import job
 
-pytestmark = [pytest.mark.e2e, pytest.mark.root]
+pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.variation]
 
 # This period spans several election timeouts, which is long enough to trigger any election.
 AWAY_S = 2.0

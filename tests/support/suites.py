@@ -32,7 +32,7 @@ def _files(*folders: str) -> list[str]:
     return sorted(str(path.relative_to(TESTS.parent)) for path in paths)
 
 
-# These would take a fifth of the quick suite's time, so .ci/run runs them separately.
+# These would take a fifth of the quick suite's time, so only the full run includes them.
 _LONG_PROPERTIES = (
     "tests/property/test_statemachine_properties.py",
     "tests/property/test_scheduler_properties.py",
@@ -61,27 +61,37 @@ QUICK = Suite(
     environment={"CUBE_TEST_EXAMPLES": "0.2"},
 )
 
-_SLOW_FIRST = (
-    "application",
-    "faults",
-    "e2e",
-    "security",
-    "raft",
-    "network",
-    "dashboard",
-    "simulation",
-    "contract",
+# The README's story takes longest and has real deadlines, so it starts first, beside tests that
+# mostly wait. Short files come last, so that the workers finish at about the same time.
+_ORDER = (
+    "tests/application/test_readme_story.py",
+    *_files("tests/network", "tests/contract/raft", "tests/contract/process"),
+    *_files("tests/contract/sites"),
+    *_files("tests/application"),
+    *_files("tests/faults"),
+    *_files("tests/e2e", "tests/security"),
+    *_files("tests/simulation"),
+    *_files("tests/contract"),
+    *_files("tests/raft"),
+    *_LONG_PROPERTIES,
+    *_files("tests"),
 )
-_OTHERS = sorted({path.relative_to(TESTS).parts[0] for path in TESTS.rglob("test_*.py")})
+# A cluster needs most of a core. With a second extra worker, its timers would expire.
 ALL = Suite(
-    "every test that this machine can run (about 75 minutes on two cores)",
-    tuple(f"tests/{name}" for name in dict.fromkeys([*_SLOW_FIRST, *_OTHERS])),
-    extra_workers=2,
+    "every test that this machine can run (about two hours on two cores)",
+    tuple(dict.fromkeys(_ORDER)),
+    extra_workers=1,
     environment={"CUBE_TEST_EXAMPLES": "0.2"},
 )
 
-# The gate runs one end-to-end test of each feature. Add a line when you add a feature.
+# One end-to-end test of each feature, which the full run must include. Add a line when you add a
+# feature.
 FEATURES = {
+    "the README's story": "tests/application/test_readme_story.py",
+    "leaving Cube": "tests/application/test_leaving.py",
+    "pipelines": "tests/application/test_pipeline.py",
+    "trying Cube on one machine": "tests/e2e/test_dev.py",
+    "the documentation's examples": "tests/e2e/jobs/test_examples_run.py",
     "backups": (
         "tests/e2e/jobs/test_volume_backup.py::test_restore_brings_back_what_the_before_command_wrote"
     ),
@@ -116,7 +126,9 @@ FEATURES = {
     "the single file": (
         "tests/e2e/test_onefile.py::test_single_file_runs_processes_and_containers_on_host_without_python"
     ),
-    "notifications": "tests/e2e/test_notifications.py",
+    "notifications": (
+        "tests/e2e/test_notifications.py::test_dead_leader_and_lost_quorum_are_each_reported_once"
+    ),
     "the network between tasks": (
         "tests/faults/test_network_between_tasks.py::test_unpublished_port_in_the_task_network_is_forwarded_through_every_host"
     ),
@@ -126,8 +138,12 @@ FEATURES = {
     "the forecast and alarms": (
         "tests/simulation/test_simulation.py::test_simulated_outages_are_forecast_and_reported"
     ),
-    "sites and certificates": "tests/faults/traffic/test_certified_sites.py",
-    "sites that outlive a host": "tests/faults/traffic/test_silent_host.py",
+    "sites and certificates": (
+        "tests/faults/traffic/test_certified_sites.py::test_ingress_proxy_on_every_node_presents_a_trusted_acme_certificate"
+    ),
+    "sites that outlive a host": (
+        "tests/faults/traffic/test_silent_host.py::test_site_answers_by_dns_and_floating_address_after_the_leader_goes_silent"
+    ),
     "upgrades": (
         "tests/e2e/test_rolling_upgrade.py::test_rolling_upgrade_loses_no_writes_and_restarts_no_tasks"
     ),
@@ -174,6 +190,25 @@ FEATURES = {
         "tests/simulation/test_simulation.py::test_simulated_moves_drains_and_restores_lose_no_write"
     ),
 }
+# The gate has time only for these features, and for the contracts that keep the fakes true.
+_GATE_FEATURES = (
+    "PostgreSQL's standby",
+    "standbys and failover",
+    "the security promises",
+    "building images",
+    "backups",
+    "rollouts",
+    "secrets and purging",
+    "tokens and roles",
+    "the dashboard",
+    "the simulator",
+)
+_GATE_CONTRACTS = (
+    "tests/contract/docker/test_docker_driver_contract.py",
+    "tests/contract/raft/test_log_contract.py",
+    "tests/contract/images/test_blob_store.py",
+    *(path for path in _files("tests/contract") if Path(path).parent.name == "contract"),
+)
 
 
 def _account_dependent_unit_tests() -> list[str]:
@@ -186,27 +221,34 @@ def _account_dependent_unit_tests() -> list[str]:
 
 def _ci_suite(summary: str, *paths: str) -> Suite:
     """Return a suite for .ci/run, which has already run the quick suite on a bare system."""
-    paths = (*paths, *_LONG_PROPERTIES, *_account_dependent_unit_tests())
-    return replace(ALL, summary=summary, paths=paths, options=("--no-skips", "--early-failures"))
+    options = ("--no-skips", "--early-failures", "-m", "not campaign and not variation")
+    paths = (*paths, *_account_dependent_unit_tests())
+    return replace(ALL, summary=summary, paths=paths, options=options)
 
 
-_CONTRACTS = sorted(
-    _files("tests/contract"), key=lambda path: ("/volumes/" not in path, "/docker/" not in path)
-)
 CI = {
     "gate": _ci_suite(
-        "the contracts and one test of each feature",
-        *FEATURES.values(),
-        *(path for path in _CONTRACTS if not path.endswith("test_current_docker.py")),
+        "the main features and contracts",
+        *(FEATURES[name] for name in _GATE_FEATURES),
+        *_GATE_CONTRACTS,
     ),
     "full": _ci_suite(
-        "every test that the bare system did not cover",
-        *(path for path in ALL.paths if path not in (*UNIT_FOLDERS, "tests/contract")),
-        *_CONTRACTS,
+        "every test that the bare system did not cover, except the variations",
+        *(
+            path
+            for path in ALL.paths
+            if path in _LONG_PROPERTIES or not path.startswith(UNIT_FOLDERS)
+        ),
     ),
 }
 
 CAMPAIGNS = {
+    "variations": replace(
+        ALL,
+        summary="the tests with real agents that the full run has no time for",
+        paths=tuple(path for path in ALL.paths if not path.startswith(UNIT_FOLDERS)),
+        options=("--early-failures", "-m", "variation"),
+    ),
     "planted-bugs": Suite(
         "a search for each bug planted in the cluster simulator and in the Raft simulation",
         ("tests/simulation", "tests/raft/test_raft_simulation.py"),

@@ -20,7 +20,7 @@ from tests.support import programs
 from tests.support.environment import isolated
 from tests.support.ports import SERVER_PORTS, worker_share
 from tests.support.runner import parse, pytest_arguments
-from tests.support.suites import ALL, CAMPAIGNS, CI, QUICK
+from tests.support.suites import ALL, CAMPAIGNS, CI, FEATURES, QUICK
 
 LEAVES_A_DAEMON = """
 import os, subprocess, tempfile, time
@@ -128,7 +128,7 @@ def test_developer_environment_variables_do_not_reach_tests() -> None:
         ("-x -k cube", ["--numprocesses=3", "-x", "-k", "cube", *QUICK.paths]),
         ("--log-file /tmp/log", ["--numprocesses=3", "--log-file", "/tmp/log", *QUICK.paths]),
         ("--ignore tests/unit", ["--numprocesses=3", "--ignore", "tests/unit", *QUICK.paths]),
-        ("--all", ["--numprocesses=4", *ALL.paths]),
+        ("--all", ["--numprocesses=3", *ALL.paths]),
         ("tests/unit -x", ["--numprocesses=3", "tests/unit", "-x"]),
         ("tests/unit/test_a.py::test_b[c/d]", ["tests/unit/test_a.py::test_b[c/d]"]),
     ],
@@ -148,8 +148,16 @@ def test_suite_paths_exist_and_the_full_suite_covers_every_test_file() -> None:
 
 
 def test_suites_name_only_existing_tests() -> None:
-    for path, _, name in (one.partition("::") for one in QUICK.paths + CI["gate"].paths):
+    for path, _, name in (one.partition("::") for one in (*QUICK.paths, *FEATURES.values())):
         assert not name or f"def {name}(" in (ROOT / path).read_text()
+
+
+def test_no_feature_relies_on_a_test_that_the_full_run_leaves_out() -> None:
+    for path, _, name in (test.partition("::") for test in FEATURES.values()):
+        # Two blank lines separate the tests from each other, and from the module's marks.
+        blocks = (ROOT / path).read_text().split("\n\n\n")
+        relevant = [block for block in blocks if f"def {name}" in block or "pytestmark" in block]
+        assert "mark.variation" not in "".join(relevant), (path, name)
 
 
 @pytest.mark.parametrize(

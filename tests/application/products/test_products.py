@@ -21,6 +21,7 @@ pytestmark = [
 ]
 
 
+@pytest.mark.variation
 def test_rows_and_files_agree_after_a_power_cut_and_after_a_restore(tmp_path: Path) -> None:
     with new_scenario(["gitea", "mediawiki"], tmp_path) as scenario:
         scenario.deploy(max_loss="3m")  # on a busy machine, freezes are too long for less

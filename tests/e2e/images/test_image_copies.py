@@ -64,6 +64,7 @@ def has_all(node: Node, digests: list[str]) -> bool:
     return all(file_of(node, digest).exists() for digest in digests)
 
 
+@pytest.mark.variation
 def test_pushed_image_survives_loss_of_the_node_that_received_it(cluster: TestCluster) -> None:
     cluster.form(3)
     receiver = cluster.follower()

@@ -43,6 +43,7 @@ def log_of(cluster: TestCluster, task: str) -> list[str]:
     return cluster.cube("exec", task, "--", "cat", "/data/log").stdout.split()
 
 
+@pytest.mark.variation
 def test_only_a_written_volume_that_is_not_disposable_ends_overlapping_rollouts(
     docker_cluster: TestCluster,
 ) -> None:

@@ -34,6 +34,7 @@ ResticArchive.forget_old = forget_old
 """
 
 
+@pytest.mark.variation
 def test_backups_go_on_after_a_host_and_then_the_cluster_die_with_the_exclusive_lock(
     docker_cluster: TestCluster, engine: docker.APIClient, tmp_path: Path
 ) -> None:

@@ -17,6 +17,7 @@ VOLUME = "blog_blog-db"
 COMPOSE = str(EXAMPLES / "compose.yaml")
 
 
+@pytest.mark.variation
 def test_compose_file_runs_and_converts_to_an_equivalent_job_file(
     docker_cluster: TestCluster, engine: docker.APIClient
 ) -> None:
@@ -128,6 +129,7 @@ volumes: { data: {} }
 """
 
 
+@pytest.mark.variation
 def test_services_sharing_a_volume_run_on_the_same_node(
     docker_cluster: TestCluster, engine: docker.APIClient, tmp_path: Path
 ) -> None:

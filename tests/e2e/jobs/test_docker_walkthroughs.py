@@ -117,6 +117,7 @@ def test_example_web_app_starts_after_its_cache_and_survives_node_crashes(
     assert engine.containers(all=True, filters={"label": label}) == []
 
 
+@pytest.mark.variation
 def test_run_command_with_image_option_starts_a_container_or_reports_that_the_image_is_missing(
     docker_cluster: TestCluster, engine: docker.APIClient
 ) -> None:
@@ -133,6 +134,7 @@ def test_run_command_with_image_option_starts_a_container_or_reports_that_the_im
     assert "image" in missing.stderr
 
 
+@pytest.mark.variation
 def test_update_leaves_the_old_container_running_until_the_new_image_is_pulled(
     docker_cluster: TestCluster, engine: docker.APIClient, book_image: str, tmp_path: Path
 ) -> None:
@@ -163,6 +165,7 @@ def test_update_leaves_the_old_container_running_until_the_new_image_is_pulled(
     assert not is_running(engine, old["handle"])
 
 
+@pytest.mark.variation
 def test_drain_leaves_the_container_running_while_no_other_node_has_its_image(
     docker_cluster: TestCluster, engine: docker.APIClient, tmp_path: Path
 ) -> None:
@@ -262,6 +265,7 @@ def test_task_file_and_api_from_the_go_orchestrator_book_still_work(
     wait_for("it has ended", lambda: cluster.tasks() == [])
 
 
+@pytest.mark.variation
 def test_node_gc_removes_only_images_pulled_by_cube(
     tmp_path: Path, engine: docker.APIClient
 ) -> None:

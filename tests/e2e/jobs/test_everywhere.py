@@ -27,6 +27,7 @@ def groups(cluster: TestCluster, count: int) -> Counter[object]:
     return Counter(task["group"] for task in tasks)
 
 
+@pytest.mark.variation
 def test_global_group_runs_once_per_node_alongside_replicated_group(tmp_path: Path) -> None:
     with docker_nodes(tmp_path, engine_for_tests(), 3) as cluster:
         stack = tmp_path / "stack" / "compose.yaml"

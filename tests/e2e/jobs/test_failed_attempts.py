@@ -73,6 +73,7 @@ def crash_and_deploy(cluster: TestCluster, runs: str) -> Json:
     return crashed
 
 
+@pytest.mark.variation
 def test_crash_outlives_deploys_and_agent_restart_but_not_its_job(cluster: TestCluster) -> None:
     cluster.environment |= FEW_TASKS
     cluster.form(2)

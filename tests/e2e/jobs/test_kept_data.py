@@ -91,6 +91,7 @@ def test_redeploying_applies_local_file_edits_and_keeps_files_written_by_the_tas
     assert shell("cat /html/edited") == "task\n"
 
 
+@pytest.mark.variation
 def test_database_waits_for_volume_recovery_after_its_node_is_removed(
     docker_cluster: TestCluster, tmp_path: Path
 ) -> None:

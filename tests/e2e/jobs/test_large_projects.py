@@ -143,6 +143,7 @@ def test_large_directories_are_sent_once_and_follow_edits_and_rollbacks(
     wait_for("the unpacked files are removed", lambda: bundle_volumes() == before)
 
 
+@pytest.mark.variation
 def test_thousands_of_variables_that_a_dozen_services_share_reach_the_task(
     docker_cluster: TestCluster, tmp_path: Path
 ) -> None:
@@ -164,6 +165,7 @@ def test_thousands_of_variables_that_a_dozen_services_share_reach_the_task(
     assert set(found) >= {*lines, "MORE=1"}
 
 
+@pytest.mark.variation
 def test_read_only_mount_shows_the_paths_that_others_write_to_inside_it(
     docker_cluster: TestCluster, tmp_path: Path
 ) -> None:

@@ -84,6 +84,7 @@ def remedy(hosts: Hosts, job: str, verb: str) -> list[str]:
     return found[1].split()
 
 
+@pytest.mark.variation
 def test_emptied_home_restarts_and_its_last_standby_can_be_brought_back(hosts: Hosts) -> None:
     script = f"touch /data/.hidden; {DATABASE}"
     deploy(hosts, "emptied", script, {"standby": "10s", "backup": "off"}, restart="always")
@@ -111,6 +112,7 @@ def test_emptied_home_restarts_and_its_last_standby_can_be_brought_back(hosts: H
     hosts.cube("rm", "emptied", "--purge", "--yes")
 
 
+@pytest.mark.variation
 def test_pruned_volume_stops_the_start_and_a_new_database_is_not_restored_by_default(
     hosts: Hosts, tmp_path: Path
 ) -> None:
@@ -168,6 +170,7 @@ def test_spool_restarts_when_it_is_empty_but_not_after_it_was_replaced(hosts: Ho
     hosts.serving("spool", 1)
 
 
+@pytest.mark.variation
 def test_group_on_every_node_notices_a_volume_emptied_while_it_was_stopped(
     hosts: Hosts,
 ) -> None:

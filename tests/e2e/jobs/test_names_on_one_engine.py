@@ -81,6 +81,7 @@ def test_compose_services_reach_each_other_by_name(
     assert engine.networks(filters={"label": label}) == []
 
 
+@pytest.mark.variation
 def test_same_service_name_resolves_separately_in_each_job(
     docker_cluster: TestCluster, tmp_path: Path
 ) -> None:
@@ -143,6 +144,7 @@ command = ["sleep", "1000"]
 """
 
 
+@pytest.mark.variation
 def test_env_variable_receives_address_of_another_job_and_task_waits_until_that_job_exists(
     docker_cluster: TestCluster, tmp_path: Path
 ) -> None:

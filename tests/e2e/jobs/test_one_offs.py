@@ -99,6 +99,7 @@ def check_streams(cluster: TestCluster, group: str) -> None:
     os.close(controller)
 
 
+@pytest.mark.variation
 def test_process_runs_once_and_ends_when_the_node_that_relays_it_dies(cluster: TestCluster) -> None:
     cluster.form(3)
     leader = cluster.leader()
@@ -181,6 +182,7 @@ DRIVER_KEYS = {
 }
 
 
+@pytest.mark.variation
 @pytest.mark.docker
 @pytest.mark.parametrize("driver", ["docker", "process"])
 def test_interrupted_command_neither_succeeds_nor_sees_the_end_of_its_input(

@@ -19,6 +19,7 @@ def by_group(cluster: TestCluster) -> dict[str, Json]:
     return {task["group"]: task for task in cluster.serving("partners", 3)}
 
 
+@pytest.mark.variation
 def test_container_still_shares_the_network_of_another_service_after_agents_restart(
     docker_cluster: TestCluster, engine: docker.APIClient
 ) -> None:

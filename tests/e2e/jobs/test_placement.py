@@ -157,6 +157,7 @@ def test_task_is_pinned_to_node_with_its_volume_and_waits_while_node_is_down(
     remove(nodes, "keeper", "crowd")
 
 
+@pytest.mark.variation
 def test_task_moves_when_its_node_stops_matching_constraints_even_if_slow_to_stop(
     nodes: TestCluster,
 ) -> None:
@@ -193,6 +194,7 @@ while :; do sleep 0.1; done
 """
 
 
+@pytest.mark.variation
 def test_tasks_of_resubmitted_job_never_run_at_the_same_time_as_tasks_of_the_removed_job(
     nodes: TestCluster,
 ) -> None:

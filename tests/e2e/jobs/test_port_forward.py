@@ -113,6 +113,7 @@ def sql(port: int, statement: str) -> str:
     return postgres("psql", port, "-XAtc", statement).stdout.decode().strip()
 
 
+@pytest.mark.variation
 @pytest.mark.skipif(POSTGRES is None, reason="needs apt-get install postgresql")
 def test_database_stays_reachable_when_its_task_is_replaced_and_the_agent_dies(
     tmp_path: Path,

@@ -10,7 +10,7 @@ import pytest
 from tests.e2e.harness import TestCluster, task_identity, wait_for
 from tests.e2e.registry import registry
 
-pytestmark = [pytest.mark.e2e, pytest.mark.docker]
+pytestmark = [pytest.mark.e2e, pytest.mark.docker, pytest.mark.variation]
 
 ONCE = 'restart = { attempts = 0 }\nreschedule = { attempts = 1, delay = "1s" }\n'
 REFUSED = f"""

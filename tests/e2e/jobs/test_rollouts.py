@@ -83,6 +83,7 @@ def test_deployment_of_missing_image_rolls_back_automatically(shop: TestCluster)
     load.check(lowest=COUNT)
 
 
+@pytest.mark.variation
 def test_image_pull_from_unreachable_registry_is_retried_until_the_deployment_deadline(
     shop: TestCluster,
 ) -> None:
@@ -97,6 +98,7 @@ def test_image_pull_from_unreachable_registry_is_retried_until_the_deployment_de
     assert {task_identity(task) for task in shop.serving(JOB, COUNT)} == before
 
 
+@pytest.mark.variation
 def test_no_request_fails_during_node_drain_under_load(shop: TestCluster) -> None:
     node = shop.follower()
     node_id = node.get("/v1/status")["node"]["id"]
@@ -113,6 +115,7 @@ def test_no_request_fails_during_node_drain_under_load(shop: TestCluster) -> Non
     shop.leader().call("PUT", f"/v1/nodes/{node_id}/drain", None)
 
 
+@pytest.mark.variation
 def test_rollout_completes_without_failed_requests_when_leader_dies(shop: TestCluster) -> None:
     [point] = [point for point in POINTS if point.name == "one serves"]
     death = kill_leader_at(shop, point, "third")
@@ -121,6 +124,7 @@ def test_rollout_completes_without_failed_requests_when_leader_dies(shop: TestCl
     print(death)
 
 
+@pytest.mark.variation
 def test_crash_looping_tasks_do_not_flood_the_raft_log(three: TestCluster) -> None:
     three.running()[0].call("POST", "/v1/jobs", crash_loop(6))
     before = entries(three)

@@ -102,6 +102,7 @@ def test_imported_directory_reaches_the_job_and_is_exported_unchanged(hosts: Hos
     assert (hosts.directory / "exported/holes").stat().st_blocks * 512 < HOLE_BYTES / 100
 
 
+@pytest.mark.variation
 def test_export_under_a_writer_is_of_one_instant(hosts: Hosts) -> None:
     hosts.shell("touch /wal/write; until [ -e /wal/last ]; do sleep 0.1; done")
     hosts.cube("volume", "export", "ledger_wal", "wal.tar.gz")
@@ -112,6 +113,7 @@ def test_export_under_a_writer_is_of_one_instant(hosts: Hosts) -> None:
     assert first - last in (0, 1)
 
 
+@pytest.mark.variation
 def test_import_sets_the_data_aside_and_each_undo_swaps_it_back(hosts: Hosts) -> None:
     hosts.cube("volume", "import", "ledger_wal", "-", "--yes", stdin=archive("newer"))
     assert hosts.shell("ls /wal") == "newer\n"
@@ -121,6 +123,7 @@ def test_import_sets_the_data_aside_and_each_undo_swaps_it_back(hosts: Hosts) ->
     assert hosts.shell("ls /wal") == "newer\n"
 
 
+@pytest.mark.variation
 def test_volume_with_a_mistyped_name_can_be_piped_into_the_right_one(hosts: Hosts) -> None:
     hosts.cube("volume", "import", "notse", "-", "--node", "n2", stdin=archive("large", 32 << 20))
     pipe = '"$0" -m cube volume export notse - | "$0" -m cube volume import notes -'
@@ -136,6 +139,7 @@ def test_volume_with_a_mistyped_name_can_be_piped_into_the_right_one(hosts: Host
     assert (hosts.directory / "notes/large").stat().st_size == 32 << 20
 
 
+@pytest.mark.variation
 def test_rejected_archive_gives_its_reason_and_leaves_no_copy(hosts: Hosts) -> None:
     """The target rejects the first member, while the client still has much to send."""
     before, bad = copies(hosts), archive("../out", 32 << 20)
@@ -144,6 +148,7 @@ def test_rejected_archive_gives_its_reason_and_leaves_no_copy(hosts: Hosts) -> N
     assert copies(hosts) == before
 
 
+@pytest.mark.variation
 @pytest.mark.parametrize(
     ("victim", "code"), [("client", "upload_broken"), ("agent", "interrupted")]
 )
@@ -179,6 +184,7 @@ def test_import_that_is_killed_leaves_the_old_data_and_no_copy(
     assert "half" not in hosts.shell("ls /wal")
 
 
+@pytest.mark.variation
 def test_undo_of_a_failover_brings_back_the_abandoned_writes_once_their_node_returns(
     hosts: Hosts,
 ) -> None:

@@ -71,6 +71,7 @@ def test_restore_brings_back_what_the_before_command_wrote(
         cluster.stop()
 
 
+@pytest.mark.variation
 def test_backup_trial_and_prune_run_by_themselves_and_report_a_damaged_repository(
     docker_cluster: TestCluster, tmp_path: Path
 ) -> None:
@@ -114,6 +115,7 @@ def test_backup_trial_and_prune_run_by_themselves_and_report_a_damaged_repositor
         cluster.stop()
 
 
+@pytest.mark.variation
 def test_scheduled_backup_does_not_wait_for_the_slow_backups_of_other_jobs(
     docker_cluster: TestCluster, tmp_path: Path
 ) -> None:
@@ -137,6 +139,7 @@ def test_scheduled_backup_does_not_wait_for_the_slow_backups_of_other_jobs(
     cluster.stop()
 
 
+@pytest.mark.variation
 def test_restored_cluster_writes_nothing_to_the_repository_until_it_takes_over(
     docker_cluster: TestCluster, tmp_path: Path
 ) -> None:
@@ -182,6 +185,7 @@ def test_restored_cluster_writes_nothing_to_the_repository_until_it_takes_over(
     cluster.stop()
 
 
+@pytest.mark.variation
 def test_cluster_is_saved_after_a_theft_in_a_repository_made_with_a_new_password(
     docker_cluster: TestCluster, tmp_path: Path
 ) -> None:

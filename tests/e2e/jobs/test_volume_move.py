@@ -57,6 +57,7 @@ def test_task_keeps_its_last_write_when_its_volume_moves(docker_cluster: TestClu
     assert log.split() == ["start", "stop"]
 
 
+@pytest.mark.variation
 @pytest.mark.parametrize("asks_leader", [False, True])
 def test_move_command_keeps_waiting_when_the_leader_dies(
     docker_cluster: TestCluster, engine: docker.APIClient, asks_leader: bool

@@ -78,6 +78,7 @@ def spoil_copies(host: str) -> int:
     return len(files)
 
 
+@pytest.mark.variation
 def test_backup_and_move_use_the_standby_and_backup_manages_without_it(
     hosts: Hosts, tmp_path: Path
 ) -> None:

@@ -15,7 +15,7 @@ from tests.e2e.harness import TestCluster, wait_for
 from tests.support.servers.pebble import Pebble, Site, is_installed
 
 # These tests need root in order to use port 80 and a private hosts file.
-pytestmark = [pytest.mark.e2e, pytest.mark.root]
+pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.variation]
 
 ADDRESS, PORT = "127.80.0.1", 80
 SHOP, WWW, NOWHERE = "shop.example.com", "www.example.com", "nowhere.invalid"

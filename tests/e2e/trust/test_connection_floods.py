@@ -78,6 +78,7 @@ def is_alive(node: Node) -> bool:
     return node.process is not None and node.process.poll() is None
 
 
+@pytest.mark.variation
 def test_agent_keeps_working_when_connections_exceed_its_open_file_limit(
     cluster: TestCluster,
 ) -> None:
@@ -108,6 +109,7 @@ def test_agent_keeps_working_when_connections_exceed_its_open_file_limit(
     assert len(problem_lines) < 10, problem_lines
 
 
+@pytest.mark.variation
 def test_agent_recovers_after_running_out_of_file_descriptors(
     cluster: TestCluster, tmp_path: Path
 ) -> None:

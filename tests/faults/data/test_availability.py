@@ -17,6 +17,7 @@ pytestmark = [
 ]
 
 
+@pytest.mark.variation
 def test_crashed_service_is_missed_on_both_sides_and_returns_with_its_files() -> None:
     with availability.two_sides() as (cluster, inbox):
         services = availability.generate_services(2)

@@ -175,6 +175,7 @@ def test_every_kind_of_volume_is_taken_over_on_its_host_and_later_purged(
     assert len(purged) >= 4 and "outside" not in purged
 
 
+@pytest.mark.variation
 def test_data_on_two_hosts_needs_a_choice_and_outlives_a_failed_deploy(
     cluster: Networked, tmp_path: Path
 ) -> None:
@@ -196,6 +197,7 @@ def test_data_on_two_hosts_needs_a_choice_and_outlives_a_failed_deploy(
     assert ["twice_data" in project.volumes(host) for host in (1, 2)] == [True, False]
 
 
+@pytest.mark.variation
 def test_empty_directory_keeps_its_owner_and_empty_file_its_mode(
     cluster: Networked, tmp_path: Path
 ) -> None:

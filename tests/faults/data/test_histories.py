@@ -16,6 +16,7 @@ pytestmark = [
     pytest.mark.docker,
     pytest.mark.needs("restic"),
     pytest.mark.skipif(not histories.COMPOSE, reason="needs scripts/tools/conda-programs"),
+    pytest.mark.variation,
 ]
 
 

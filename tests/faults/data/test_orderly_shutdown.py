@@ -96,6 +96,7 @@ def shut_down(*hosts: SystemdHost) -> None:
         host.wait_until_off()
 
 
+@pytest.mark.variation
 def test_shutdown_of_the_home_or_of_all_hosts_loses_no_acknowledged_write() -> None:
     with systemd_hosts(3) as hosts:
         home, second, third = hosts

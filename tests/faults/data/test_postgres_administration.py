@@ -93,6 +93,7 @@ def check_export(bank: Bank, reference: str) -> None:
     on_host(bank, 1, script)
 
 
+@pytest.mark.variation
 def test_first_failover_rewinds_the_old_copy_including_its_unlogged_hints(bank: Bank) -> None:
     home, target, third = bank.wait_until_in_sync()
     hosts = bank.team.cluster.network
@@ -115,6 +116,7 @@ def test_first_failover_rewinds_the_old_copy_including_its_unlogged_hints(bank: 
     assert bank.sql("rollback prepared 'late'", "table kept") == "1"
 
 
+@pytest.mark.variation
 def test_bulk_load_waits_for_a_standby_on_a_slow_link(bank: Bank) -> None:
     home, _, _ = bank.wait_until_in_sync()
     releases = home.log.read_text().count("standby_released")
@@ -127,6 +129,7 @@ def test_bulk_load_waits_for_a_standby_on_a_slow_link(bank: Bank) -> None:
     assert home.log.read_text().count("standby_released") == releases
 
 
+@pytest.mark.variation
 def test_clean_restore_of_a_whole_server_has_no_errors(bank: Bank) -> None:
     bank.wait_until_in_sync()
     shell(bank, f"psql -c 'create table notes as select 1 as n' postgres\n{CLEAN_RESTORE}")
@@ -136,6 +139,7 @@ def test_clean_restore_of_a_whole_server_has_no_errors(bank: Bank) -> None:
     wait_until_streaming(bank)
 
 
+@pytest.mark.variation
 def test_cube_repairs_what_the_user_has_changed(bank: Bank) -> None:
     bank.wait_until_in_sync()
     for statements in CHANGES:
@@ -156,6 +160,7 @@ def test_user_who_has_created_the_standbys_role_gains_nothing_from_its_repair(ba
     assert bank.sql("table planted", gained) == "0"
 
 
+@pytest.mark.variation
 def test_hardened_server_without_the_database_postgres_swaps_its_roles(bank: Bank) -> None:
     home, target, _ = bank.wait_until_in_sync()
     shell(bank, STRICT_RULES)
@@ -176,6 +181,7 @@ def test_hardened_server_without_the_database_postgres_swaps_its_roles(bank: Ban
     assert fills(home)[-1] == "follow"
 
 
+@pytest.mark.variation
 def test_export_of_a_running_or_stopped_database_commits_under_compose(bank: Bank) -> None:
     home, _, _ = bank.wait_until_in_sync()
     check_export(bank, VOLUME)
@@ -184,6 +190,7 @@ def test_export_of_a_running_or_stopped_database_commits_under_compose(bank: Ban
     check_export(bank, VOLUME)
 
 
+@pytest.mark.variation
 def test_files_beside_the_data_directory_survive_a_move_restore_and_failover(bank: Bank) -> None:
     team = bank.team
     team.cube("rm", "--purge", "--yes", "bank")

@@ -63,6 +63,7 @@ def test_idle_database_leaves_a_hung_disk_and_resets_its_clients(
     bank.check_ledger()
 
 
+@pytest.mark.variation
 def test_damaged_database_fails_over_on_request_and_its_copy_is_kept(
     bank: Bank, strike: Strike
 ) -> None:
@@ -78,6 +79,7 @@ def test_damaged_database_fails_over_on_request_and_its_copy_is_kept(
     bank.check_ledger()
 
 
+@pytest.mark.variation
 def test_stopped_server_is_moved_while_its_old_sessions_still_commit(
     bank: Bank, strike: Strike
 ) -> None:
@@ -90,6 +92,7 @@ def test_stopped_server_is_moved_while_its_old_sessions_still_commit(
     bank.check_ledger()
 
 
+@pytest.mark.variation
 def test_healthy_database_fails_over_on_request(bank: Bank, strike: Strike) -> None:
     with bank.writing():
         bank.team.cube("volume", "failover", VOLUME, "--yes")
@@ -98,6 +101,7 @@ def test_healthy_database_fails_over_on_request(bank: Bank, strike: Strike) -> N
     bank.check_ledger()
 
 
+@pytest.mark.variation
 def test_probe_tells_a_server_that_admits_nobody_from_a_full_disk(
     bank: Bank, strike: Strike
 ) -> None:
@@ -112,6 +116,7 @@ def test_probe_tells_a_server_that_admits_nobody_from_a_full_disk(
         assert probe(strike) == "no_space"
 
 
+@pytest.mark.variation
 def test_probe_finds_damage_that_leaves_the_server_running(bank: Bank) -> None:
     expected = {
         "true": "working",

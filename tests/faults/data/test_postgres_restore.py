@@ -158,6 +158,7 @@ def write_and_lose_all_hosts(bank: Bank, repository: Path) -> None:
             bank.pull_plug(agent)
 
 
+@pytest.mark.variation
 def test_printed_commands_recover_every_uploaded_commit_after_all_hosts_are_lost(
     tmp_path: Path,
 ) -> None:
@@ -185,6 +186,7 @@ def test_printed_commands_recover_every_uploaded_commit_after_all_hosts_are_lost
         cluster.check_logs()
 
 
+@pytest.mark.variation
 def test_upgrade_in_place_is_kept_and_an_older_backup_goes_into_a_new_volume(
     tmp_path: Path,
 ) -> None:

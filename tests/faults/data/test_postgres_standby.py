@@ -112,6 +112,7 @@ def test_no_commit_is_lost_when_the_homes_plug_is_pulled_after_a_minor_update(ba
     bank.power_on(home)
 
 
+@pytest.mark.variation
 def test_move_swaps_the_roles_without_a_copy_after_a_change_of_password(bank: Bank) -> None:
     bank.wait_until_in_sync()
     with bank.writing():
@@ -129,6 +130,7 @@ def test_move_swaps_the_roles_without_a_copy_after_a_change_of_password(bank: Ba
     bank.check_ledger()
 
 
+@pytest.mark.variation
 def test_rebooting_the_drained_hosts_in_turn_copies_no_whole_database(bank: Bank) -> None:
     cluster = bank.team.cluster
     with bank.writing():
@@ -144,6 +146,7 @@ def test_rebooting_the_drained_hosts_in_turn_copies_no_whole_database(bank: Bank
     bank.check_ledger()
 
 
+@pytest.mark.variation
 def test_move_copies_a_database_whose_unlogged_table_a_swap_would_empty(bank: Bank) -> None:
     _, target, _ = bank.wait_until_in_sync()
     bank.sql("create unlogged table cache as select 1 as n")
@@ -153,6 +156,7 @@ def test_move_copies_a_database_whose_unlogged_table_a_swap_would_empty(bank: Ba
     assert bank.sql("select n from cache") == "1"
 
 
+@pytest.mark.variation
 def test_commits_go_on_without_the_standby_but_its_stale_copy_is_not_promoted(bank: Bank) -> None:
     home, target, _ = bank.wait_until_in_sync()
     assert "bank.db.0" not in bank.team.cube("plan", "lose", target.name)
@@ -171,6 +175,7 @@ def test_commits_go_on_without_the_standby_but_its_stale_copy_is_not_promoted(ba
     bank.check_ledger()
 
 
+@pytest.mark.variation
 def test_database_keeps_its_role_and_commits_while_only_its_agent_is_frozen(bank: Bank) -> None:
     home, target, _ = bank.wait_until_in_sync()
     filled = fills(target)
@@ -193,6 +198,7 @@ def test_database_keeps_its_role_and_commits_while_only_its_agent_is_frozen(bank
     bank.check_ledger()
 
 
+@pytest.mark.variation
 def test_commits_go_on_when_the_link_to_a_standby_on_the_leader_breaks(bank: Bank) -> None:
     home, target, third = bank.wait_until_in_sync()
     if third.get("/v1/status")["leader"]["name"] != target.name:
@@ -217,6 +223,7 @@ def test_home_that_is_cut_off_stops_its_database(bank: Bank) -> None:
     bank.check_ledger()
 
 
+@pytest.mark.variation
 def test_backup_freezes_nothing_and_its_restore_accepts_commits(bank: Bank) -> None:
     home, _, _ = bank.wait_until_in_sync()
     repository = bank.team.checkout / "backups"
@@ -234,6 +241,7 @@ def test_backup_freezes_nothing_and_its_restore_accepts_commits(bank: Bank) -> N
     bank.check_ledger()
 
 
+@pytest.mark.variation
 def test_unsafe_setting_ends_the_protection_until_it_is_undone(bank: Bank) -> None:
     bank.wait_until_in_sync()
     assert "fsync=off" in bank.deploy("postgres", "-c fsync=off", code=2)
@@ -245,6 +253,7 @@ def test_unsafe_setting_ends_the_protection_until_it_is_undone(bank: Bank) -> No
         bank.wait_until_in_sync()
 
 
+@pytest.mark.variation
 def test_default_of_a_role_that_would_not_wait_ends_the_protection(bank: Bank) -> None:
     bank.wait_until_in_sync()
     bank.sql("alter role bank in database bank set synchronous_commit = local")
@@ -264,6 +273,7 @@ def test_users_objects_and_defaults_do_not_redirect_cubes_queries(bank: Bank) ->
     assert bank.wait_until_in_sync()[:2] == (target, home)
 
 
+@pytest.mark.variation
 def test_commits_do_not_wait_for_a_standby_that_cube_cannot_watch(bank: Bank) -> None:
     bank.wait_until_in_sync()
     in_data_directory = "exec", "bank.db.0", "--", "env", "-C", bank.path, "sh", "-c"
@@ -275,6 +285,7 @@ def test_commits_do_not_wait_for_a_standby_that_cube_cannot_watch(bank: Bank) ->
     assert not bank.volume()["standby"]["in_sync"]
 
 
+@pytest.mark.variation
 def test_new_password_of_the_standbys_role_ends_the_sessions_of_the_old_one(bank: Bank) -> None:
     bank.wait_until_in_sync()
     thief = "psql -U cube_standby postgres -c 'select pg_sleep(900)' >/dev/null 2>&1 &"
@@ -288,6 +299,7 @@ def test_new_password_of_the_standbys_role_ends_the_sessions_of_the_old_one(bank
     bank.wait("the thief is gone", lambda: bank.sql(sleeping) == "0")
 
 
+@pytest.mark.variation
 def test_standby_that_cannot_start_says_why(bank: Bank) -> None:
     _, target, _ = bank.wait_until_in_sync()
     files = bank.team.cluster.network.engine_data(target.number)
@@ -301,6 +313,7 @@ def test_standby_that_cannot_start_says_why(bank: Bank) -> None:
     bank.wait_until_in_sync()
 
 
+@pytest.mark.variation
 def test_update_to_an_unsuitable_image_is_rolled_back(bank: Bank) -> None:
     image = add_image(bank, NOT_POSTGRES)
     home, target, _ = bank.wait_until_in_sync()
@@ -316,6 +329,7 @@ def test_update_to_an_unsuitable_image_is_rolled_back(bank: Bank) -> None:
     bank.check_ledger()
 
 
+@pytest.mark.variation
 def test_turning_the_option_off_leaves_a_plain_database(bank: Bank) -> None:
     bank.wait_until_in_sync()
     with bank.writing():
@@ -329,6 +343,7 @@ def test_turning_the_option_off_leaves_a_plain_database(bank: Bank) -> None:
     bank.check_ledger()
 
 
+@pytest.mark.variation
 def test_old_home_is_seeded_if_the_next_primary_never_had_its_wal(undeployed: Bank) -> None:
     bank = undeployed
     cluster = bank.team.cluster
@@ -350,6 +365,7 @@ def test_old_home_is_seeded_if_the_next_primary_never_had_its_wal(undeployed: Ba
     bank.check_ledger()
 
 
+@pytest.mark.variation
 def test_newest_server_with_busybox_keeps_its_settings_and_rewinds_its_old_home(
     undeployed: Bank,
 ) -> None:

@@ -51,6 +51,7 @@ def bank(tmp_path: Path) -> Iterator[Bank]:
         yield made
 
 
+@pytest.mark.variation
 def test_refused_upgrade_does_not_stop_the_database(bank: Bank) -> None:
     started_at = bank.sql(STARTED)
     bank.path = OLD_PATH
@@ -68,6 +69,7 @@ def test_refused_upgrade_does_not_stop_the_database(bank: Bank) -> None:
     assert bank.sql(STARTED) == started_at
 
 
+@pytest.mark.variation
 @pytest.mark.parametrize(
     ("cause", "cure", "message"),
     [
@@ -97,6 +99,7 @@ def is_loading(agent: Agent) -> bool:
     return bool(agent.get(f"/v1/volume-operations/{id_}")["done_bytes"])
 
 
+@pytest.mark.variation
 def test_old_version_runs_again_when_its_agent_restarts_midway(bank: Bank) -> None:
     bank.sql(TRAP.format("perform pg_sleep(900)"))
     home, _, other = bank.wait_until_in_sync()
@@ -113,6 +116,7 @@ def test_old_version_runs_again_when_its_agent_restarts_midway(bank: Bank) -> No
     bank.check_ledger()
 
 
+@pytest.mark.variation
 def test_old_version_fails_over_when_its_host_dies_midway(bank: Bank) -> None:
     bank.sql(TRAP.format("perform pg_sleep(900)"))
     home, target, other = bank.wait_until_in_sync()
@@ -167,6 +171,7 @@ def test_upgrade_keeps_everything_and_one_command_goes_back(bank: Bank) -> None:
     bank.wait_until_in_sync()
 
 
+@pytest.mark.variation
 def test_upgrade_with_a_former_guest_needs_trust_in_every_role_that_owns_objects(
     bank: Bank,
 ) -> None:
@@ -196,6 +201,7 @@ def test_upgrade_with_a_former_guest_needs_trust_in_every_role_that_owns_objects
     assert bank.sql(MAJOR) == "18"
 
 
+@pytest.mark.variation
 def test_built_image_is_upgraded_without_a_standby(bank: Bank) -> None:
     team = bank.team
     team.command_host = 1

@@ -35,6 +35,7 @@ volumes: {{old: null}}
 JOINED = "bank.uploads", "bank_queue-files", "bank_old"
 
 
+@pytest.mark.variation
 def test_running_project_gains_and_loses_the_line_without_losing_data(tmp_path: Path) -> None:
     with new_bank(tmp_path) as bank:
         team = bank.team

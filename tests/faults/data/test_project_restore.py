@@ -82,6 +82,7 @@ def back_up(bank: Bank) -> str:
     return str(backup["snapshot"])
 
 
+@pytest.mark.variation
 def test_rows_and_files_agree_after_a_copy_a_restore_and_the_loss_of_all_hosts(
     tmp_path: Path,
 ) -> None:

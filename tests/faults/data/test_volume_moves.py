@@ -16,6 +16,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark
 
 
 # The Docker library leaks a socket whenever it cannot connect, as here after a host has crashed.
+@pytest.mark.variation
 @pytest.mark.filterwarnings("ignore:unclosed <socket.socket:ResourceWarning")
 def test_postgres_loses_no_commit_when_a_host_fails_during_a_move() -> None:
     with bank(DATABASES["postgres"]) as running:

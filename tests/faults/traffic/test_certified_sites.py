@@ -94,6 +94,7 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
         yield World(cluster, bind, authority, directory / "root.pem")
 
 
+@pytest.mark.variation
 def test_dashboard_is_served_with_a_trusted_certificate_behind_a_closed_firewall(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -156,6 +157,7 @@ def test_ingress_proxy_on_every_node_presents_a_trusted_acme_certificate(
     world.cluster.wait_for("the name is resolved", lambda: partly in world.cluster.cube("status"))
 
 
+@pytest.mark.variation
 def test_wildcard_gets_a_trusted_certificate_through_dns_and_then_a_new_one(
     world: World, tmp_path: Path
 ) -> None:

@@ -92,6 +92,7 @@ def query_over_tcp(container: Container, name: str) -> str:
         return socket.inet_ntoa(stream.read(int.from_bytes(stream.read(2), "big"))[-4:])
 
 
+@pytest.mark.variation
 def test_engine_resolver_address_gives_only_the_answers_of_cube(tmp_path: Path) -> None:
     with networked(1) as cluster:
 

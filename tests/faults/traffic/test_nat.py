@@ -23,7 +23,7 @@ from tests.faults.traffic.proxies import IMAGE, UNVERIFIED_TLS, import_proxy
 from tests.raft.disks import directory_for_disks
 from tests.support.programs import require
 
-pytestmark = [pytest.mark.e2e, pytest.mark.root]
+pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.variation]
 SITE = "shop.example.com"
 PAGE_BYTES = 1_000_000  # needs many full packets
 FAILURE_TIMEOUT_S = 120

@@ -20,6 +20,7 @@ pytestmark = [
     pytest.mark.root,
     pytest.mark.docker,
     pytest.mark.skipif(bool(why_no_engines()), reason=why_no_engines() or "all is there"),
+    pytest.mark.variation,
 ]
 FILE = ROOT / "tests" / "e2e" / "cases" / "replicas-one-port.yaml"
 LISTENER = "import socket, time; s = socket.create_server(('', 18080)); time.sleep(600)"

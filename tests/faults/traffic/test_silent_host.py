@@ -176,6 +176,7 @@ def check_dead_name_is_reported(shop: Shop, dead: Agent) -> None:
         assert f"{dead.name} ({dead.host})" in report
 
 
+@pytest.mark.variation
 def test_address_leaves_a_frozen_agent_and_does_not_return_when_it_thaws(shop: Shop) -> None:
     frozen = shop.holder()
     frozen.signal(signal.SIGSTOP)
@@ -187,12 +188,14 @@ def test_address_leaves_a_frozen_agent_and_does_not_return_when_it_thaws(shop: S
     assert frozen not in shop.holders()
 
 
+@pytest.mark.variation
 def test_address_that_no_node_can_hold_does_not_replace_the_one_that_works(shop: Shop) -> None:
     with pytest.raises(AssertionError, match=f"reverted to {ADDRESS}"):
         shop.cluster.cube("cluster", "settings", "ingress_address=198.51.100.50")
     shop.holder()
 
 
+@pytest.mark.variation
 def test_no_request_to_the_floating_address_fails_in_a_restart_or_a_drain(shop: Shop) -> None:
     cluster, holder = shop.cluster, shop.holder()
     with shop.visitor(connect_timeout_s=20).visiting() as visits:

@@ -321,6 +321,7 @@ def test_site_answers_over_ipv6(shop: Shop) -> None:
     assert shop.cluster.run(1, "curl", *options, f"https://{HOST}/").strip() == shop.text
 
 
+@pytest.mark.variation
 def test_traefik_routes_with_image_port_middlewares_and_https_are_served(shop: Shop) -> None:
     cluster, host = shop.cluster, "routed.example.com"
     for agent in cluster.agents:
@@ -427,6 +428,7 @@ def test_traefik_login_allow_list_h2c_and_sticky_cookie_work_on_every_node(shop:
     cluster.cube("rm", "--yes", "club")
 
 
+@pytest.mark.variation
 def test_drained_node_is_reported_and_fails_its_health_check_but_keeps_serving(shop: Shop) -> None:
     cluster, drained = shop.cluster, shop.cluster.agents[1]
 
@@ -496,6 +498,7 @@ def test_slow_requests_finish_before_a_server_that_exits_at_once_is_replaced(sho
     assert sum(count for kind, count in service.tally.answered.items() if "slow" in kind) == 6
 
 
+@pytest.mark.variation
 def test_rollout_of_slow_starter_without_health_check_fails_no_request(shop: Shop) -> None:
     require("cc")
     cluster = shop.cluster
@@ -510,6 +513,7 @@ def test_rollout_of_slow_starter_without_health_check_fails_no_request(shop: Sho
     assert service.tally.failures == []
 
 
+@pytest.mark.variation
 def test_update_that_listens_on_loopback_fails_and_never_gets_a_request(shop: Shop) -> None:
     text = JOB.format(text="unreachable").replace("-p 80", "-p 127.0.0.1:80")
     file = shop.directory / "loopback.toml"
@@ -525,6 +529,7 @@ def test_update_that_listens_on_loopback_fails_and_never_gets_a_request(shop: Sh
     shop.run(shop.text)
 
 
+@pytest.mark.variation
 def test_proxy_serves_user_supplied_certificate_and_reloads_it_when_the_certificate_is_replaced(
     shop: Shop,
 ) -> None:
@@ -540,6 +545,7 @@ def test_proxy_serves_user_supplied_certificate_and_reloads_it_when_the_certific
     shop.wait_shown(before)
 
 
+@pytest.mark.variation
 def test_reverse_proxy_serves_website_and_can_restart_while_agent_is_down(shop: Shop) -> None:
     agent, site = shop.cluster.agents[1], shop.sites[1]
     before = site.certificate()
@@ -560,6 +566,7 @@ def test_reverse_proxy_serves_website_and_can_restart_while_agent_is_down(shop: 
     assert len(logged(shop, "/meanwhile")) == 1
 
 
+@pytest.mark.variation
 def test_proxy_that_hangs_is_restarted(shop: Shop) -> None:
     engine = docker.APIClient(base_url=shop.cluster.network.engine(2))
     with contextlib.closing(engine):
