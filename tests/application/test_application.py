@@ -47,6 +47,7 @@ def team(tmp_path: Path) -> Iterator[Team]:
         yield made
 
 
+@pytest.mark.variation
 def test_application_loses_no_writes_during_rollout_rollback_or_deployment_to_staging(
     team: Team,
 ) -> None:

@@ -79,6 +79,7 @@ def wait_for_backup(bank: Bank, other_than: str = "") -> str:
     return bank.wait("a base backup is made", found)
 
 
+@pytest.mark.variation
 def test_dropped_table_comes_back_by_a_restore_across_a_failover(tmp_path: Path) -> None:
     with new_bank(tmp_path) as bank:
         cube = bank.team.cube
