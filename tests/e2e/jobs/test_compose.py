@@ -72,7 +72,8 @@ secrets: { password: { file: ./password } }
 """
 
 
-def test_files_referenced_by_compose_file_reach_the_container(
+@pytest.mark.promise("P5")
+def test_only_files_within_the_project_reach_the_container(
     docker_cluster: TestCluster, engine: docker.APIClient, tmp_path: Path
 ) -> None:
     cluster = docker_cluster
@@ -101,6 +102,11 @@ def test_files_referenced_by_compose_file_reach_the_container(
     starts = cluster.cube("exec", "beside.app.0", "--", "wc", "-l", "/data/starts").stdout
     assert starts.split()[0] == "2", "the next version finds what the first one wrote"
     assert not (project / "data").exists()
+
+    (tmp_path / "private").write_text("three")
+    (project / "password").unlink()
+    (project / "password").symlink_to("../private")
+    assert "refusing to read" in cluster.cube("run", file, code=2).stderr
 
     (project / "compose.yaml").write_text(BIND)
     refused = cluster.cube("run", "--timeout", "20s", file, code=3).stderr
