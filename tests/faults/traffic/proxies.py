@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gzip
 import io
 import shutil
 import ssl
@@ -27,7 +28,9 @@ def import_proxy(engine: str) -> None:
             tar.add(Path(caddy).resolve(), "usr/bin/caddy")
             for file in libraries(caddy):
                 tar.add(Path(file).resolve(), file.lstrip("/"))
-        client.import_image_from_data(exported.getvalue(), repository="proxy", tag="test")
+        # The containerd store would spend seconds compressing a plain archive.
+        archive = gzip.compress(exported.getvalue(), compresslevel=0)
+        client.import_image_from_data(archive, repository="proxy", tag="test")
         client.remove_container(made["Id"])
 
 
