@@ -43,7 +43,7 @@ _LONG_PROPERTIES = (
 # Files run in the order given. Slow files come first so that the workers finish at about the same
 # time.
 QUICK = Suite(
-    "the quick suite (about 4 minutes on two cores)",
+    "the quick suite (about 5 minutes on two cores)",
     (
         "tests/e2e/test_walkthroughs.py::test_cli_can_inspect_and_scale_the_example_job_through_any_node",
         "tests/e2e/test_walkthroughs.py::test_killing_the_leader_leaves_tasks_on_other_nodes_running",
@@ -78,7 +78,7 @@ _ORDER = (
 )
 # A cluster needs most of a core. With a second extra worker, its timers would expire.
 ALL = Suite(
-    "every test that this machine can run (about two hours on two cores)",
+    "every test that this machine can run (two to three hours on two cores)",
     tuple(dict.fromkeys(_ORDER)),
     extra_workers=1,
     environment={"CUBE_TEST_EXAMPLES": "0.2"},
@@ -239,6 +239,17 @@ CI = {
             for path in ALL.paths
             if path in _LONG_PROPERTIES or not path.startswith(UNIT_FOLDERS)
         ),
+    ),
+    "old-engine": replace(
+        _ci_suite("the contracts that depend on the engine, on the installed one"),
+        paths=(
+            *(path for path in _files("tests/contract") if "/test_docker_" in path),
+            "tests/contract/docker/test_toolbox.py",
+            "tests/contract/images/test_registry_tools.py",
+            "tests/contract/test_reaping.py",
+            "tests/contract/volumes/test_standby_image_copies.py",
+        ),
+        environment={"CUBE_TEST_ENGINE": "installed"},
     ),
 }
 
