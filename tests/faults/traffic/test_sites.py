@@ -7,8 +7,6 @@ import http.client
 import json
 import socket
 import ssl
-import subprocess
-import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -264,19 +262,26 @@ def logged(shop: Shop, path: str) -> list[dict[str, Any]]:
     return [request for request in map(json.loads, lines) if request["path"] == path]
 
 
-@pytest.fixture(scope="module")
-def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
+@contextlib.contextmanager
+def new_shop(directory: Path) -> Iterator[Shop]:
     require("caddy")
     with networked(2) as cluster:
         for agent in cluster.agents:
             import_proxy(cluster.network.engine(agent.number))
         cluster.cube("cluster", "settings", f"ingress_image={IMAGE}")
-        made = Shop(cluster, tmp_path_factory.mktemp("shop"))
+        made = Shop(cluster, directory)
         assert f"https://{HOST}" in made.run("one")
         # No task was restarted, even though the tasks started before the network existed.
         assert {task["attempt"] for task in cluster.tasks("proxy") + cluster.tasks("web")} == {1}
         yield made
         cluster.check_logs()
+
+
+@pytest.fixture(scope="module")
+def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
+    """Yield a site that the tests share. Each must leave it served, and remove its own jobs."""
+    with new_shop(tmp_path_factory.mktemp("shop")) as made:
+        yield made
 
 
 def test_every_node_serves_site_and_redirects_http_to_https(shop: Shop) -> None:
@@ -316,6 +321,7 @@ def test_site_answers_over_ipv6(shop: Shop) -> None:
     assert shop.cluster.run(1, "curl", *options, f"https://{HOST}/").strip() == shop.text
 
 
+@pytest.mark.variation
 def test_traefik_routes_with_image_port_middlewares_and_https_are_served(shop: Shop) -> None:
     cluster, host = shop.cluster, "routed.example.com"
     for agent in cluster.agents:
@@ -422,6 +428,7 @@ def test_traefik_login_allow_list_h2c_and_sticky_cookie_work_on_every_node(shop:
     cluster.cube("rm", "--yes", "club")
 
 
+@pytest.mark.variation
 def test_drained_node_is_reported_and_fails_its_health_check_but_keeps_serving(shop: Shop) -> None:
     cluster, drained = shop.cluster, shop.cluster.agents[1]
 
@@ -491,6 +498,7 @@ def test_slow_requests_finish_before_a_server_that_exits_at_once_is_replaced(sho
     assert sum(count for kind, count in service.tally.answered.items() if "slow" in kind) == 6
 
 
+@pytest.mark.variation
 def test_rollout_of_slow_starter_without_health_check_fails_no_request(shop: Shop) -> None:
     require("cc")
     cluster = shop.cluster
@@ -505,6 +513,7 @@ def test_rollout_of_slow_starter_without_health_check_fails_no_request(shop: Sho
     assert service.tally.failures == []
 
 
+@pytest.mark.variation
 def test_update_that_listens_on_loopback_fails_and_never_gets_a_request(shop: Shop) -> None:
     text = JOB.format(text="unreachable").replace("-p 80", "-p 127.0.0.1:80")
     file = shop.directory / "loopback.toml"
@@ -520,6 +529,7 @@ def test_update_that_listens_on_loopback_fails_and_never_gets_a_request(shop: Sh
     shop.run(shop.text)
 
 
+@pytest.mark.variation
 def test_proxy_serves_user_supplied_certificate_and_reloads_it_when_the_certificate_is_replaced(
     shop: Shop,
 ) -> None:
@@ -535,6 +545,7 @@ def test_proxy_serves_user_supplied_certificate_and_reloads_it_when_the_certific
     shop.wait_shown(before)
 
 
+@pytest.mark.variation
 def test_reverse_proxy_serves_website_and_can_restart_while_agent_is_down(shop: Shop) -> None:
     agent, site = shop.cluster.agents[1], shop.sites[1]
     before = site.certificate()
@@ -555,6 +566,7 @@ def test_reverse_proxy_serves_website_and_can_restart_while_agent_is_down(shop: 
     assert len(logged(shop, "/meanwhile")) == 1
 
 
+@pytest.mark.variation
 def test_proxy_that_hangs_is_restarted(shop: Shop) -> None:
     engine = docker.APIClient(base_url=shop.cluster.network.engine(2))
     with contextlib.closing(engine):
@@ -597,25 +609,3 @@ def test_container_does_not_pass_for_a_machine_of_its_hosts_lan(shop: Shop) -> N
         cluster.cube("rm", "--yes", "office")
         cluster.cube("cluster", "settings", "ingress_trusted_proxies=")
     shop.wait()
-
-
-def test_cli_explains_that_another_program_is_using_port_80_on_a_node(shop: Shop) -> None:
-    cluster = shop.cluster
-    cluster.cube("stop", INGRESS_JOB)
-    assert f"job {INGRESS_JOB} is stopped" in cluster.cube("why", "shop")
-    # Once no job needs the port, other programs can bind it.
-    cluster.cube("rm", "--yes", "shop")
-    cluster.cube("rm", "--yes", INGRESS_JOB)
-    listen = f"import socket; s = socket.create_server(('{cluster.agents[1].host}', 80)); input()"
-    taking = cluster.network.wrap(2, [sys.executable, "-c", listen])
-    cluster.wait_for("port 80 is free", lambda: not cluster.tasks("proxy"))
-    with subprocess.Popen(taking, stdin=subprocess.PIPE) as other:
-        try:
-            shop.sites.pop()
-            shop.run("three")
-            cluster.wait_for(
-                "it is told",
-                lambda: "on n2, another program is using port 80" in cluster.cube("why", "shop"),
-            )
-        finally:
-            other.kill()
