@@ -24,13 +24,7 @@ from tests.faults.data.postgres import finished_second
 from tests.faults.networks import CLIENTS
 from tests.support.servers.receivers import webhook
 
-pytestmark = [
-    pytest.mark.e2e,
-    pytest.mark.root,
-    pytest.mark.docker,
-    pytest.mark.timeout(1200),
-    pytest.mark.variation,
-]
+pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark.timeout(1200)]
 
 VOLUME = "notes_pgdata"
 RESCUE = f"""
@@ -92,6 +86,7 @@ def test_site_accepts_writes_again_by_itself_after_the_databases_host_dies(team:
     team.cluster.check_logs()
 
 
+@pytest.mark.variation
 def test_streaming_standby_keeps_every_note_through_an_upgrade_a_lost_host_and_a_dropped_table(
     team: Team,
 ) -> None:

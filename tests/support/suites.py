@@ -88,6 +88,9 @@ ALL = Suite(
 # feature.
 FEATURES = {
     "the README's story": "tests/application/test_readme_story.py",
+    "the bound on lost writes": (
+        "tests/application/test_failover.py::test_site_accepts_writes_again_by_itself_after_the_databases_host_dies"
+    ),
     "leaving Cube": "tests/application/test_leaving.py",
     "pipelines": "tests/application/test_pipeline.py",
     "trying Cube on one machine": "tests/e2e/test_dev.py",
