@@ -22,10 +22,10 @@ from tests.application.team import (
     import_public_images,
     new_team,
 )
-from tests.contract.private_engine import current_docker, has_containerd_store
 from tests.e2e.harness import wait_for
 from tests.faults.networked import empty_hosts
 from tests.faults.networks import CLIENTS
+from tests.support.programs import CURRENT_ENGINE
 from tests.support.servers.s3 import CREDENTIALS, PASSWORD, S3Server, s3_server
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark.timeout(1200)]
@@ -41,12 +41,13 @@ class Migration(migrations.Migration):
 
 
 @pytest.fixture
-def team(tmp_path: Path) -> Iterator[Team]:
-    with current_docker(), new_team(tmp_path) as made:
-        assert has_containerd_store(made.cluster.network.engine(1))
+def team(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Team]:
+    monkeypatch.setenv("PATH", str(CURRENT_ENGINE), prepend=":")  # for Debian 13's command line
+    with new_team(tmp_path) as made:
         yield made
 
 
+@pytest.mark.variation
 def test_application_loses_no_writes_during_rollout_rollback_or_deployment_to_staging(
     team: Team,
 ) -> None:
@@ -64,6 +65,7 @@ def test_application_loses_no_writes_during_rollout_rollback_or_deployment_to_st
     assert int(team.cube("exec", "notes.db.0", "--", *query)) == report["acknowledged"] + 1
 
 
+@pytest.mark.variation
 def test_application_keeps_its_data_through_a_drain_and_the_loss_of_all_hosts(
     team: Team, tmp_path: Path
 ) -> None:

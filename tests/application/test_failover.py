@@ -86,6 +86,7 @@ def test_site_accepts_writes_again_by_itself_after_the_databases_host_dies(team:
     team.cluster.check_logs()
 
 
+@pytest.mark.variation
 def test_streaming_standby_keeps_every_note_through_an_upgrade_a_lost_host_and_a_dropped_table(
     team: Team,
 ) -> None:

@@ -100,12 +100,11 @@ class Arrivals:
         async with self._reviewing:
             if self._engine_root or self._directory is None:
                 return
-            facts = await self._engine.facts()
-            root = facts[ROOT_FACT] or "/"
+            root = (await self._engine.facts())[ROOT_FACT] or "/"
             for path, mark in await asyncio.to_thread(self._read_marks):
                 if mark.boot != boot_id():
                     log.warning("docker_download_interrupted_by_reboot image=%s", mark.name)
-                    if facts["storage"] != "overlay2":
+                    if await self._engine.has_containerd_store():
                         await asyncio.to_thread(_drop_leases, self._engine.socket_path)
                     await self._discard(mark)
                     with contextlib.suppress(OSError):
