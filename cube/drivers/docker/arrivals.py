@@ -32,18 +32,18 @@ from typing import TypeVar
 import msgspec
 
 from cube.drivers.docker import image_store
+from cube.drivers.docker.engine import containerd
 from cube.drivers.docker.engine.engine import Client, Engine
 from cube.drivers.process.host import boot_id
 from cube.host.file_disk import sync_directory, write_atomically
 from cube.model.errors import DriverFailed
 from cube.model.images.references import canonical, digest_in
-from cube.model.launch import ROOT_FACT
+from cube.model.launch import IMAGE_ROOT_FACT, ROOT_FACT
 
 log = logging.getLogger(__name__)
 
 DIRECTORY = "arriving-images"  # inside the data directory
 OWN_TAGS = "cube.invalid/"  # the prefix of the tags in which Cube keeps notes about an image
-CONTAINERD_ROOT = "/var/lib/containerd"  # the default; the engine does not report it
 # A flush also waits for everything else on the disk. After these times it goes on in the background.
 DOWNLOAD_FLUSH_S = 60.0
 OTHER_FLUSH_S = 2.0
@@ -100,7 +100,8 @@ class Arrivals:
         async with self._reviewing:
             if self._engine_root or self._directory is None:
                 return
-            root = (await self._engine.facts())[ROOT_FACT] or "/"
+            facts = await self._engine.facts()
+            root = facts.get(IMAGE_ROOT_FACT) or facts[ROOT_FACT] or "/"
             for path, mark in await asyncio.to_thread(self._read_marks):
                 if mark.boot != boot_id():
                     log.warning("docker_download_interrupted_by_reboot image=%s", mark.name)
@@ -251,7 +252,7 @@ def _flush_and_unmark(engine_root: str, mark_path: Path | None) -> None:
 def flush_store(engine_root: str) -> bool:
     """Flush the file systems that hold the engine's images, and return True on success. This blocks."""
     libc = ctypes.CDLL(None, use_errno=True)
-    roots = [engine_root, *filter(os.path.isdir, [CONTAINERD_ROOT])]
+    roots = [engine_root, *filter(os.path.isdir, [containerd.DEFAULT_ROOT])]
     try:
         # Only root may open the engine's directories.
         readable = {os.stat(path).st_dev: path for path in map(_nearest_readable, roots)}
@@ -270,4 +271,4 @@ def flush_store(engine_root: str) -> bool:
 
 def _nearest_readable(name: str) -> Path:
     path = Path(name)
-    return next((one for one in (path, *path.parents) if os.access(one, os.R_OK)), path)
+    return next((above for above in (path, *path.parents) if os.access(above, os.R_OK)), path)
