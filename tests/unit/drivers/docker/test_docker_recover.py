@@ -12,6 +12,7 @@ import pytest
 
 from cube.drivers.docker.driver import CONCURRENT_INSPECTS, DockerDriver, DockerSettings
 from cube.drivers.docker.engine.hangs import ContainerHung, Hang
+from cube.drivers.docker.images import Images
 from cube.drivers.docker.labels import container_name
 from cube.host.system_clock import SystemClock
 from cube.model.errors import DriverFailed
@@ -63,6 +64,7 @@ class Engine:
 def driver_on(engine: Engine) -> DockerDriver:
     driver = DockerDriver(ClusterId("c"), NodeId("n"), DockerSettings(), SystemClock())
     driver._maybe_engine = engine  # type: ignore[assignment]
+    driver._maybe_images = Images(driver._engine, DockerSettings(), driver._registry)
     return driver
 
 
