@@ -66,6 +66,8 @@ def digest_of(data: bytes | bytearray) -> str:
 
 class _Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
+    # containerd tries TLS first, and falls back only if the error begins with a status line.
+    default_request_version = "HTTP/1.1"
     server: ImageRegistry
 
     def log_message(self, *_: object) -> None:
@@ -77,10 +79,12 @@ class _Handler(BaseHTTPRequestHandler):
         self.server.tokens.add(self.headers.get("Authorization", ""))
         upload = _UPLOAD.fullmatch(parts.path)
         is_write = self.command in ("POST", "PATCH", "PUT")
-        if upload and self.command == "PATCH" and not self.server.gate.is_set():
+        # The containerd store sends a layer with the final PUT, and the old store with PATCH.
+        has_data = self.command in ("PATCH", "PUT") and self.headers.get("Content-Length") != "0"
+        if upload and has_data and not self.server.gate.is_set():
             self.server.is_waiting.set()
             self.server.gate.wait()
-        if upload and self.command == "PATCH" and self.server.broken:
+        if upload and has_data and self.server.broken:
             self.server.broken -= 1
             self.rfile.read(1000)
             self.close_connection = True
@@ -131,7 +135,8 @@ class _Handler(BaseHTTPRequestHandler):
             is_right = digest_of(whole) == query["digest"]
             if is_right:
                 server.blobs[query["digest"]] = bytes(whole)
-            self._answer(201 if is_right else 400, b"")
+            headers = {"Docker-Content-Digest": digest_of(whole)}
+            self._answer(201 if is_right else 400, b"", headers)
         else:
             self._answer(202, b"", {"Location": location, "Range": f"0-{max(len(whole) - 1, 0)}"})
 

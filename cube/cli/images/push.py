@@ -17,6 +17,7 @@ from cube.client.registry_port import Passed, RegistryPort
 
 POLL_INTERVAL_S = 0.2  # interval between progress updates
 EXIT_TIMEOUT_S = 10.0  # time allowed for `docker push` to exit after SIGTERM
+ATTEMPTS_MAX = 3  # with containerd's image store, the engine does not repeat a broken upload
 
 
 def send(settings: Settings, images: Sequence[str]) -> None:
@@ -51,6 +52,11 @@ def _push(image: str, address: str, passed: Passed, layers: int) -> str | None:
         tagged = engine.docker("tag", image, address)
         if tagged.returncode:
             raise CommandError(FAILED, f"cannot tag {image}", engine.last_line(tagged.stderr))
+        for _ in range(ATTEMPTS_MAX - 1):
+            stderr = _run_push(address, passed, progress)
+            if stderr is None or passed.refused is None or passed.is_final:
+                return stderr
+            passed.refused = None
         return _run_push(address, passed, progress)
     finally:
         progress.clear()
