@@ -12,6 +12,7 @@ import msgspec
 import pytest
 
 from cube.cli.files.archives import pack, unpack
+from cube.drivers.docker.engine.settings import DockerSettings
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.job import MountSpec, MountType
@@ -188,6 +189,27 @@ async def test_copying_from_tmpfs_mount_runs_tar_inside_container(
     assert code == 0
     with tarfile.open(fileobj=io.BytesIO(data)) as archive:
         assert archive.getnames() == ["./x"]
+
+
+async def test_files_are_copied_out_of_a_container_with_a_file_mounted_in_a_read_only_mount(
+    docker_host: str, tmp_path: Path
+) -> None:
+    (tmp_path / "inner").touch()
+    mounts = (
+        MountSpec(MountType.BIND, "/site", str(tmp_path), read_only=True),
+        MountSpec(MountType.BIND, "/site/inner", str(tmp_path / "inner"), read_only=True),
+    )
+    rig = DockerRig(docker_host, DockerSettings(host=docker_host, allow=("bind",)))
+    await rig.open()
+    try:
+        task_id = await ready(rig, "echo here > /tmp/x;", mounts=mounts)
+        tar = ("tar", "-cf", "-", "-C", "/tmp", "x")
+        code, data = await files(rig, task_id, "get", "/tmp/x", argv=tar)
+    finally:
+        await rig.close()
+    assert code == 0
+    with tarfile.open(fileobj=io.BytesIO(data)) as archive:
+        assert archive.getnames() == ["x"]
 
 
 async def test_aborted_copy_leaks_no_file_descriptors(rig: DockerRig) -> None:

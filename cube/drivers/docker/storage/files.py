@@ -17,6 +17,7 @@ from functools import partial
 
 import docker.errors
 import msgspec
+import requests
 
 from cube.drivers.docker import containers
 from cube.drivers.docker.engine.connection import CONNECTION_ERRORS, Connection, connect
@@ -66,7 +67,7 @@ async def open_files(
     def prepare(client: Client) -> tuple[_Place, FileSession | None] | None:
         inspected = containers.running(client, node_labels, task_id, attempt)
         path = absolute(order.path, inspected["Config"].get("WorkingDir") or "/")
-        if is_hidden_from_engine(path, inspected):
+        if is_hidden_from_engine(path, inspected) or not _can_open_root(client, inspected):
             return None
         if tmpfs_of(inspected):  # a link such as /var/run may point into a tmpfs
             behind = order.action != "get" or path.endswith("/.")
@@ -119,6 +120,20 @@ def is_hidden_from_engine(path: str, inspected: Raw) -> bool:
     hidden = [*KERNEL_MOUNTS, *tmpfs_of(inspected)]
     inside = posixpath.normpath(path)
     return any(inside == top or inside.startswith(f"{top.rstrip('/')}/") for top in hidden)
+
+
+def _can_open_root(client: Client, inspected: Raw) -> bool:
+    """Return False if the engine cannot assemble the container's file system.
+
+    Debian 13's engine fails to if a file is mounted inside a read-only mount.
+    """
+    if all(mount.get("RW", True) for mount in inspected.get("Mounts") or ()):
+        return True
+    try:
+        mode, _ = stat_path(client, inspected["Id"], "/")
+    except requests.HTTPError:
+        return False
+    return bool(mode)
 
 
 def tmpfs_of(inspected: Raw) -> list[str]:
