@@ -78,7 +78,7 @@ def test_deployment_of_missing_image_rolls_back_automatically(shop: TestCluster)
         deployment = wait_for_deployment(shop, submit(shop, bad))
     assert deployment["status"] == "rolled_back"
     assert "ghost:1" in deployment["message"]
-    assert "manifest unknown" in deployment["message"]
+    assert "check the image's name" in deployment["message"]
     assert {task_identity(task) for task in shop.serving(JOB, COUNT)} == before
     load.check(lowest=COUNT)
 
