@@ -19,5 +19,6 @@ that follows the contract of cube.ports.log.
 - failover_oracle, failover_faults, failover_scenario: the run with standbys and failovers
 - postgres_servers, postgres_oracle, postgres_scenario: the run with `standby = "postgres"`
 - outage_jobs, outage_faults, outage_scenario: the run that judges forecasts and alarms from outside
+- year: a year of one realistic project, driven through the command line
 - planted: old bugs, reintroduced to check that the simulation finds them
 """

@@ -37,10 +37,9 @@ from cube.ports.driver import Driver
 from cube.ports.log import LogStatus
 from cube.scheduler.signs_of_life import Probe
 from cube.trust.joining.join import Joiner
-from cube.trust.joining.keyring import Keyring
 from cube.trust.joining.record import NodeRecord, Records
-from cube.trust.stored_values import StoredValues
 from cube.worker.launch_networks import LaunchNetworks
+from tests.fakes.keys import stored_values
 from tests.simulation.api import InProcessApi
 from tests.simulation.host import CLUSTER, Host
 from tests.simulation.log import RaftLog
@@ -164,6 +163,8 @@ class Agent:
             take_key=lambda _key: None,
         )
         self._simulated_host = SimulatedHost(node_facts, self.keeper)
+        self.values = stored_values(lambda: feed.state)
+        self.services = None if volumes is None else volumes.services(self)
         self.served = InProcessApi(self, agents)
 
     def status(self) -> LogStatus:
@@ -271,9 +272,7 @@ class Agent:
             launches=LaunchNetworks(
                 node_id=host.node_id, states=feed, loop=None, parent_of=lambda _number: ""
             ),
-            values=StoredValues(
-                lambda: feed.state, Keyring(host.disk), lambda *_: b"", lambda *_: b""
-            ),
+            values=self.values,
             leased_from_ms=host.lease_ms,
             write_lease=host.write_lease,
             new_id=self.new_id,

@@ -9,15 +9,16 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, redirect_stderr, redirect_stdout
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
-from unittest.mock import Mock
 from urllib.parse import urlencode
 
 import msgspec
 from aiohttp import ClientError, StreamReader, web, web_app
 from aiohttp.test_utils import make_mocked_request
+from multidict import CIMultiDict
 from yarl import URL
 
 from cube.api.app import make_app
+from cube.api.boundary import add_headers
 from cube.api.call import Api
 from cube.cli.commands.status import status
 from cube.cli.context import Settings
@@ -33,6 +34,14 @@ if TYPE_CHECKING:
 RETRYABLE_STATUSES = frozenset({408, 429, 503, 504, 507})
 BODY_BYTES_MAX = 1 << 20
 FORWARD_TIMEOUT_S = 3.0
+# aiohttp would mock these for each request, which takes longer than most handlers do.
+_PROTOCOL: Any = SimpleNamespace(
+    peername=None, sockname=None, ssl_context=None, resume_reading=lambda **_: None
+)
+_TRANSPORT = SimpleNamespace(
+    get_extra_info=lambda *_: None, get_protocol=lambda: None, is_closing=lambda: False
+)
+_CONNECTION = {"protocol": _PROTOCOL, "transport": _TRANSPORT, "writer": None}
 
 
 class InProcessApi:
@@ -43,7 +52,9 @@ class InProcessApi:
             cluster=agent.view,
             peers=agent.peer_handler,
             tokens=cast("Any", None),
-            seal=lambda *_: (b"", b""),
+            seal=agent.values.seal,
+            read_secret=agent.values.kept,
+            volumes=agent.services,
             clock=agent.time,
             new_id=agent.new_id,
         )
@@ -59,22 +70,31 @@ class InProcessApi:
         key.
         """
         data = b"" if body is NO_BODY else msgspec.json.encode(body)
-        headers = {"Host": "localhost", "Idempotency-Key": key, "Content-Length": str(len(data))}
+        headers = {"Idempotency-Key": key}
         if data:
             headers["Content-Type"] = "application/json"
-        request = make_mocked_request(method, path, headers, payload=_stream(data), app=self._app)
+        answer = await self.send(method, path, headers, data)
+        if answer.status == 504:
+            raise OutcomeUnknown(answer.body.decode())
+        if answer.status in RETRYABLE_STATUSES:
+            raise Unavailable(answer.body.decode())
+        return answer.status, answer.body
+
+    async def send(self, method: str, path: str, headers: Mapping[str, str], data: bytes) -> Answer:
+        """Handle a request, and return the response whatever its status."""
+        headers = {"Host": "localhost", "Content-Length": str(len(data)), **headers}
+        request = make_mocked_request(
+            method, path, headers, payload=_stream(data), app=self._app, **_CONNECTION
+        )
         response = await self._app._handle(request)
         assert isinstance(response, web.Response)
-        response_body = cast("bytes", response.body or b"")
-        if response.status == 504:
-            raise OutcomeUnknown(response_body.decode())
-        if response.status in RETRYABLE_STATUSES:
-            raise Unavailable(response_body.decode())
-        return response.status, response_body
+        await add_headers(request, response)
+        sent = {name.lower(): value for name, value in response.headers.items()}
+        return Answer(response.status, sent, cast("bytes", response.body or b""))
 
 
 class _Session:
-    """A stand-in for the aiohttp session with which the API reads from other nodes."""
+    """A stand-in for the aiohttp session with which the API reaches other nodes."""
 
     def __init__(self, agent: Agent, agents: Mapping[str, Agent]) -> None:
         self._agent, self._agents = agent, agents
@@ -82,16 +102,19 @@ class _Session:
     @asynccontextmanager
     async def request(self, method: str, url: URL, **options: Any) -> AsyncIterator[object]:
         path, name = url.with_query(options["params"]).path_qs, url.host or ""
+        data = options["data"] or b""
         try:
-            code, body = await self._agent.network.ask(
+            answer = await self._agent.network.ask(
                 self._agent.host.name,
                 name,
-                lambda: self._agents[name].served.ask(method, path, NO_BODY, "forwarded"),
+                lambda: self._agents[name].served.send(method, path, options["headers"], data),
                 FORWARD_TIMEOUT_S,
             )
         except Unavailable as error:
             raise ClientError(str(error)) from None
-        yield SimpleNamespace(status=code, content=_stream(body))
+        yield SimpleNamespace(
+            status=answer.status, headers=CIMultiDict(answer.headers), content=_stream(answer.body)
+        )
 
 
 class _Replay:
@@ -146,7 +169,7 @@ def command_id(method: str, path: str, key: str) -> CommandId:
 
 def _stream(data: bytes) -> StreamReader:
     loop = asyncio.get_running_loop()
-    content = StreamReader(Mock(_reading_paused=False), BODY_BYTES_MAX, loop=loop)
+    content = StreamReader(_PROTOCOL, BODY_BYTES_MAX, loop=loop)
     content.feed_data(data)
     content.feed_eof()
     return content

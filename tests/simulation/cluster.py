@@ -143,6 +143,7 @@ class Cluster:
         config = build({}, {}, {"advertise": f"host-{name}", "join": host.join})
         config = msgspec.structs.replace(config, gossip=self.pace.gossip)
         loop = self.network.loops[name] = ProcessLoop(self.time, name)
+        driver = Driver if self.volumes is None else self.volumes.driver
         self.note(f"start {name}")
 
         async def live() -> None:
@@ -152,7 +153,7 @@ class Cluster:
                 self._asked,
                 self.watch.feed(DIGEST_EVERY),
                 config,
-                Driver(host, lambda what, task: self._on_task(name, what, task)),
+                driver(host, lambda what, task: self._on_task(name, what, task)),
                 self.volumes,
             )
             await agent.run()

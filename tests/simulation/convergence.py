@@ -28,6 +28,11 @@ def unsettled(cluster: Cluster, users: Iterable[User]) -> list[str]:
     return problems or [*_acknowledged(cluster, users), *_states(cluster)]
 
 
+def disagreements(cluster: Cluster) -> list[str]:
+    """Return the reasons why the nodes are not all ready, or differ in their view of the cluster."""
+    return [*_nodes(cluster)] or [*_states(cluster)]
+
+
 def _nodes(cluster: Cluster) -> Iterator[str]:
     state = cluster.watch.state
     if len(state.nodes) != len(cluster.hosts):

@@ -27,6 +27,11 @@ BOOTED_MS = 1_000  # the monotonic time at which a simulation begins
 STARTUP_MS = 500  # the time that a task needs before it can serve
 
 
+def wall_ms(time: Time) -> int:
+    """Return the time that a right clock shows."""
+    return START_MS + BOOTED_MS + round(time.now_s * 1000) + time.skipped_ms
+
+
 class HostClock:
     """A simulated cube.ports.clock.Clock whose wall time is `off_ms` ahead of the true time."""
 
@@ -35,7 +40,7 @@ class HostClock:
         self.off_ms = 0
 
     def now_ms(self) -> int:
-        return START_MS + self.off_ms + self.monotonic_ms()
+        return wall_ms(self._time) + self.off_ms
 
     def monotonic_ms(self) -> int:
         # Round instead of truncating, so that a 20 ms timer does not appear to fire at 19 ms.
@@ -144,7 +149,7 @@ class Driver(FakeDriver):
         self._on_event("started", launch)
         attempt = super()._run(launch)
         if launch.lease is not None:
-            self._watch_lease(attempt, _lease_watch(launch, launch.lease))
+            self._watch_lease(attempt, lease_watch(launch.lease))
         if not self._this_host.has_memory:
             self._later(attempt, STARTUP_MS // 2, lambda: self._end(launch.task_id, 137, True))
         return attempt
@@ -182,7 +187,7 @@ class Driver(FakeDriver):
         attempt.timers.append(self._engine.call_later(delay_ms / 1000, act))  # type: ignore[arg-type]
 
 
-def _lease_watch(launch: Launch, lease: LaunchLease) -> LeaseWatch:
+def lease_watch(lease: LaunchLease) -> LeaseWatch:
     terms = {
         "leased_from_ms": lease.from_ms,
         "lost_after_ms": lease.lost_after_ms,

@@ -8,10 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import itertools
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
 from cube.model.errors import VolumeFailed
+from cube.model.ids import TaskId
+from cube.model.job import MountSpec
 from cube.model.launch import Launch
 from cube.model.storage.operations import FailureCode
 from cube.model.storage.streams import ServerFault
@@ -22,13 +25,17 @@ from cube.postgres.core.interface import Following
 from cube.postgres.core.reuse import OldCopy, Source
 from cube.postgres.core.servers import Server
 from tests.simulation.host import Host
-from tests.simulation.volumes import BREAK_CHANCE, Data, DataDirectory, mounted
+from tests.simulation.volumes import BREAK_CHANCE, Data, DataDirectory, Volumes, mounted
 from tests.support.postgres import server
 
 if TYPE_CHECKING:
-    from tests.simulation.postgres_oracle import Databases
+    from tests.simulation.cluster import Cluster
 
+PGDATA = "/var/lib/postgresql/data"
+SLOW_FLUSH_CHANCE = 0.1  # that a standby on a host in Volumes.breaking catches up in a tick
+CUT_OFF_S = 30.0  # the guide lets a home stop a database that has lacked its standby for this long
 TCP_TIMEOUT_S = 10.0  # how long a primary goes on listing a standby that has vanished
+Wal = tuple[int, ...]
 
 
 @dataclasses.dataclass(eq=False)
@@ -42,13 +49,14 @@ class Process:
     is_stopped: bool = False
     is_waiting: bool = False  # the checkpointer's view of `waits_for`
     reads_at_s: float = 0.0  # when the checkpointer next reads the setting
+    acknowledged: int = 0  # the position up to which no client is waiting; used only in the year
     alone_s: float = 0.0  # how long it has been set to wait for a standby that does not answer
     # The position that each standby has confirmed, and when it last answered.
     senders: dict[str, tuple[int, float]] = dataclasses.field(default_factory=dict)
 
     @property
     def volume(self) -> str:
-        return next(iter(mounted(self.launch)))
+        return data_mount(self.launch).source
 
     @property
     def files(self) -> DataDirectory:
@@ -68,10 +76,135 @@ class Process:
         return position if now_s - at_s < TCP_TIMEOUT_S else None
 
 
+class Servers(Volumes):
+    """Simulated volumes in which servers run. A subclass checks the commits that they acknowledge."""
+
+    discards_mounted_copies = True
+    tick_s = 0.25  # each primary commits once in this time
+    flush_chance = 0.6  # that a standby catches up in a tick
+
+    def __init__(self, cluster: Cluster) -> None:
+        super().__init__(cluster)
+        self.wedge_chance = 0.0
+        self.on_checkpoint: Callable[[Process], None] = lambda _: None
+        self.on_step: Callable[[str, str], None] = lambda _step, _volume: None
+        self.processes: list[Process] = []
+        self.faults: dict[tuple[str, str], ServerFault] = {}  # of primaries, by host and volume
+        self.new_record: Callable[[], int] = itertools.count().__next__
+        cluster.main.call_soon(self._tick)
+
+    @property
+    def now_s(self) -> float:
+        return self.cluster.time.now_s
+
+    def acknowledge(self, primary: Process, wal: Wal) -> None:
+        """Tell the primary's client that the commits in `wal` have succeeded."""
+
+    def on_tick(self) -> None:
+        """Do what is due after each round of commits."""
+
+    def fault_of(self, primary: Process) -> ServerFault | None:
+        return self.faults.get((primary.host.name, primary.volume))
+
+    def works(self, primary: Process) -> bool:
+        """Return True if the server commits. If its postmaster is paused, its sessions go on."""
+        return self.fault_of(primary) in (None, ServerFault.PAUSED)
+
+    def data_in(self, host: Host, launch: Launch) -> Data:
+        return self.on(host)[launch.copy_of(data_mount(launch).source).engine_name]
+
+    def process_in(self, launch: Launch) -> Process | None:
+        return next((one for one in self.processes if one.launch is launch and one.is_alive), None)
+
+    def primary_for(self, host: Host, launch: Launch, password: str = "") -> Process | None:
+        """Return the primary that a standby's task reaches, and that accepts any given password."""
+        for one in reversed(self.processes):
+            links = {(host.name, one.host.name), (one.host.name, host.name)}
+            if one.login is None and one.volume in mounted(launch) and one.is_alive:
+                is_reachable = links.isdisjoint(self.cluster.network.cut) and self.works(one)
+                if is_reachable and password in ("", one.files.password):
+                    return one
+        return None
+
+    def start(self, process: Process) -> None:
+        if any(one.data is process.data and one.is_alive for one in self.processes):
+            self.cluster.fail(f"two servers run in one copy of {process.volume}")
+        process.change(is_shut_down=False)
+        process.is_waiting = bool(process.files.waits_for)
+        self.processes.append(process)
+
+    def shut_down(self, launch: Launch) -> None:
+        """Stop the task's server cleanly, unless it ignores the signal."""
+        if (process := self.process_in(launch)) and launch.env.get("FAKE_IGNORE_SIGTERM") != "1":
+            process.change(wal=(*process.files.wal, self.new_record()), is_shut_down=True)
+            for standby in self.processes:
+                if standby.login and standby.volume == process.volume and standby.is_alive:
+                    self._stream(standby, flush_chance=1.0)
+
+    def _tick(self) -> None:
+        self.processes = [one for one in self.processes if one.is_alive]
+        for one in self.processes:
+            if one.login is not None:
+                is_slow = one.host.name in self.breaking
+                self._stream(one, SLOW_FLUSH_CHANCE if is_slow else self.flush_chance)
+        for one in self.processes:
+            if one.login is None:
+                self._commit(one)
+                self._allow_stop_if_cut_off(one)
+        self.on_tick()
+        self.cluster.main.call_later(self.tick_s, self._tick)
+
+    def _allow_stop_if_cut_off(self, primary: Process) -> None:
+        name = primary.files.waits_for
+        _, answered_s = primary.senders.get(name, (0, 0.0))
+        primary.alone_s = primary.alone_s + self.tick_s if name and answered_s < self.now_s else 0.0
+        if primary.alone_s >= CUT_OFF_S:
+            self.cluster.watch.held.add(TaskId(primary.launch.task_id))
+
+    def _stream(self, standby: Process, flush_chance: float) -> None:
+        assert standby.login is not None
+        name = standby.login[0]
+        primary = self.primary_for(standby.host, standby.launch)
+        if primary is None or name not in primary.files.slots or standby.host.disk.is_broken:
+            return
+        files, own = primary.files, standby.files
+        # The password is checked only when the standby connects, and is read from a file.
+        is_admitted = files.password.startswith(standby.login[1].partition("/")[0])
+        if primary.flushed(name, self.now_s) is None and not is_admitted:
+            return
+        if own.timeline > files.timeline or not extends(files.wal, own.wal):
+            return
+        if standby.host.rng.random() < flush_chance:
+            standby.change(wal=files.wal, timeline=files.timeline, forks=files.forks)
+            standby.data.lineage = primary.data.lineage
+        primary.senders[name] = len(standby.files.wal), self.now_s
+
+    def _commit(self, primary: Process) -> None:
+        if self.now_s >= primary.reads_at_s:
+            primary.is_waiting = bool(primary.files.waits_for)
+        if primary.host.disk.is_broken or not self.works(primary):
+            return
+        primary.change(wal=(*primary.files.wal, self.new_record()))
+        wal = primary.files.wal
+        if primary.is_waiting:
+            wal = wal[: primary.flushed(primary.files.waits_for, self.now_s) or 0]
+        self.acknowledge(primary, wal)
+
+
+def extends(wal: Wal, earlier: Wal) -> bool:
+    """Return True if `wal` begins with `earlier`. Records are unique, so the last one tells."""
+    return len(wal) >= len(earlier) and (not earlier or wal[len(earlier) - 1] == earlier[-1])
+
+
+def data_mount(launch: Launch) -> MountSpec:
+    """Return the mount that has the data directory of the task's server."""
+    return next((one for one in launch.mounts if one.target == PGDATA), launch.mounts[0])
+
+
 class _Exec:
     """The commands that an agent runs in a task's container."""
 
-    def __init__(self, world: Databases, host: Host, task: Task) -> None:
+    def __init__(self, world: Servers, host: Host, task: Task) -> None:
         self._world, self._host, self._task = world, host, task
 
     async def _run(self, longest_s: float = 0.05) -> Launch:
@@ -111,7 +244,7 @@ class FakePrimary(_Exec):
 
     async def inspect(self) -> Server:
         process = await self._server()
-        waits_for, directory = process.files.waits_for, f"/{process.volume}"
+        waits_for, directory = process.files.waits_for, data_mount(process.launch).target
         return server(synchronous_standby_names=waits_for, data_directory=directory)
 
     async def prepare(self, password: str) -> None:
@@ -182,7 +315,7 @@ class FakeProbe(_Exec):
 class FakeReplica(_Exec):
     """A simulated implementation of cube.postgres.core.interface.Replica."""
 
-    def __init__(self, world: Databases, host: Host, task: Task, login: tuple[str, str]) -> None:
+    def __init__(self, world: Servers, host: Host, task: Task, login: tuple[str, str]) -> None:
         super().__init__(world, host, task)
         self._login = login
 
@@ -238,12 +371,13 @@ class FakeReplica(_Exec):
         primary = self._primary(launch)
         self._stop(launch)
         primary.change(slots=primary.files.slots | {self._login[0]})
-        return Source("1", primary.files.timeline, dict(primary.files.forks), "", 1 << 20)
+        files = primary.files
+        return Source(str(files.major), files.timeline, dict(files.forks), "", 1 << 20)
 
     async def old_copy(self) -> OldCopy | None:
         if (files := self._data(await self._run()).database) is None:
             return None
-        return OldCopy("1", files.is_shut_down, files.timeline, len(files.wal) - 1, "")
+        return OldCopy(str(files.major), files.is_shut_down, files.timeline, len(files.wal) - 1, "")
 
     async def _overwrite(self) -> Data:
         launch = await self._write()
@@ -287,8 +421,7 @@ class FakeReplica(_Exec):
         return False
 
     async def promote(self) -> None:
-        (volume,) = mounted(await self._run())
-        self._world.on_step("promoting", volume)
+        self._world.on_step("promoting", data_mount(await self._run()).source)
         launch = await self._write(2.0)
         if (files := self._data(launch).database) is None:
             raise VolumeFailed(FailureCode.REPLICATION, "the standby's copy is empty")

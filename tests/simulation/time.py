@@ -58,6 +58,7 @@ class Time:
 
     def __init__(self, on_error: Callable[[str, dict[str, Any]], None]) -> None:
         self.now_s = 0.0
+        self.skipped_ms = 0  # idle time that has passed on every wall clock, but on no timer
         self.events = 0
         self.on_error = on_error
         self.tasks = 0

@@ -28,7 +28,7 @@ from cube.model.storage.operations import (
 )
 from cube.model.storage.standbys import Standby
 from cube.ports.standbys import Promoter, RoundResult
-from cube.ports.volumes import OnProgress, VolumeUsage
+from cube.ports.volumes import LocalVolumes, OnProgress, VolumeUsage
 from cube.volumes.core.standby_rounds import copied_set, may_run
 from cube.volumes.failovers import FailoverRunner
 from cube.volumes.moves import MoveRunner, PullImage
@@ -36,7 +36,7 @@ from cube.volumes.node_loops import VolumeLoops
 from cube.volumes.operation_loop import RunningOperation
 from cube.volumes.standby_loop import StandbyLoop
 from cube.worker.image_prefetch import prefetch_image
-from tests.simulation.host import Host
+from tests.simulation.host import Driver, Host
 
 if TYPE_CHECKING:
     from tests.simulation.agent import Agent
@@ -55,10 +55,12 @@ BREAK_CHANCE = 0.3  # probability that a step of a round fails on a host in Volu
 class DataDirectory:
     """The files of a simulated PostgreSQL server. Each record in `wal` is a unique number.
 
-    `forks` has the position at which it left each earlier timeline.
+    `forks` has the position at which it left each earlier timeline. `major` also serves as the
+    system identifier, which an upgrade changes.
     """
 
     wal: tuple[int, ...] = ()
+    major: int = 15
     timeline: int = 1
     forks: tuple[tuple[int, int], ...] = ()
     waits_for: str = ""  # the setting synchronous_standby_names
@@ -75,12 +77,14 @@ class Data:
     `lineage` identifies the data's write history. It stays the same after a move and changes after
     a restore. `is_whole` is False for a copy that is unfinished or was made while tasks could
     write. `times_s` holds the true time of each write, and is used only with failovers.
+    `records` identifies each write, and is used only in the year.
     """
 
     lineage: str = ""
     writes: int = 0
     is_whole: bool = False
     times_s: tuple[float, ...] = ()
+    records: tuple[int, ...] = ()
     database: DataDirectory | None = None
 
     @property
@@ -120,6 +124,13 @@ class Volumes:
     def on(self, host: Host) -> dict[str, Data]:
         """Return the host's volumes, keyed by Docker volume name."""
         return self._disks.setdefault(host.name, {})
+
+    def driver(self, host: Host, on_event: Callable[[str, Launch], None]) -> Driver:
+        return Driver(host, on_event)
+
+    def services(self, agent: Agent) -> LocalVolumes | None:
+        """Return what a new agent's API uses to reach volumes and backups, if anything."""
+        return None
 
     def loops(self, agent: Agent, outside: Outside) -> Loops:
         """Return an agent's loops, assembled as in cube.agent.volumes."""

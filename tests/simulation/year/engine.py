@@ -1,0 +1,292 @@
+"""The programs in the project's containers, and an engine that has their volumes."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import hashlib
+from collections.abc import Callable, Collection, Mapping
+from typing import NamedTuple
+
+from cube.drivers.process.lease import LeaseWatch
+from cube.model.diagnostics.refusals import VOLUME_MISSING
+from cube.model.errors import DriverFailed
+from cube.model.ids import TaskId
+from cube.model.job import MountType
+from cube.model.launch import Launch, LaunchLease, LeasedAttempt
+from cube.model.storage import operations
+from cube.model.storage.operations import Contents
+from cube.ports.volumes import AnonymousVolume, FoundVolume
+from tests.fakes.driver import FakeAttempt
+from tests.simulation.cluster import Cluster
+from tests.simulation.host import Driver, Host, lease_watch
+from tests.simulation.postgres_servers import PGDATA, Process, Servers, Wal
+from tests.simulation.volumes import Data, DataDirectory
+from tests.simulation.year.ledger import Ledger
+from tests.simulation.year.project import DATA_AT, DATABASES, MYSQL_DATA
+
+STEP_MS = 1_000  # each program takes one step in this time
+RUN_STEPS = 3  # the length of a scheduled run
+STALE_STEPS_MAX = 10  # how long Cube may take to stop a service whose data has gone back in time
+
+
+def volumes_at(launch: Launch) -> dict[str, str]:
+    """Return the Docker volume at each path of the task's container."""
+    found = {
+        mount.target: launch.copy_of(mount.source).engine_name
+        for mount in launch.mounts
+        if mount.type is MountType.VOLUME
+    }
+    if launch.image.startswith("mariadb"):
+        found.setdefault(MYSQL_DATA, hashlib.sha256(launch.task_id.encode()).hexdigest())
+    return found
+
+
+def tag_of(image: str) -> int:
+    """Return the release or the major version that an image has."""
+    return int(image.partition(":")[2])
+
+
+class Guard(NamedTuple):
+    """The process that stops a container when its lease ends, if there is one."""
+
+    watch: LeaseWatch | None
+    terms: LeasedAttempt | None  # if they were set after the start
+
+
+@dataclasses.dataclass
+class Program:
+    """The main process of a container."""
+
+    host: Host
+    launch: Launch
+    started_s: float
+    steps: int = 0
+    stale_steps: int = 0  # how long it has been using a database that lacks its migration
+
+
+class Machines(Servers):
+    """The disks and the running programs of all hosts."""
+
+    tick_s = STEP_MS / 1000
+    flush_chance = 1.0
+
+    def __init__(self, cluster: Cluster, violate: Callable[[str], None]) -> None:
+        super().__init__(cluster)
+        self.violate = violate
+        self.ledger = Ledger(cluster, self.on, violate)
+        self.new_record = self.ledger.new_record
+        self.guards: dict[TaskId, Guard] = {}
+        self.registry: dict[str, str] = {}  # the digest of each image
+        self.served_s: dict[str, float] = {}  # when each service last reached both databases
+        self._started_s: dict[tuple[TaskId, int], float] = {}
+        self._schema_changes: dict[str, int] = {}  # the migration that each database is to apply
+
+    def driver(self, host: Host, on_event: Callable[[str, Launch], None]) -> Driver:
+        return Engine(self, host, on_event)
+
+    def in_use(self, host: Host) -> dict[str, Data]:
+        launches = (attempt.launch for attempt in host.running().values())
+        return {name: self.on(host)[name] for one in launches for name in volumes_at(one).values()}
+
+    def check_expendable(self, host: Host, data: Data) -> None:
+        self.ledger.on_destroyed(host, data)
+
+    def on_task(self, host: Host, event: str, launch: Launch) -> None:
+        if event != "started":
+            if not launch.entrypoint:
+                self.shut_down(launch)
+            return
+        self._started_s[launch.task_id, launch.attempt] = self.now_s
+        for path, engine_name in volumes_at(launch).items():
+            data = self.on(host).setdefault(engine_name, Data())
+            if not launch.entrypoint:  # Cube's own tasks replace it, and run no program
+                self._open(host, launch, path, data)
+
+    def _open(self, host: Host, launch: Launch, path: str, data: Data) -> None:
+        name = DATA_AT[path]
+        if not data.lineage:
+            data.lineage = name
+            data.is_whole = True
+            data.writes = 1
+            data.database = DataDirectory(major=tag_of(launch.image)) if path == PGDATA else None
+        if not data.is_whole or (data.database and data.database.is_standby):
+            self.violate(f"{launch.task_name} starts on an unfinished copy of {name}")
+        elif data.database:
+            if data.database.major != tag_of(launch.image):
+                self.violate(f"{launch.image} starts on the data of version {data.database.major}")
+            self.start(Process(host, launch, data, acknowledged=len(data.database.wal)))
+
+    def acknowledge(self, primary: Process, wal: Wal) -> None:
+        launch = primary.launch
+        self._note_migration("tables", primary.files.wal[-1])
+        if len(wal) > primary.acknowledged:
+            primary.acknowledged = len(wal)
+            started_s = self._started_s[launch.task_id, launch.attempt]
+            self.ledger.acknowledge(primary.host, volumes_at(launch)[PGDATA], wal, started_s)
+
+    def _note_migration(self, name: str, record: int) -> None:
+        if release := self._schema_changes.pop(name, 0):
+            self.ledger.migrations.setdefault(name, {})[record] = release
+
+    # Programs
+
+    def step(self, program: Program) -> bool:
+        """Let the program work for a moment, and return True if it has finished."""
+        program.steps += 1
+        service = program.launch.group
+        for path, engine_name in volumes_at(program.launch).items():
+            if path != PGDATA and not program.host.disk.is_broken:
+                self._write_file(program, engine_name)
+        if service == "migrate":
+            return self._migrate(program)
+        if service in ("web", "worker"):
+            self._serve(program)
+        if is_finished := service in ("clean", "nightly") and program.steps >= RUN_STEPS:
+            self.served_s[service] = self.now_s
+        return is_finished
+
+    def _write_file(self, program: Program, engine_name: str) -> None:
+        data = self.on(program.host)[engine_name]
+        data.records += (self.new_record(),)
+        self._note_migration(data.lineage, data.records[-1])
+        self.ledger.acknowledge(program.host, engine_name, data.records, program.started_s)
+
+    def _reachable(self, host: Host) -> list[str]:
+        """Return the databases that answer a program on the host."""
+        return [
+            name
+            for name in DATABASES
+            if (current := self.ledger.current.get(name))
+            if self.now_s - current.written_s <= self.tick_s
+            if (host.name, current.host.name) not in self.cluster.network.cut
+            if (current.host.name, host.name) not in self.cluster.network.cut
+        ]
+
+    def _migrate(self, program: Program) -> bool:
+        release = tag_of(program.launch.image)
+        reachable = self._reachable(program.host)
+        behind = [name for name in reachable if self.ledger.schema(name) < release]
+        self._schema_changes |= dict.fromkeys(behind, release)
+        return len(reachable) == len(DATABASES) and not behind
+
+    def _serve(self, program: Program) -> None:
+        launch = program.launch
+        reachable = self._reachable(program.host)
+        if len(reachable) == len(DATABASES):
+            self.served_s[launch.group] = self.now_s
+        behind = [name for name in reachable if self.ledger.schema(name) < tag_of(launch.image)]
+        # Cube cannot stop a task on a host that is out of order.
+        is_stale = behind and self._is_in_order(program.host)
+        program.stale_steps = program.stale_steps + 1 if is_stale else 0
+        if program.stale_steps == STALE_STEPS_MAX:
+            rewinds = (one for one in reversed(self.ledger.rewinds) if one.name == behind[0])
+            cause = next((one.cause for one in rewinds), "a deploy")
+            self.violate(
+                f"after {cause}, {launch.image} runs on {behind[0]} from before its migration"
+            )
+
+    def _is_in_order(self, host: Host) -> bool:
+        network = self.cluster.network
+        is_connected = not (network.cut or network.late or network.stalled)
+        is_working = not (host.tasks.engine_down or host.disk.is_broken)
+        return is_connected and is_working and host.name not in self.cluster.busy
+
+
+class Engine(Driver):
+    """A driver that runs the programs, with the ports for volumes and leases."""
+
+    def __init__(
+        self, machines: Machines, host: Host, on_event: Callable[[str, Launch], None]
+    ) -> None:
+        super().__init__(host, on_event)
+        self.machines = machines
+        self.host = host
+        self._disk = machines.on(host)
+        host.tasks.digests = machines.registry
+
+    async def _misbehave(self, launch: Launch, step: str) -> None:
+        await super()._misbehave(launch, step)
+        for name, copy in launch.volume_copies.items() if step == "START" else ():
+            expected = max(copy.expected, Contents.EMPTY if copy.must_exist else Contents.ABSENT)
+            if self._look_into(copy.engine_name).contents < expected:
+                raise DriverFailed(VOLUME_MISSING, f"{name} has no data", transient=False)
+
+    def _run(self, launch: Launch) -> FakeAttempt:
+        self.machines.guards.pop(launch.task_id, None)
+        attempt = super()._run(launch)
+        if not launch.entrypoint:
+            program = Program(self.host, launch, self.machines.now_s)
+            self._later(attempt, STEP_MS, functools.partial(self._step, attempt, program))
+        return attempt
+
+    def _step(self, attempt: FakeAttempt, program: Program) -> None:
+        if self.machines.step(program):
+            self._end(attempt.launch.task_id, 0, False)
+        else:
+            attempt.timers[:] = [one for one in attempt.timers if one.when() > self._engine.time()]
+            self._later(attempt, STEP_MS, functools.partial(self._step, attempt, program))
+
+    def _watch_lease(self, attempt: FakeAttempt, watch: LeaseWatch) -> None:
+        guard = self.machines.guards.setdefault(attempt.launch.task_id, Guard(watch, None))
+        if guard.watch is watch:
+            super()._watch_lease(attempt, watch)
+
+    def enforce_leases(self, from_ms: int, attempts: Mapping[TaskId, LeasedAttempt | None]) -> None:
+        running = self.host.running()
+        for task_id, terms in attempts.items():
+            if terms is None:
+                self.machines.guards[task_id] = Guard(None, None)
+            elif task_id in running and not self.is_lease_enforced(task_id, terms):
+                watch = lease_watch(
+                    LaunchLease(from_ms, terms.lost_after_ms, terms.stop_timeout_ms)
+                )
+                self.machines.guards[task_id] = Guard(watch, terms)
+                self._engine.call_soon(self._watch_lease, running[task_id], watch)
+
+    def is_lease_enforced(self, task_id: TaskId, attempt: LeasedAttempt) -> bool:
+        return task_id in self.machines.guards and self.machines.guards[task_id].terms == attempt
+
+    def _look_into(self, engine_name: str) -> FoundVolume:
+        if (data := self._disk.get(engine_name)) is None:
+            return FoundVolume(Contents.ABSENT)
+        databases = (operations.DataDirectory("", data.database.major),) if data.database else ()
+        return FoundVolume(Contents.FILLED if data.lineage else Contents.EMPTY, "", databases)
+
+    def _launches(self, task_ids: Collection[TaskId]) -> list[Launch]:
+        self._check_engine()
+        return [attempt.launch for attempt in map(self._attempt, sorted(task_ids)) if attempt]
+
+    async def volume_names(self) -> list[str]:
+        self._check_engine()
+        return sorted(self._disk)
+
+    async def remove_volume(self, name: str, app: str = "") -> bool:
+        self._check_engine()
+        if name in self.machines.in_use(self.host):
+            raise DriverFailed("volume_in_use", f"{name} is in use", transient=False)
+        if (data := self._disk.pop(name, None)) is not None:
+            self.machines.check_expendable(self.host, data)
+        return data is not None
+
+    async def anonymous_volumes(
+        self, task_ids: Collection[TaskId]
+    ) -> dict[TaskId, list[AnonymousVolume]]:
+        return {
+            launch.task_id: [
+                AnonymousVolume(path, engine_name, is_written=True)
+                for path, engine_name in volumes_at(launch).items()
+                if all(mount.target != path for mount in launch.mounts)
+            ]
+            for launch in self._launches(task_ids)
+        }
+
+    async def volume_paths(self, task_ids: Collection[TaskId]) -> dict[TaskId, set[str]]:
+        return {launch.task_id: set(volumes_at(launch)) for launch in self._launches(task_ids)}
+
+    async def volume_contents(self, names: Collection[str]) -> dict[str, FoundVolume]:
+        self._check_engine()
+        return {name: self._look_into(name) for name in names}
+
+    async def unchanged_volumes(self, names: Collection[str]) -> set[str]:
+        return set()

@@ -1,0 +1,189 @@
+"""The writes that the project's services have acknowledged, and the copies that hold them.
+
+The ledger looks only at the simulated disks and containers. The *current* copy of some data is the
+one that last acknowledged a write.
+"""
+
+from __future__ import annotations
+
+import bisect
+import dataclasses
+import math
+from collections.abc import Callable, Iterable, Iterator
+from typing import NamedTuple
+
+from cube.model.storage.operations import STAGING_PREFIX
+from tests.simulation.cluster import Cluster
+from tests.simulation.host import Host, wall_ms
+from tests.simulation.volumes import Data
+from tests.simulation.year.project import MAX_LOSS_S
+
+CUT_OFF_S = 27  # the guide: a host that is cut off accepts writes until its lease has ended
+FAILOVER, RESTORE, UNDO = "a failover", "a restore", "an undo"  # the ways back in time
+Records = tuple[int, ...]
+
+
+class Write(NamedTuple):
+    """The true time of a write, and its time on the calendar."""
+
+    at_s: float
+    wall_ms: int
+
+
+@dataclasses.dataclass
+class Current:
+    """The current copy of some data, and the writes that have not been given up."""
+
+    host: Host
+    engine_name: str
+    since_s: float
+    written_s: float = 0.0
+    records: Records = ()
+
+
+class Rewind(NamedTuple):
+    """A change of the current copy that gave up writes which were up to `span_s` apart."""
+
+    name: str
+    cause: str
+    span_s: float
+
+
+class Ledger:
+    """The ledger. All data is keyed by its name in project.DATA_AT, which is also its lineage."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        disk_of: Callable[[Host], dict[str, Data]],
+        violate: Callable[[str], None],
+    ) -> None:
+        self._cluster = cluster
+        self._disk_of = disk_of
+        self._violate = violate
+        self.writes: list[Write] = []  # indexed by record
+        self.migrations: dict[str, dict[int, int]] = {}  # the release of each migration's record
+        self.current: dict[str, Current] = {}
+        self.rewinds: list[Rewind] = []
+        self.may_rewind: set[str] = set()  # the ways back in time to which the team has agreed
+        self.may_delete = False  # the team has agreed to delete old copies
+        self.salvageable: set[int] = set()  # the uploads that automatic failovers have given up
+        self.left_alone: set[str] = set()  # the data whose last spare copy was deleted
+        # What it would take to make a copy current, by its id(). For all others, it is a failover.
+        self._causes: dict[int, tuple[Data, str]] = {}
+        self._given_up: set[int] = set()  # the writes that old copies must keep
+
+    @property
+    def now_s(self) -> float:
+        return self._cluster.time.now_s
+
+    def new_record(self) -> int:
+        self.writes.append(self.stamp())
+        return len(self.writes) - 1
+
+    def stamp(self) -> Write:
+        return Write(self.now_s, wall_ms(self._cluster.time))
+
+    def acknowledge(self, host: Host, engine_name: str, records: Records, started_s: float) -> None:
+        """Note that a program which started at `started_s` has acknowledged these records."""
+        data = self._disk_of(host)[engine_name]
+        name = data.lineage
+        current = self.current.setdefault(name, Current(host, engine_name, self.now_s))
+        if (current.host, current.engine_name) != (host, engine_name):
+            if started_s < current.since_s:
+                self._violate(f"{name} has a second writer on {host.name}")
+            self._switch(current, set(current.records) - set(records), data)
+            current = self.current[name] = Current(host, engine_name, self.now_s)
+            self._cluster.note(f"{name} is now {engine_name} on {host.name}")
+        elif records[len(current.records) - 1 :][:1] != current.records[-1:] and current.records:
+            self._violate(f"{engine_name} on {host.name} has lost writes in place")
+        self._cluster.counts["write: acknowledged"] += 1
+        current.records = records
+        current.written_s = self.now_s
+
+    def on_restored(self, data: Data) -> None:
+        self._causes[id(data)] = data, RESTORE
+
+    def _switch(self, previous: Current, lost: set[int], data: Data) -> None:
+        name = data.lineage
+        old = self._disk_of(previous.host).get(previous.engine_name, Data())
+        _, cause = self._causes.pop(id(data), (data, FAILOVER))
+        self._causes[id(old)] = old, UNDO
+        if not lost:
+            return
+        span_s = self._span_s(lost)
+        self._cluster.note(f"{cause} gives up {span_s:.0f} s of writes to {name}")
+        self.rewinds.append(Rewind(name, cause, span_s))
+        self._given_up |= lost
+        self._cluster.counts[f"data: taken back by {cause}"] += 1
+        if cause in self.may_rewind:
+            self.salvageable.clear()
+            return
+        if name == "uploads":
+            self.salvageable |= lost
+        if data.database and old.database and data.database.timeline > old.database.timeline:
+            self._violate(f"a standby of {name} takes over without {len(lost)} commits")
+        if cause != FAILOVER or span_s > MAX_LOSS_S + CUT_OFF_S:
+            self._violate(f"{cause} gives up {span_s:.0f} s of writes to {name} without a question")
+
+    def _span_s(self, records: Iterable[int]) -> float:
+        times_s = [self.writes[record].at_s for record in records]
+        return max(times_s) - min(times_s)
+
+    def schema(self, name: str) -> int:
+        """Return the newest release whose migration the current data has."""
+        records = self.current[name].records if name in self.current else ()
+        applied = reversed(self.migrations.get(name, {}).items())
+        return next((release for record, release in applied if _has(records, record)), 0)
+
+    # Copies
+
+    def _copies(self, name: str) -> Iterator[tuple[Host, Data]]:
+        for host in self._cluster.hosts.values():
+            for engine_name, data in self._disk_of(host).items():
+                if data.lineage == name and data.is_whole:
+                    if not engine_name.startswith(STAGING_PREFIX):
+                        yield host, data
+
+    def exposure_s(self, name: str) -> float | None:
+        """Return the least span of writes that the loss of the data's host would cost, if any."""
+        current = self.current[name]
+        spans_s = [math.inf]
+        for host, data in self._copies(name):
+            if host is not current.host:
+                if not (lost := set(current.records).difference(records_of(data))):
+                    return None
+                spans_s.append(self._span_s(lost))
+        return min(spans_s)
+
+    def on_destroyed(self, host: Host, data: Data) -> None:
+        """Check a copy that Cube is deleting or overwriting."""
+        name = data.lineage
+        self._causes.pop(id(data), None)
+        if name not in self.current or not data.is_whole:
+            return
+        only_here = set(records_of(data)) & self._given_up.union(self.current[name].records)
+        for _, other in self._copies(name):
+            if other is not data:
+                only_here.difference_update(records_of(other))
+        if self.may_delete:
+            self._given_up -= only_here
+            self.salvageable -= only_here
+            only_here &= set(self.current[name].records)
+        if only_here:
+            self._violate(
+                f"{host.name} destroys the only copy of {len(only_here)} writes to {name}"
+            )
+        exposure_s = self.exposure_s(name)
+        if host is not self.current[name].host and (exposure_s or 0) > MAX_LOSS_S:
+            self.left_alone.add(name)
+
+
+def records_of(data: Data) -> Records:
+    return data.database.wal if data.database else data.records
+
+
+def _has(records: Records, record: int) -> bool:
+    """Return True if a database has the record. Unlike uploads, its records are in order."""
+    index = bisect.bisect_left(records, record)
+    return records[index : index + 1] == (record,)

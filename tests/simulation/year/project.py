@@ -1,0 +1,80 @@
+"""The compose files of the project `shop`, and of another project that mounts its uploads."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any
+
+from tests.simulation.postgres_servers import PGDATA
+
+MAX_LOSS_S = 60
+MYSQL_DATA = "/var/lib/mysql"  # the VOLUME of MariaDB's image
+# The ledger knows each kind of data by the path at which it is mounted, whatever Cube calls it.
+DATA_AT = {PGDATA: "tables", MYSQL_DATA: "forum", "/uploads": "uploads", "/dumps": "dumps"}
+DATABASES = ("tables", "forum")
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Project:
+    """One revision of the shop's file. Each release of the application has a migration."""
+
+    revision: int = 0
+    release: int = 1
+    major: int = 15
+    workers: int = 1
+    has_line: bool = True
+    has_dumps: bool = False  # PostgreSQL has a second volume
+    names_forum: bool = True  # otherwise MariaDB uses its image's VOLUME
+    backs_up_uploads: bool = True
+
+    def compose(self) -> dict[str, Any]:
+        application = {"image": f"shop:{self.release}", "restart": "always"}
+        migrated = {"migrate": {"condition": "service_completed_successfully"}}
+        uploads = ["uploads:/uploads"]
+        volumes: dict[str, Any] = {"tables": {}, "uploads": {}}
+        services: dict[str, Any] = {
+            "db": {
+                "image": f"postgres:{self.major}",
+                "restart": "always",
+                "environment": {"POSTGRES_PASSWORD": "change-me"},
+                "volumes": [f"tables:{PGDATA}"],
+            },
+            "forum": {"image": "mariadb:11", "restart": "always"},
+            "migrate": {**application, "restart": "no", "depends_on": ["db", "forum"]},
+            "web": {**application, "volumes": uploads, "depends_on": migrated},
+            "worker": {**application, "deploy": {"replicas": self.workers}, "depends_on": migrated},
+            "clean": {
+                "image": application["image"],
+                # This shows which revision Cube runs, and restarts nothing when it changes.
+                "command": ["clean", f"revision-{self.revision}"],
+                "volumes": uploads,
+                "x-cube": {"cron": {"schedule": "0 3 * * *"}},
+            },
+        }
+        if self.has_dumps:
+            services["db"]["volumes"].append("dumps:/dumps")
+            volumes["dumps"] = {}
+        if self.names_forum:
+            services["forum"]["volumes"] = [f"forum:{MYSQL_DATA}"]
+            volumes["forum"] = {}
+        if not self.backs_up_uploads:
+            volumes["uploads"] = {"x-cube": {"backup": "off"}}
+        line = {"x-cube": {"max_loss": f"{MAX_LOSS_S}s"}} if self.has_line else {}
+        return {"name": "shop", **line, "services": services, "volumes": volumes}
+
+    @property
+    def data(self) -> list[str]:
+        return [name for name in DATA_AT.values() if name != "dumps" or self.has_dumps]
+
+
+GUEST: dict[str, Any] = {
+    "name": "report",
+    "services": {
+        "nightly": {
+            "image": "report:1",
+            "volumes": ["uploads:/uploads"],
+            "x-cube": {"cron": {"schedule": "0 4 * * *"}},
+        }
+    },
+    "volumes": {"uploads": {"external": True, "name": "shop_uploads"}},
+}

@@ -1,0 +1,200 @@
+"""Run the real command line against the simulated API, in virtual time.
+
+The command line is synchronous, so each command runs in a thread. That thread and the simulation
+take turns, which keeps a run deterministic.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import datetime
+import functools
+import io
+import os
+import queue
+import random
+import re
+import shlex
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+from urllib.parse import urlencode
+
+import pytest
+from msgspec.structs import replace
+
+from cube.cli import root
+from cube.cli.commands.volumes import listing
+from cube.cli.exits import USAGE
+from cube.client import base, clustertime
+from cube.client.errors import NoAgent
+from cube.client.transport import Address, Answer, Request, Transport
+from cube.model.errors import Unavailable
+from tests.simulation.cluster import CLIENT_HOST, Cluster
+from tests.simulation.host import wall_ms
+
+POLL_S_MIN = 2.0  # a command that waits would otherwise take most of the processor time
+CONNECT_S = 3.0
+# A suggested command ends with its column or its clause.
+_SUGGESTION = re.compile(r"(?<![\w-])cube(?: (?!(?:and|or|if|to|shows|lists)\b)[\w@/=.:-]*[\w=])+")
+
+
+class Result(NamedTuple):
+    code: int
+    output: str
+
+    @property
+    def is_question(self) -> bool:
+        """Return True if the command would have asked for confirmation on a terminal."""
+        return self.code == USAGE and "confirmation is required" in self.output
+
+
+class Terminal:
+    """A shell without a terminal device, in an empty directory. It runs one command at a time."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._requests: queue.SimpleQueue[Callable[[], Awaitable[Any]] | int | Exception] = (
+            queue.SimpleQueue()
+        )
+        self._replies: queue.SimpleQueue[tuple[Any, BaseException | None]] = queue.SimpleQueue()
+        self.commands = 0
+        self._thread: threading.Thread | None = None
+
+    @contextlib.contextmanager
+    def opened(self) -> Iterator[None]:
+        """Give the command line the simulation's network, clocks and randomness."""
+        clock = self._cluster.time
+        rng = random.Random(f"terminal/{self._cluster.seed}")
+        with (
+            tempfile.TemporaryDirectory() as directory,
+            contextlib.chdir(directory),
+            pytest.MonkeyPatch.context() as patch,
+        ):
+            patch.setattr(os, "environ", {"HOME": directory})
+            patch.setattr(sys, "stdin", io.StringIO())
+            patch.setattr(time, "monotonic", lambda: clock.now_s)
+            patch.setattr(time, "sleep", self._sleep)
+            patch.setattr(clustertime, "_local_now", lambda: _datetime(wall_ms(clock)))
+            patch.setattr(base, "random_key", lambda: f"{rng.getrandbits(128):032x}")
+            patch.setattr(base, "Transport", lambda *given: _Transport(self, *given))
+            patch.setattr(listing, "threading", SimpleNamespace(Thread=_Inline))
+            try:
+                yield
+            finally:
+                if self._thread is not None:  # the run has failed during a command
+                    self._replies.put((None, SystemExit()))
+                    with contextlib.redirect_stderr(io.StringIO()):
+                        self._thread.join(timeout=1.0)
+
+    async def run(self, command: str) -> Result:
+        """Run a command that begins with `cube`."""
+        self._cluster.note(f"$ {command}")
+        self.commands += 1
+        os.environ["CUBE_ADDR"] = ",".join(f"http://{name}:7700" for name in self._cluster.hosts)
+        self._thread = threading.Thread(target=self._main, args=(command,), daemon=True)
+        output = io.StringIO()
+        resume = self._thread.start
+        while True:
+            with contextlib.redirect_stdout(output), contextlib.redirect_stderr(output):
+                resume()
+                request = self._requests.get()
+            if isinstance(request, int | Exception):
+                break
+            try:
+                reply = await request(), None
+            except OSError as error:
+                reply = None, error
+            resume = functools.partial(self._replies.put, reply)
+        self._thread = None
+        if isinstance(request, Exception):
+            raise request
+        text = output.getvalue().replace(os.getcwd(), ".")
+        self._cluster.note(f"exit code {request}:\n{text.rstrip()}")
+        return Result(request, text)
+
+    def _main(self, command: str) -> None:
+        try:
+            self._requests.put(root.run(shlex.split(command)[1:]))
+        except Exception as error:  # noqa: BLE001 - raised again in the simulation
+            self._requests.put(error)
+
+    def wait_for(self, request: Callable[[], Awaitable[Any]]) -> Any:
+        """Let the simulation run until the request is done. Call this in the command's thread."""
+        self._requests.put(request)
+        result, error = self._replies.get()
+        if error is not None:
+            raise error
+        return result
+
+    def _sleep(self, duration_s: float) -> None:
+        if threading.current_thread() is self._thread:  # agents sleep only to yield to their loop
+            self.wait_for(lambda: asyncio.sleep(max(duration_s, POLL_S_MIN)))
+
+    async def send(self, name: str, request: Request, timeout_s: float) -> Answer:
+        """Send a request to a host's agent. Raise OSError if it does not respond."""
+        assert isinstance(request.body, bytes | None)
+        target = f"{request.path}?{urlencode(request.query)}"
+        data = request.body or b""
+        cluster = self._cluster
+        if not cluster.network.joins(CLIENT_HOST, name):
+            await asyncio.sleep(CONNECT_S)
+            raise ConnectionRefusedError
+        try:
+            answer = await cluster.ask(
+                name,
+                lambda agent: agent.served.send(request.method, target, request.headers, data),
+                timeout_s,
+            )
+        except Unavailable:
+            raise TimeoutError from None
+        if answer.status == 500:
+            cluster.fail(f"{request.method} {target} has crashed")
+        return answer
+
+
+class _Transport(Transport):
+    """The client's transport, with its choice of agents and its retries, but without sockets."""
+
+    def __init__(self, terminal: Terminal, *given: Any) -> None:
+        super().__init__(*given)
+        self._terminal = terminal
+
+    def _reach(self, **_: object) -> Iterator[tuple[Address, Any]]:
+        return ((address, None) for address in self.addresses)
+
+    def _try(self, address: Address, _reached: object, request: Request) -> Answer:
+        if request.fresh and (request.method == "GET" or request.reads) and self.index:
+            request = replace(request, query={**request.query, "min_index": str(self.index)})
+        answer: Answer = self._terminal.wait_for(
+            lambda: self._terminal.send(address.host, request, self._timeout_s)
+        )
+        self.note_index(answer.headers)
+        return answer
+
+    def open_stream(self, *_: object, **__: object) -> Any:
+        raise NoAgent([(str(self.first), "logs and events are not simulated")])
+
+
+class _Inline:
+    """A stand-in for a further thread of the command, which runs at once."""
+
+    def __init__(self, target: Callable[..., None], args: tuple[object, ...], daemon: bool) -> None:
+        self.start = functools.partial(target, *args)
+
+    def join(self, _timeout_s: float) -> None: ...
+
+
+def _datetime(at_ms: int) -> datetime.datetime:
+    return datetime.datetime.fromtimestamp(at_ms / 1000, datetime.UTC)
+
+
+def suggestions(output: str) -> list[str]:
+    """Return the commands in a command's output that can be typed as they are."""
+    found = (match[0] for match in _SUGGESTION.finditer(output))
+    return [command for command in dict.fromkeys(found) if not re.search(r"\b[A-Z]{2}", command)]
