@@ -92,7 +92,7 @@ def looked_up(draft: Draft, pinned: Mapping[str, str]) -> tuple[str, ...]:
 def record(draft: Draft, task: Task) -> None:
     """Record the task's image digest in each compatible job version that does not have a digest yet."""
     job = draft.job(task.job_id)
-    if job is None or task.is_upgrade or not is_digest(task.image_digest):
+    if job is None or not is_digest(task.image_digest):
         return
     known = {
         entry.version: _with_digest(entry, task.group, task.image_digest)
@@ -103,7 +103,8 @@ def record(draft: Draft, task: Task) -> None:
     if versions == job.versions:
         return
     draft.put_job(msgspec.structs.replace(job, versions=versions), "")
-    parent = draft.job(job.parent) if job.parent else None
+    # An upgrade's version is not the parent's yet, and its number may go to another.
+    parent = draft.job(job.parent) if job.parent and not task.is_upgrade else None
     # This job is a cron run. Later runs of the same version must use the same image.
     if parent is not None:
         versions = tuple(

@@ -12,6 +12,8 @@ from cube.model.cluster import Job
 from cube.model.deployment import DeploymentAction
 from cube.model.ids import JobId
 from cube.model.job import VERSIONS_MAX, JobSpec, MountSpec, MountType, VolumeOptions
+from cube.model.lifecycle import TaskState
+from cube.model.major_upgrades import upgrade_tasks
 from cube.model.outcome import JobAccepted, Outcome, Rejected
 from cube.model.storage.operations import OperationKind, StartVolumeOperation
 from cube.model.storage.volumes import written_by
@@ -120,6 +122,17 @@ def test_tasks_of_an_upgrade_can_write_only_to_the_new_copy() -> None:
         "postgres:15": (f"data.cube-{id_}",),
         "postgres:18": (f"data.cube-{id_}",),
     }
+
+
+def test_upgrade_pins_the_digests_that_its_tasks_report() -> None:
+    """A worker starts no task until the state has the digest of an image from a registry."""
+    digests = {"postgres:15": f"sha256:{15:064}", "postgres:18": f"sha256:{18:064}"}
+    cluster = Upgrading()
+    id_ = cluster.upgrade("holding")
+    for task_id, image in zip(upgrade_tasks(id_), ("postgres:18", "postgres:15"), strict=True):
+        report = c.TaskReport(task_id, 1, TaskState.PREPARING, image_digest=digests[image])
+        cluster.do(c.ReportTasks(cluster.node("a"), (report,)))
+        assert cluster.state.digest_for(cluster.state.tasks[task_id]) == digests[image]
 
 
 def test_failed_deployment_is_not_rolled_back_onto_upgraded_data() -> None:
