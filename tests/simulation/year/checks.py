@@ -71,7 +71,8 @@ class Observer:
         self._promised_s = 0.0
 
     def begin_month(self) -> None:
-        self._due_s = dict.fromkeys(self._world.ledger.current, self._world.now_s)
+        names = self._world.ledger.current.keys() - self.outages(list(DATA_AT.values()))
+        self._due_s = dict.fromkeys(names, self._world.now_s)
 
     async def _read(self, path: str) -> Any:
         """Return an up-to-date response, as soon as some agent can give one."""
@@ -131,7 +132,7 @@ class Observer:
         return [name for name in ("web", "worker", *data) if worked_s.get(name, 0) <= since_s]
 
     async def disorders(self) -> list[str]:
-        """Return the ways in which the hosts do not run what the file says."""
+        """Return the ways in which the hosts do not yet run just what the file says."""
         project = await self.deployed()
         wanted = Counter(
             {
@@ -148,7 +149,9 @@ class Observer:
             if not launch.entrypoint
         )
         wrong = sorted((wanted - running) + (running - wanted))
+        volumes = (await self._read("/v1/volumes"))["items"]
         return [
+            *(f"{volume['name']} is busy" for volume in volumes if volume["operation"]),
             *(f"{name} runs {running[name]} times, not {wanted[name]}" for name in wrong),
             *(f"{name} does not work" for name in self.outages(project.data)),
         ]

@@ -180,11 +180,8 @@ class Machines(Servers):
         is_stale = behind and self._is_in_order(program.host)
         program.stale_steps = program.stale_steps + 1 if is_stale else 0
         if program.stale_steps == STALE_STEPS_MAX:
-            rewinds = (one for one in reversed(self.ledger.rewinds) if one.name == behind[0])
-            cause = next((one.cause for one in rewinds), "a deploy")
-            self.violate(
-                f"after {cause}, {launch.image} runs on {behind[0]} from before its migration"
-            )
+            cause = self.ledger.unmigrated_by.get(behind[0], self.ledger.event)
+            self.violate(f"{cause}, {launch.image} runs on {behind[0]} from before its migration")
 
     def _is_in_order(self, host: Host) -> bool:
         network = self.cluster.network
@@ -242,6 +239,7 @@ class Engine(Driver):
                     LaunchLease(from_ms, terms.lost_after_ms, terms.stop_timeout_ms)
                 )
                 self.machines.guards[task_id] = Guard(watch, terms)
+                self.machines.cluster.watch.held.add(task_id)
                 self._engine.call_soon(self._watch_lease, running[task_id], watch)
 
     def is_lease_enforced(self, task_id: TaskId, attempt: LeasedAttempt) -> bool:

@@ -63,6 +63,8 @@ class Ledger:
         self._violate = violate
         self.writes: list[Write] = []  # indexed by record
         self.migrations: dict[str, dict[int, int]] = {}  # the release of each migration's record
+        self.event = ""  # what the team is doing
+        self.unmigrated_by: dict[str, str] = {}  # how each database last lost a migration
         self.current: dict[str, Current] = {}
         self.rewinds: list[Rewind] = []
         self.may_rewind: set[str] = set()  # the ways back in time to which the team has agreed
@@ -115,6 +117,8 @@ class Ledger:
         self._cluster.note(f"{cause} gives up {span_s:.0f} s of writes to {name}")
         self.rewinds.append(Rewind(name, cause, span_s))
         self._given_up |= lost
+        if not lost.isdisjoint(self.migrations.get(name, ())):
+            self.unmigrated_by[name] = f"{self.event}: after {cause}"
         self._cluster.counts[f"data: taken back by {cause}"] += 1
         if cause in self.may_rewind:
             self.salvageable.clear()

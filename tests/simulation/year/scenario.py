@@ -58,6 +58,7 @@ class Year:
         self._observer = Observer(self._world, terminal)
         self._faults = HostFaults(cluster, self._world)
         self._team = Team(self._world, terminal, self._observer, self._faults)
+        self._done: set[Action] = set()
         self.longest_recovery_s = 0.0
 
     def _violate(self, what: str) -> None:
@@ -99,8 +100,10 @@ class Year:
 
     async def _event(self, month: int, rng: random.Random) -> None:
         project = await self._observer.deployed()
-        actions = actions_for(project)
+        actions = actions_for(project, self._done)
         [action] = rng.choices(list(actions), list(actions.values()))
+        self._done.add(action)
+        self._ledger.event = _name(action)
         weather = rng.choice(list(Weather))
         self._cluster.note(f"month {month}: {_name(action)} {weather.value}")
         self._cluster.counts.update([f"team: {_name(action)}", f"events: {weather.value}"])
@@ -113,8 +116,7 @@ class Year:
             await self._change(action, project)
             if weather is Weather.DEATH:
                 await self._drill(rng)
-        while self._team.afterwards:
-            await self._team.cube(self._team.afterwards.pop())
+        await self._team.finish_event()
         await self._recover()
 
     async def _change(self, action: Action, project: Project) -> None:
@@ -125,11 +127,12 @@ class Year:
         await action(self._team, project)
         if self._team.was_asked:
             return
+        # A file that says `backup: off` is its own answer, for that volume.
+        is_answered = action is Team.switch_backups_of_uploads or not project.backs_up_uploads
         project = await self._observer.deployed()
         kept = set(project.data)
-        # An edit that says `backup: off` is its own answer, for that volume.
-        is_answered = action is Team.switch_backups_of_uploads
-        before = Protection(before.promise, before.backed_up & kept - {"uploads" * is_answered})
+        backed_up = before.backed_up & kept
+        before = Protection(before.promise, backed_up - {"uploads"} if is_answered else backed_up)
 
         async def lacks_protection() -> list[str]:
             return ["protection"] * (not (await self._observer.promise()).is_protected)

@@ -9,11 +9,11 @@ import hashlib
 import json
 import random
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from pathlib import Path
 from typing import Any, cast
 
-from cube.cli.exits import USAGE
+from cube.cli.exits import NOT_FOUND, OK, USAGE
 from cube.model.errors import Unavailable
 from cube.volumes.shutdown import SHUTDOWN_S_MAX
 from tests.simulation.agent import Agent
@@ -25,6 +25,8 @@ from tests.simulation.year.project import GUEST, Project
 from tests.simulation.year.terminal import Result, Terminal, suggestions
 
 MAJOR_MAX = 17  # the next one needs another mount point
+ATTEMPTS_MAX = 10
+RETRY_S = 10.0
 RUN_S = 10.0  # long enough for a scheduled service to run
 _REWINDS = {"restore": RESTORE, "undo": UNDO, "failover": FAILOVER}
 _PROBLEM = re.compile(r"^! .*|^ +try: .*|; fix: .*", re.MULTILINE)
@@ -60,6 +62,14 @@ class Team:
                     self._world.ledger.may_rewind.add(_REWINDS[verb])
             result = await self._terminal.run(f"cube --timeout 3m {arguments} --yes")
         return result
+
+    async def finish_event(self) -> None:
+        for arguments in self.afterwards:
+            for _ in range(ATTEMPTS_MAX):
+                if (await self.cube(arguments)).code in (OK, NOT_FOUND):
+                    break
+                await asyncio.sleep(RETRY_S)
+        self.afterwards.clear()
 
     async def set_up(self, project: Project) -> None:
         _write("password", "correct horse battery staple")
@@ -129,8 +139,11 @@ class Team:
     async def back_up(self, _project: Project) -> None:
         await self.cube(f"volume backup {self.rng.choice(('shop', 'shop', 'shop_tables'))}")
 
-    async def restore(self, _project: Project) -> None:
-        what = self.rng.choice(("shop", "shop", "shop_uploads", "shop_tables --at 1m"))
+    async def restore_the_project(self, _project: Project) -> None:
+        await self.cube("volume restore shop")
+
+    async def restore_a_volume(self, _project: Project) -> None:
+        what = self.rng.choice(("shop_uploads", "shop_tables", "shop_tables --at 30s"))
         await self.cube(f"volume restore {what}")
 
     async def undo(self, _project: Project) -> None:
@@ -153,6 +166,7 @@ class Team:
         while name in self._cluster.busy:
             await asyncio.sleep(1.0)
         self._cluster.busy.add(name)
+        self._cluster.watch.held.update(self._cluster.hosts[name].running())
         with contextlib.suppress(Unavailable):
             await self._cluster.ask(name, _prepare_for_shutdown, SHUTDOWN_S_MAX + 1)
         self._cluster.busy.discard(name)
@@ -213,11 +227,12 @@ def _digest(image: str) -> str:
 Action = Callable[[Team, Project], Awaitable[None]]
 
 
-def actions_for(project: Project) -> dict[Action, float]:
+def actions_for(project: Project, earlier: Collection[Action]) -> dict[Action, float]:
     """Return what the team may do next, with the relative frequency of each action."""
+    undoable = Team.restore_the_project, Team.restore_a_volume, Team.upgrade_postgres
     return {
         Team.deploy_a_release: 8,
-        Team.roll_back: 2,
+        Team.roll_back: 2 * (project.revision > 0),
         Team.scale_the_workers: 1,
         Team.remove_the_line if project.has_line else Team.add_the_line: (
             1 if project.has_line else 30
@@ -229,8 +244,9 @@ def actions_for(project: Project) -> dict[Action, float]:
         Team.upgrade_postgres: 1.5 * (project.major < MAJOR_MAX),
         Team.mount_uploads_elsewhere: 1,
         Team.back_up: 2,
-        Team.restore: 2,
-        Team.undo: 1,
+        Team.restore_the_project: 2,
+        Team.restore_a_volume: 1,
+        Team.undo: 2 * (any(action in earlier for action in undoable)),
         Team.delete_abandoned_copies: 1,
         Team.drain: 2,
         Team.reboot: 3,
