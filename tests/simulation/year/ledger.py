@@ -109,7 +109,7 @@ class Ledger:
     def _switch(self, previous: Current, lost: set[int], data: Data) -> None:
         name = data.lineage
         old = self._disk_of(previous.host).get(previous.engine_name, Data())
-        _, cause = self._causes.pop(id(data), (data, FAILOVER))
+        _, cause = self._causes.pop(id(data), (data, self._origin_of(data)))
         self._causes[id(old)] = old, UNDO
         if not lost:
             return
@@ -129,6 +129,13 @@ class Ledger:
             self._violate(f"a standby of {name} takes over without {len(lost)} commits")
         if cause != FAILOVER or span_s > MAX_LOSS_S + CUT_OFF_S:
             self._violate(f"{cause} gives up {span_s:.0f} s of writes to {name} without a question")
+
+    def _origin_of(self, standby: Data) -> str:
+        """Return FAILOVER, unless the copy merely repeats a restore or an undo that was agreed."""
+        for data, cause in self._causes.values():
+            if cause in self.may_rewind and records_of(data) == records_of(standby):
+                return cause
+        return FAILOVER
 
     def _span_s(self, records: Iterable[int]) -> float:
         times_s = [self.writes[record].at_s for record in records]

@@ -1,0 +1,69 @@
+"""Tests that run parts of the simulated year. `scripts/campaigns/simulate --year` runs whole ones."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from tests.simulation.test_simulation import FAILED, SEEDS_MAX, simulate
+from tests.simulation.year.known import KNOWN, name_of_known
+from tests.simulation.year.planted import PLANTED_IN_THE_YEAR
+
+# Seeds whose first month showed a fault. They are tried in turn, because any change to Cube's
+# timing or placement may take the fault out of one. Keep them when the fault is fixed.
+FOUND_BY = {
+    "failover-forgets-migration": (333,),
+    "joining-deletes-a-standby": (9, 28, 140, 192),
+    "line-turns-backups-off": (5, 60),
+    "volume-restore-forgets-migration": (5615, 989),
+    "undo-forgets-migration": (13255, 16436),
+    "backup-off-spreads": (349, 110),
+    "second-volume-ends-streaming": (9, 28, 140, 192),
+    "guest-ends-failover": (72, 51),
+    "drain-ends-failover": (365,),
+    "rollback-weakens-silently": (519,),
+    "line-goes-silently": (45, 150),
+}
+SEED, MONTHS = 1, 6
+
+
+class KnownFault(Exception):
+    """The year has shown the fault that the test was looking for, and no unknown one."""
+
+
+def expected_to_fail(fault: str) -> object:
+    mark = pytest.mark.xfail(fault in KNOWN, reason=fault, raises=KnownFault, strict=True)
+    return pytest.param(fault, marks=mark)
+
+
+@pytest.mark.parametrize("fault", [expected_to_fail(fault) for fault in FOUND_BY | KNOWN])
+def test_month_that_found_a_fault_no_longer_shows_it(fault: str) -> None:
+    for seed in FOUND_BY[fault]:
+        code, summary, report = simulate("--year", "--months", 1, "--find", fault, "--seed", seed)
+        if [name_of_known(failure) for failure in summary["failures"]] == [fault]:
+            raise KnownFault(summary["failures"][0])
+        assert code == 0, report
+
+
+def test_months_of_changes_and_faults_show_no_unknown_fault() -> None:
+    code, summary, report = simulate("--year", "--months", MONTHS, "--seed", SEED)
+    assert code == 0, report
+    assert summary["happened"]["checked: a promise against a dead host"] > 0
+    assert summary["happened"]["checked: a change without a question"] > 0
+
+
+def test_same_seed_produces_the_same_month() -> None:
+    first, second = (simulate("--year", "--months", 1, "--seed", SEED)[1] for _ in range(2))
+    assert first["history"] == second["history"]
+
+
+@pytest.mark.campaign
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize(
+    ("bug", "violation"), [(bug.__name__, text) for bug, text in PLANTED_IN_THE_YEAR.items()]
+)
+def test_year_exposes_every_planted_bug(bug: str, violation: str) -> None:
+    code, summary, report = simulate("--year", "--planted", bug, "--seeds", SEEDS_MAX)
+    assert code == FAILED
+    assert re.match(violation, summary["failures"][0]), report
