@@ -166,6 +166,8 @@ class Tools:
                 printed = str(tag_of(tool.image))
             case recovery.RECOVER:
                 return self._replay(*mounts, target=tool.argv[-1])
+            case _:
+                pass  # the other scripts change only owners and paths
         return ToolResult(0, printed.encode())
 
     def _replay(self, data: Data, archive: Data, *, target: str) -> ToolResult:

@@ -152,9 +152,9 @@ class Ledger:
     def _copies(self, name: str) -> Iterator[tuple[Host, Data]]:
         for host in self._cluster.hosts.values():
             for engine_name, data in self._disk_of(host).items():
-                if data.lineage == name and data.is_whole:
-                    if not engine_name.startswith(STAGING_PREFIX):
-                        yield host, data
+                is_staged = engine_name.startswith(STAGING_PREFIX)
+                if data.lineage == name and data.is_whole and not is_staged:
+                    yield host, data
 
     def exposure_s(self, name: str) -> float | None:
         """Return the least span of writes that the loss of the data's host would cost, if any."""

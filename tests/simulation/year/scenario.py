@@ -253,7 +253,8 @@ class Year:
         """Wait until there are no problems, and return those that remain after the time limit."""
         began_s = self._world.now_s
         while (found := await problems()) and self._world.now_s < began_s + limit_s:
-            await asyncio.sleep(min(self._pause_s(began_s), began_s + limit_s - self._world.now_s))
+            left_s = began_s + limit_s - self._world.now_s
+            await asyncio.sleep(min(self._pause_s(began_s), left_s))
         return found
 
     def _pause_s(self, began_s: float) -> float:

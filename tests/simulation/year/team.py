@@ -163,7 +163,7 @@ class Team:
         """Shut a host down as systemd does, and sometimes leave it off until its data has moved."""
         name = self.some_host()
         off_s = self.rng.choice((20.0, 20.0, 70.0))
-        while name in self._cluster.busy:
+        while name in self._cluster.busy:  # noqa: ASYNC110 - virtual time
             await asyncio.sleep(1.0)
         self._cluster.busy.add(name)
         self._cluster.watch.held.update(self._cluster.hosts[name].running())

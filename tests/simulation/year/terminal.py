@@ -42,6 +42,7 @@ POLL_S_MIN = 2.0  # a command that waits would otherwise take most of the proces
 CONNECT_S = 3.0
 # A suggested command ends with its column or its clause.
 _SUGGESTION = re.compile(r"(?<![\w-])cube(?: (?!(?:and|or|if|to|shows|lists)\b)[\w@/=.:-]*[\w=])+")
+Reply = tuple[Any, BaseException | None]  # a result, or the error to raise
 
 
 class Result(NamedTuple):
@@ -62,7 +63,7 @@ class Terminal:
         self._requests: queue.SimpleQueue[Callable[[], Awaitable[Any]] | int | Exception] = (
             queue.SimpleQueue()
         )
-        self._replies: queue.SimpleQueue[tuple[Any, BaseException | None]] = queue.SimpleQueue()
+        self._replies: queue.SimpleQueue[Reply] = queue.SimpleQueue()
         self.commands = 0
         self._thread: threading.Thread | None = None
 
@@ -107,7 +108,7 @@ class Terminal:
             if isinstance(request, int | Exception):
                 break
             try:
-                reply = await request(), None
+                reply: Reply = await request(), None
             except OSError as error:
                 reply = None, error
             resume = functools.partial(self._replies.put, reply)

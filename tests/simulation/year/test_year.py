@@ -13,16 +13,16 @@ from tests.simulation.year.planted import PLANTED_IN_THE_YEAR
 # Seeds whose first month showed a fault. They are tried in turn, because any change to Cube's
 # timing or placement may take the fault out of one. Keep them when the fault is fixed.
 FOUND_BY = {
-    "failover-forgets-migration": (333,),
+    "failover-forgets-migration": (333, 711, 927),
     "joining-deletes-a-standby": (9, 28, 140, 192),
     "line-turns-backups-off": (5, 60),
     "volume-restore-forgets-migration": (5615, 989),
-    "undo-forgets-migration": (13255, 16436),
+    "undo-forgets-migration": (13255,),
     "backup-off-spreads": (349, 110),
     "second-volume-ends-streaming": (9, 28, 140, 192),
     "guest-ends-failover": (72, 51),
-    "drain-ends-failover": (365,),
-    "rollback-weakens-silently": (519,),
+    "drain-ends-failover": (365, 402),
+    "rollback-weakens-silently": (519, 819),
     "line-goes-silently": (45, 150),
 }
 SEED, MONTHS = 1, 6
