@@ -180,7 +180,7 @@ class Machines(Servers):
         is_stale = behind and self._is_in_order(program.host)
         program.stale_steps = program.stale_steps + 1 if is_stale else 0
         if program.stale_steps == STALE_STEPS_MAX:
-            cause = self.ledger.unmigrated_by.get(behind[0], self.ledger.event)
+            cause = self.ledger.why_unmigrated(behind[0], tag_of(launch.image))
             self.violate(f"{cause}, {launch.image} runs on {behind[0]} from before its migration")
 
     def _is_in_order(self, host: Host) -> bool:

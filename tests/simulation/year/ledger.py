@@ -64,7 +64,6 @@ class Ledger:
         self.writes: list[Write] = []  # indexed by record
         self.migrations: dict[str, dict[int, int]] = {}  # the release of each migration's record
         self.event = ""  # what the team is doing
-        self.unmigrated_by: dict[str, str] = {}  # how each database last lost a migration
         self.current: dict[str, Current] = {}
         self.rewinds: list[Rewind] = []
         self.may_rewind: set[str] = set()  # the ways back in time to which the team has agreed
@@ -73,6 +72,7 @@ class Ledger:
         self.left_alone: set[str] = set()  # the data whose last spare copy was deleted
         # What it would take to make a copy current, by its id(). For all others, it is a failover.
         self._causes: dict[int, tuple[Data, str]] = {}
+        self._unmigrated_by: dict[tuple[str, int], str] = {}  # by database and release
         self._given_up: set[int] = set()  # the writes that old copies must keep
 
     @property
@@ -117,8 +117,9 @@ class Ledger:
         self._cluster.note(f"{cause} gives up {span_s:.0f} s of writes to {name}")
         self.rewinds.append(Rewind(name, cause, span_s))
         self._given_up |= lost
-        if not lost.isdisjoint(self.migrations.get(name, ())):
-            self.unmigrated_by[name] = f"{self.event}: after {cause}"
+        for record, release in self.migrations.get(name, {}).items():
+            if record in lost:
+                self._unmigrated_by[name, release] = f"{self.event}: after {cause}"
         self._cluster.counts[f"data: taken back by {cause}"] += 1
         if cause in self.may_rewind:
             self.salvageable.clear()
@@ -146,6 +147,10 @@ class Ledger:
         records = self.current[name].records if name in self.current else ()
         applied = reversed(self.migrations.get(name, {}).items())
         return next((release for record, release in applied if _has(records, record)), 0)
+
+    def why_unmigrated(self, name: str, release: int) -> str:
+        """Return how the database came to lack the release's migration."""
+        return self._unmigrated_by.get((name, release), self.event)
 
     # Copies
 

@@ -3,17 +3,32 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
+from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from cube.api import attention
-from cube.manager import project_verdicts
 from cube.model.findings import FailedOver
+from cube.model.storage.standbys import Standby
+from cube.ports.standbys import RoundResult
 from cube.volumes.failovers import FailoverRunner
+from cube.volumes.standby_loop import StandbyLoop
 
 
-def protected_before_the_first_copy(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(project_verdicts, "_has_copy", lambda *_: True)
+def rounds_copy_nothing(patch: pytest.MonkeyPatch) -> None:
+    """Take a standby's spare for up to date, once it has been filled."""
+    fill = StandbyLoop._fill
+
+    async def is_up_to_date(_copy_id: str) -> RoundResult:
+        return RoundResult(size_bytes=1)
+
+    def planted_fill(loop: StandbyLoop, standby: Standby, transfer: Any) -> Any:
+        is_filled = standby.round > 3
+        return fill(loop, standby, Mock(prepare=is_up_to_date) if is_filled else transfer)
+
+    patch.setattr(StandbyLoop, "_fill", planted_fill)
 
 
 def failover_hangs(patch: pytest.MonkeyPatch) -> None:
@@ -31,8 +46,8 @@ def abandoned_files_go_unmentioned(patch: pytest.MonkeyPatch) -> None:
 
 
 # The violation that must expose each bug.
-PLANTED_IN_THE_YEAR = {
-    protected_before_the_first_copy: "shop is said to be protected, but a dead host loses",
+PLANTED_IN_THE_YEAR: dict[Callable[[pytest.MonkeyPatch], None], str] = {
+    rounds_copy_nothing: "shop is said to be protected, but a dead host loses",
     failover_hangs: "shop was protected, but .* stay down",
     notice_names_no_remedy: "the project does not recover: .*failed over",
     abandoned_files_go_unmentioned: r"the project does not recover: \d+ uploads are not back",

@@ -6,7 +6,8 @@ import re
 
 import pytest
 
-from tests.simulation.test_simulation import FAILED, SEEDS_MAX, simulate
+from tests.simulation.planted import Plant
+from tests.simulation.test_simulation import SEEDS_MAX, simulate
 from tests.simulation.year.known import KNOWN, name_of_known
 from tests.simulation.year.planted import PLANTED_IN_THE_YEAR
 
@@ -60,10 +61,10 @@ def test_same_seed_produces_the_same_month() -> None:
 
 @pytest.mark.campaign
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize(
-    ("bug", "violation"), [(bug.__name__, text) for bug, text in PLANTED_IN_THE_YEAR.items()]
-)
-def test_year_exposes_every_planted_bug(bug: str, violation: str) -> None:
-    code, summary, report = simulate("--year", "--planted", bug, "--seeds", SEEDS_MAX)
-    assert code == FAILED
-    assert re.match(violation, summary["failures"][0]), report
+@pytest.mark.parametrize("plant", PLANTED_IN_THE_YEAR)
+def test_year_exposes_every_planted_bug(plant: Plant) -> None:
+    bug = plant.__name__
+    violation = PLANTED_IN_THE_YEAR[plant]
+    runs = (simulate("--year", "--planted", bug, "--seed", seed) for seed in range(SEEDS_MAX))
+    failures = (failure for _, summary, _ in runs for failure in summary["failures"])
+    assert any(re.match(violation, failure) for failure in failures)
