@@ -123,8 +123,11 @@ class Year:
         """Act without faults, and require that no protection is lost without a question."""
         before = await self._observer.protection()
         self._team.was_asked = False
+        self._team.failures.clear()
         self._ledger.left_alone.clear()
         await action(self._team, project)
+        for output in self._team.failures:
+            self._violate(f"{_name(action)}: a command fails without any fault: {output}")
         if self._team.was_asked:
             return
         # A file that says `backup: off` is its own answer, for that volume.

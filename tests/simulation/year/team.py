@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Collection
 from pathlib import Path
 from typing import Any, cast
 
-from cube.cli.exits import NOT_FOUND, OK, USAGE
+from cube.cli.exits import NOT_FOUND, OK, TIMED_OUT, USAGE
 from cube.model.errors import Unavailable
 from cube.volumes.shutdown import SHUTDOWN_S_MAX
 from tests.simulation.agent import Agent
@@ -47,6 +47,7 @@ class Team:
         self._faults = faults
         self.rng = random.Random()
         self.was_asked = False
+        self.failures: list[str] = []  # the output of commands that only a fault may defeat
         self.afterwards: list[str] = []  # the commands that end an event
 
     async def cube(self, arguments: str) -> Result:
@@ -61,6 +62,8 @@ class Team:
                 case ["volume", verb, *_] if verb in _REWINDS:
                     self._world.ledger.may_rewind.add(_REWINDS[verb])
             result = await self._terminal.run(f"cube --timeout 3m {arguments} --yes")
+        if result.code == TIMED_OUT or (result.code and arguments.startswith("run")):
+            self.failures.append(result.output)
         return result
 
     async def finish_event(self) -> None:
@@ -77,17 +80,18 @@ class Team:
         await self.cube("secret set backup/password password")
         await self.cube("cluster settings volume_repository=s3:https://s3.example.com/bucket")
         await self.cube("cluster settings volume_password_saved=on")
-        if (result := await self._deploy(project)).code:
-            self._cluster.fail(f"the first deploy fails: {result.output}")
+        await self._deploy(project)
+        if self.failures:
+            self._cluster.fail(f"the first deploy fails: {self.failures[0]}")
 
-    async def _deploy(self, project: Project) -> Result:
+    async def _deploy(self, project: Project) -> None:
         revisions = self._observer.revisions
         revisions.append(dataclasses.replace(project, revision=len(revisions)))
         self._cluster.note(f"the file is {revisions[-1]}")
         for service in (project.compose()["services"] | GUEST["services"]).values():
             self._world.registry[service["image"]] = _digest(service["image"])
         _write("compose.yaml", json.dumps(revisions[-1].compose()))
-        return await self.cube("run compose.yaml")
+        await self.cube("run compose.yaml")
 
     async def _edit(self, project: Project, **changes: Any) -> None:
         await self._deploy(dataclasses.replace(project, **changes))
