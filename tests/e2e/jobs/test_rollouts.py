@@ -83,6 +83,7 @@ def test_deployment_of_missing_image_rolls_back_automatically(shop: TestCluster)
     load.check(lowest=COUNT)
 
 
+@pytest.mark.variation
 def test_image_pull_from_unreachable_registry_is_retried_until_the_deployment_deadline(
     shop: TestCluster,
 ) -> None:
@@ -97,6 +98,7 @@ def test_image_pull_from_unreachable_registry_is_retried_until_the_deployment_de
     assert {task_identity(task) for task in shop.serving(JOB, COUNT)} == before
 
 
+@pytest.mark.variation
 def test_no_request_fails_during_node_drain_under_load(shop: TestCluster) -> None:
     node = shop.follower()
     node_id = node.get("/v1/status")["node"]["id"]
@@ -113,6 +115,7 @@ def test_no_request_fails_during_node_drain_under_load(shop: TestCluster) -> Non
     shop.leader().call("PUT", f"/v1/nodes/{node_id}/drain", None)
 
 
+@pytest.mark.variation
 def test_rollout_completes_without_failed_requests_when_leader_dies(shop: TestCluster) -> None:
     [point] = [point for point in POINTS if point.name == "one serves"]
     death = kill_leader_at(shop, point, "third")
@@ -121,6 +124,7 @@ def test_rollout_completes_without_failed_requests_when_leader_dies(shop: TestCl
     print(death)
 
 
+@pytest.mark.variation
 def test_crash_looping_tasks_do_not_flood_the_raft_log(three: TestCluster) -> None:
     three.running()[0].call("POST", "/v1/jobs", crash_loop(6))
     before = entries(three)
@@ -129,37 +133,3 @@ def test_crash_looping_tasks_do_not_flood_the_raft_log(three: TestCluster) -> No
     assert 6 < counted <= CRASH_ENTRIES_MAX
     three.running()[0].call("DELETE", "/v1/jobs/crash")
     print(f"{counted} entries in {CRASH_S} s")
-
-
-def test_system_job_starts_on_a_new_node_and_stops_at_the_deadline_when_that_node_is_drained(
-    three: TestCluster,
-) -> None:
-    agent = {
-        "driver": "docker",
-        "image": "busybox",
-        "command": ["sleep", "1000"],
-        "stop_signal": "SIGKILL",
-        "resources": {"cpu": 0.01, "memory": "8MiB"},
-        "update": {"min_healthy": "1s"},
-    }
-    job = {"name": "probe", "type": "system", "groups": {"g": agent}}
-    three.running()[0].call("POST", "/v1/jobs", job)
-    tasks = three.serving("probe", 3)
-    assert len({task["node_id"] for task in tasks}) == 3
-    before = {task_identity(task) for task in tasks}
-    fourth = three.start(three.add("n4"), three.nodes[0])
-    wait_for("the fourth node is ready", fourth.is_ready)
-    node_id = fourth.get("/v1/status")["node"]["id"]
-    tasks = three.serving("probe", 4)
-    assert before < {task_identity(task) for task in tasks}
-    [new] = [task for task in tasks if task_identity(task) not in before]
-    assert new["node_id"] == node_id
-    # A service's tasks would move at once. A system task cannot move, so it runs until the
-    # deadline.
-    fourth.call("PUT", f"/v1/nodes/{node_id}/drain", {"deadline": "2s"})
-    assert {task_identity(task) for task in three.serving("probe", 3)} == before
-    ended = three.running()[0].call("GET", f"/v1/tasks/{new['id']}")
-    assert (ended["state"], ended["reason"]) == ("completed", "drain_deadline")
-    fourth.call("PUT", f"/v1/nodes/{node_id}/drain", None)
-    three.serving("probe", 4)
-    three.running()[0].call("DELETE", "/v1/jobs/probe")

@@ -79,6 +79,7 @@ def wait_for_backup(bank: Bank, other_than: str = "") -> str:
     return bank.wait("a base backup is made", found)
 
 
+@pytest.mark.variation
 def test_dropped_table_comes_back_by_a_restore_across_a_failover(tmp_path: Path) -> None:
     with new_bank(tmp_path) as bank:
         cube = bank.team.cube
@@ -158,6 +159,7 @@ def write_and_lose_all_hosts(bank: Bank, repository: Path) -> None:
             bank.pull_plug(agent)
 
 
+@pytest.mark.variation
 def test_printed_commands_recover_every_uploaded_commit_after_all_hosts_are_lost(
     tmp_path: Path,
 ) -> None:
@@ -185,6 +187,7 @@ def test_printed_commands_recover_every_uploaded_commit_after_all_hosts_are_lost
         cluster.check_logs()
 
 
+@pytest.mark.variation
 def test_upgrade_in_place_is_kept_and_an_older_backup_goes_into_a_new_volume(
     tmp_path: Path,
 ) -> None:
