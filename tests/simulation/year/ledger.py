@@ -69,7 +69,9 @@ class Ledger:
         self.may_rewind: set[str] = set()  # the ways back in time to which the team has agreed
         self.may_delete = False  # the team has agreed to delete old copies
         self.salvageable: set[int] = set()  # the uploads that automatic failovers have given up
-        self.left_alone: set[str] = set()  # the data whose last spare copy was deleted
+        self.left_alone: set[str] = (
+            set()
+        )  # the data whose last good copy on another host was deleted
         # What it would take to make a copy current, by its id(). For all others, it is a failover.
         self._causes: dict[int, tuple[Data, str]] = {}
         self._unmigrated_by: dict[tuple[str, int], str] = {}  # by database and release
@@ -163,14 +165,14 @@ class Ledger:
 
     def exposure_s(self, name: str) -> float | None:
         """Return the least span of writes that the loss of the data's host would cost, if any."""
-        current = self.current[name]
-        spans_s = [math.inf]
-        for host, data in self._copies(name):
-            if host is not current.host:
-                if not (lost := set(current.records).difference(records_of(data))):
-                    return None
-                spans_s.append(self._span_s(lost))
-        return min(spans_s)
+        home = self.current[name].host
+        lags_s = [self._lag_s(data) for host, data in self._copies(name) if host is not home]
+        return min(lags_s, key=lambda lag_s: -1 if lag_s is None else lag_s, default=math.inf)
+
+    def _lag_s(self, copy: Data) -> float | None:
+        """Return the span of the writes that a copy lacks, or None if it lacks none."""
+        lost = set(self.current[copy.lineage].records).difference(records_of(copy))
+        return self._span_s(lost) if lost else None
 
     def on_destroyed(self, host: Host, data: Data) -> None:
         """Check a copy that Cube is deleting or overwriting."""
@@ -190,8 +192,8 @@ class Ledger:
             self._violate(
                 f"{host.name} destroys the only copy of {len(only_here)} writes to {name}"
             )
-        exposure_s = self.exposure_s(name)
-        if host is not self.current[name].host and (exposure_s or 0) > MAX_LOSS_S:
+        was_good = host is not self.current[name].host and (self._lag_s(data) or 0) <= MAX_LOSS_S
+        if was_good and (self.exposure_s(name) or 0) > MAX_LOSS_S:
             self.left_alone.add(name)
 
 

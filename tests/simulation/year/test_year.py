@@ -26,7 +26,8 @@ FOUND_BY = {
     "rollback-weakens-silently": (519, 819),
     "line-goes-silently": (45, 150),
 }
-SEED, MONTHS = 1, 6
+SEED = 2
+MONTHS = 6
 
 
 class KnownFault(Exception):
