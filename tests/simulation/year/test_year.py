@@ -21,6 +21,7 @@ FOUND_BY = {
     "undo-forgets-migration": (13255,),
     "backup-off-spreads": (349, 110),
     "second-volume-ends-streaming": (9, 28, 140, 192),
+    "returning-volume-stops-the-database": (58985, 55248),
     "guest-ends-failover": (72, 51),
     "drain-ends-failover": (365, 402),
     "rollback-weakens-silently": (519, 819),
