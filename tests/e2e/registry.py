@@ -44,29 +44,35 @@ class Registry:
         self._responses: dict[str, tuple[str, bytes]] = {}
 
     def push(
-        self, name: str, tag: str, content: str, user: str = "", architecture: str = ""
+        self,
+        name: str,
+        tag: str,
+        content: str,
+        user: str = "",
+        architecture: str = "",
+        top: bytes = b"",
     ) -> str:
         """Tag a new image whose /version file holds `content`, and return its digest.
 
         A different `user` yields a different image with the same layer. An `architecture` changes
-        only the image's label, not its programs.
+        only the image's label, not its programs. `top` is the archive of a second layer.
         """
-        layer = _layer(content, self.address)
+        layers = [_layer(content, self.address), *filter(None, [top])]
         config = json.dumps(
             {
                 "architecture": architecture or NATIVE,
                 "os": "linux",
                 "config": {"Cmd": ["sh"], "Env": ["PATH=/bin"], "User": user},
-                "rootfs": {"type": "layers", "diff_ids": [_digest(layer)]},
+                "rootfs": {"type": "layers", "diff_ids": [_digest(layer) for layer in layers]},
             }
         ).encode()
-        packed = gzip.compress(layer, self.gzip_level, mtime=0)
+        packed = [gzip.compress(layer, self.gzip_level, mtime=0) for layer in layers]
         manifest = json.dumps(
             {
                 "schemaVersion": 2,
                 "mediaType": _MANIFEST,
                 "config": self._blob(name, _CONFIG, config),
-                "layers": [self._blob(name, _LAYER, packed)],
+                "layers": [self._blob(name, _LAYER, blob) for blob in packed],
             }
         ).encode()
         for reference in (tag, _digest(manifest)):

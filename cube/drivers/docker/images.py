@@ -37,6 +37,7 @@ import msgspec
 import requests
 
 from cube.drivers.docker import image_store
+from cube.drivers.docker.arrivals import Arrivals
 from cube.drivers.docker.engine.connection import STREAM_ERRORS, Connection, open_stream
 from cube.drivers.docker.engine.engine import CONNECT_S, Client, Engine, describe
 from cube.drivers.docker.engine.failures import (
@@ -91,6 +92,7 @@ class LocalImage(NamedTuple):
     name: str
     digest: str
     platform: str = ""
+    id: str = ""
 
     def is_for(self, wanted: str) -> bool:
         return not (wanted and self.platform) or runs_on(self.platform, wanted)
@@ -124,6 +126,7 @@ class Images:
 
     def __init__(self, engine: Engine, settings: DockerSettings, registry: OwnRegistry) -> None:
         self._engine = engine
+        self.arrivals = Arrivals(engine, settings.data_dir)
         self._settings = settings
         self._registry = registry
         self._pulls = asyncio.Semaphore(PULLS_MAX)
@@ -156,6 +159,7 @@ class Images:
         """
         processor = processor_of(await self._engine.facts())
         _check_platform(launch, (), processor)
+        await self.arrivals.review()
         try:
             digest = await self._ensure_any(launch)
         except DriverFailed as failure:
@@ -168,6 +172,8 @@ class Images:
         may_be_another = launch.docker.platform and await self._engine.has_containerd_store()
         if local and local.platform and not may_be_another:
             _check_platform(launch, (local.platform,), processor)
+        if local:
+            await self.arrivals.settle(local.id)
         return digest
 
     async def _offered(self, launch: Launch) -> tuple[str, ...]:
@@ -447,7 +453,8 @@ class Images:
             check_paths((inspected.get("Config") or {}).get("WorkingDir") or "")
             digests = inspected.get("RepoDigests") or ()
             parts = (inspected.get(key) or "" for key in ("Os", "Architecture", "Variant"))
-            return LocalImage(name, digest or _digest_among(digests, name), Platform(*parts).text)
+            found_digest = digest or _digest_among(digests, name)
+            return LocalImage(name, found_digest, Platform(*parts).text, inspected["Id"])
 
         found = await self._engine.call(ask)
         if found is not None:
@@ -463,7 +470,7 @@ class Images:
         before = await self._engine.call(inspect) or {}
         ids, _ = await self._engine.call(image_store.ids_by_name)
         try:
-            pulled = await self._pull(pull)
+            pulled = await self.arrivals.fetch(wanted, partial(self._pull, pull))
         except DriverFailed as failure:
             if failure.code != "registry_unreachable":
                 raise
