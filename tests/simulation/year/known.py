@@ -17,7 +17,7 @@ KNOWN = {
     "backup-off-spreads": f"switch backups of uploads: the backups of forum {_SILENTLY}",
     "second-volume-ends-streaming": f"add a volume: the promise to lose no commit {_SILENTLY}",
     "returning-volume-stops-the-database": (
-        "(?s)add a volume: a command fails .* its volumes are on different nodes.*"
+        "(?s)add a volume: a command fails .*(are on different nodes|was lost with node).*"
     ),
     "guest-ends-failover": f"mount uploads elsewhere: the failover {_SILENTLY}",
     "drain-ends-failover": f"drain: the failover {_SILENTLY}",

@@ -174,6 +174,15 @@ class Ledger:
         lost = set(self.current[copy.lineage].records).difference(records_of(copy))
         return self._span_s(lost) if lost else None
 
+    def on_host_lost(self, host_name: str) -> None:
+        """Forget what is gone with a host: abandoned uploads, and data that nothing mounts."""
+        self.salvageable.clear()
+        self.current = {
+            name: current
+            for name, current in self.current.items()
+            if current.host.name != host_name
+        }
+
     def on_destroyed(self, host: Host, data: Data) -> None:
         """Check a copy that Cube is deleting or overwriting."""
         name = data.lineage

@@ -184,7 +184,7 @@ class Year:
         """Exchange a host for a new one, before its agent has had time to start."""
         self._cluster.counts["fault: host lost for good"] += 1
         self._cluster.take_away(name)
-        self._ledger.salvageable.clear()
+        self._ledger.on_host_lost(name)
         self._cluster.start(self._cluster.add_host())
         self._team.afterwards.append(f"node rm {name}")
 
