@@ -608,7 +608,10 @@ class DockerDriver:
 
     async def open_exec(self, task_id: TaskId, attempt: int, order: ExecOrder) -> Session:
         if order.files is not None:
-            session = await open_files(self._engine, self._labels, task_id, attempt, order.files)
+            lock = self._file_mounts.scratch_lock
+            session = await open_files(
+                self._engine, self._labels, task_id, attempt, order.files, lock
+            )
             if session is not None:
                 return session
         return await open_session(self._engine, self._labels, task_id, attempt, order)

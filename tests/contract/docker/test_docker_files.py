@@ -198,18 +198,32 @@ async def test_files_are_copied_out_of_a_container_with_a_file_mounted_in_a_read
     mounts = (
         MountSpec(MountType.BIND, "/site", str(tmp_path), read_only=True),
         MountSpec(MountType.BIND, "/site/inner", str(tmp_path / "inner"), read_only=True),
+        MountSpec(MountType.VOLUME, "/data", f"nested-{new_task_id()}"),
+    )
+    script = (
+        "echo outside > /tmp/x; ln -s /tmp /data/link; echo private > /data/x; chmod 0 /data/x;"
     )
     rig = DockerRig(docker_host, DockerSettings(host=docker_host, allow=("bind",)))
     await rig.open()
     try:
-        task_id = await ready(rig, "echo here > /tmp/x;", mounts=mounts)
+        task_id = await ready(rig, script, mounts=mounts)
+
+        async def read(path: str, argv: tuple[str, ...]) -> bytes:
+            code, data = await files(rig, task_id, "get", path, argv=argv)
+            assert code == 0
+            with tarfile.open(fileobj=io.BytesIO(data)) as archive:
+                file = archive.extractfile("x")
+                assert file is not None
+                return file.read()
+
         tar = ("tar", "-cf", "-", "-C", "/tmp", "x")
-        code, data = await files(rig, task_id, "get", "/tmp/x", argv=tar)
+        assert await read("/tmp/x", tar) == b"outside\n"
+        assert await read("/data/link/x", tar) == b"outside\n"
+        assert await read("/data/x", MUST_NOT_RUN) == b"private\n"
+        with pytest.raises(DriverFailed, match="no such file"):
+            await read("/data/missing", MUST_NOT_RUN)
     finally:
         await rig.close()
-    assert code == 0
-    with tarfile.open(fileobj=io.BytesIO(data)) as archive:
-        assert archive.getnames() == ["x"]
 
 
 async def test_aborted_copy_leaks_no_file_descriptors(rig: DockerRig) -> None:

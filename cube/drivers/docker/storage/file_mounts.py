@@ -42,7 +42,7 @@ class FileMounts:
         self.bundles = bundles
         self._node_labels = node_labels
         self._files = files
-        self._scratch = asyncio.Lock()  # this lock allows only one scratch container at a time
+        self.scratch_lock = asyncio.Lock()  # allows only one scratch container at a time
         self._owners: dict[tuple[str, str], Owner] = {}  # cached uid and gid, by image id and user
         self._checked: set[tuple[object, ...]] = set()  # an image id, followed by volumes
 
@@ -81,7 +81,7 @@ class FileMounts:
                 image=image,
                 owner=owner or (0, 0),
             )
-            async with self._scratch:
+            async with self.scratch_lock:
                 launch = await engine.call(copy)
         # All attempts use the same paths, because they share a container.
         first = msgspec.structs.replace(launch, attempt=1)
@@ -123,7 +123,7 @@ class FileMounts:
         check = partial(
             check_image, node_id=launch.node_id, image=inspected, volumes=volumes, sealed=sealed
         )
-        async with self._scratch:
+        async with self.scratch_lock:
             await engine.call(check)
         if len(self._checked) >= CHECKED_CACHED_MAX:
             self._checked.clear()
@@ -145,7 +145,7 @@ class FileMounts:
         if user in ("", "root"):
             return None
         key = (inspected["Id"], user)
-        async with self._scratch:
+        async with self.scratch_lock:
             if key not in self._owners:
                 owner = await engine.call(partial(_look_up, node_id=launch.node_id, key=key))
                 if len(self._owners) >= OWNERS_CACHED_MAX:

@@ -3,17 +3,24 @@
 The engine works as root, resolves paths within the container's root directory, and rejects writes
 to read-only file systems. It can access volumes and bind mounts, but not mounts that exist only
 inside the container (tmpfs, /proc). For such mounts, the request's fallback command is run instead.
+
+Debian 13's engine cannot open a container that has a file mounted inside a read-only mount. The
+command is the fallback there too. It runs as the task's user, so the files in a volume, which that
+user may be unable to read, are read through a scratch container.
 """
 
 from __future__ import annotations
 
 import asyncio
 import base64
+import io
 import json
 import posixpath
+import tarfile
 import urllib.parse
 from collections.abc import AsyncIterator, Callable
 from functools import partial
+from pathlib import PurePosixPath
 
 import docker.errors
 import msgspec
@@ -24,17 +31,20 @@ from cube.drivers.docker.engine.connection import CONNECTION_ERRORS, Connection,
 from cube.drivers.docker.engine.engine import Client, Engine
 from cube.drivers.docker.engine.failures import engine_down
 from cube.drivers.docker.exec import ANSWER_S
-from cube.drivers.docker.labels import NodeLabels, Raw
-from cube.drivers.docker.storage.scratch import read_entry
+from cube.drivers.docker.labels import LABEL_NODE, NodeLabels, Raw
+from cube.drivers.docker.storage.scratch import read_entry, scratch_container
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.job import ID_MAX
 from cube.model.sessions import NOT_A_DIRECTORY, ExecOutput, FileOrder, FileOwner
+from cube.model.storage.anonymous import clean_path
+from cube.model.storage.copies import MANIFEST_BYTES_MAX
 from cube.ports.session import Session
 
 # transferring a chunk takes far less time, so a silence this long means that the engine has hung
 IDLE_TIMEOUT_S = 120.0
 ACCOUNTS_BYTES_MAX = 1 << 20  # size limit for a container's /etc/passwd
+PIECE_BYTES = 64 << 10
 OK = 200
 NOT_FOUND = 404
 SERVER_ERROR = 500
@@ -56,7 +66,12 @@ class _Place(msgspec.Struct, frozen=True):
 
 
 async def open_files(
-    engine: Engine, node_labels: NodeLabels, task_id: TaskId, attempt: int, order: FileOrder
+    engine: Engine,
+    node_labels: NodeLabels,
+    task_id: TaskId,
+    attempt: int,
+    order: FileOrder,
+    scratch_lock: asyncio.Lock,
 ) -> Session | None:
     """Open a session that copies files to or from a container, as a FileOrder specifies.
 
@@ -64,11 +79,17 @@ async def open_files(
     instead. Raise DriverFailed on failure.
     """
 
-    def prepare(client: Client) -> tuple[_Place, FileSession | None] | None:
-        inspected = containers.running(client, node_labels, task_id, attempt)
-        path = absolute(order.path, inspected["Config"].get("WorkingDir") or "/")
-        if is_hidden_from_engine(path, inspected) or not _can_open_root(client, inspected):
+    inspected = await engine.call(lambda c: containers.running(c, node_labels, task_id, attempt))
+    path = absolute(order.path, inspected["Config"].get("WorkingDir") or "/")
+    if is_hidden_from_engine(path, inspected):
+        return None
+    if not await engine.call(partial(_can_open_root, inspected=inspected)):
+        if order.action != "get":
             return None
+        async with scratch_lock:
+            return await engine.call(partial(_read_from_volume, inspected=inspected, path=path))
+
+    def prepare(client: Client) -> tuple[_Place, FileSession | None] | None:
         if tmpfs_of(inspected):  # a link such as /var/run may point into a tmpfs
             behind = order.action != "get" or path.endswith("/.")
             where = resolved(path, partial(stat_path, client, inspected["Id"]), behind=behind)
@@ -123,10 +144,7 @@ def is_hidden_from_engine(path: str, inspected: Raw) -> bool:
 
 
 def _can_open_root(client: Client, inspected: Raw) -> bool:
-    """Return False if the engine cannot assemble the container's file system.
-
-    Debian 13's engine fails to if a file is mounted inside a read-only mount.
-    """
+    """Return False if the engine cannot assemble the container's file system."""
     if all(mount.get("RW", True) for mount in inspected.get("Mounts") or ()):
         return True
     try:
@@ -134,6 +152,39 @@ def _can_open_root(client: Client, inspected: Raw) -> bool:
     except requests.HTTPError:
         return False
     return bool(mode)
+
+
+def volume_holding(path: str, inspected: Raw) -> Raw | None:
+    """Return the requested mount of the volume that holds a path, unless another mount hides it."""
+    targets = (mount["Destination"] for mount in inspected.get("Mounts") or ())
+    above = [target for target in targets if PurePosixPath(path).is_relative_to(target)]
+    innermost = max(above, key=len, default=None)
+    requested = inspected["HostConfig"].get("Mounts") or ()
+    volumes = (mount for mount in requested if mount["Type"] == "volume" and mount.get("Source"))
+    return next((mount for mount in volumes if clean_path(mount["Target"]) == innermost), None)
+
+
+def _read_from_volume(client: Client, inspected: Raw, path: str) -> FileSession | None:
+    """Read a regular file from one of a task's volumes. Return None for any other path."""
+    mount = volume_holding(path, inspected)
+    if mount is None:
+        return None
+    options = {**mount.get("VolumeOptions", {}), "NoCopy": True}
+    mount = {**mount, "ReadOnly": True, "VolumeOptions": options}
+    node_id = inspected["Config"]["Labels"][LABEL_NODE]
+    with scratch_container(client, node_id, inspected["Image"], [mount]) as scratch:
+        # A link may lead out of the volume, where this container differs from the task's.
+        if resolved(path, partial(stat_path, client, scratch), behind=False) != path:
+            return None
+        entry = read_entry(client, scratch, path, MANIFEST_BYTES_MAX)
+    if entry is None:
+        raise _no_such_file(path)
+    if entry.data is None:
+        return None
+    archive = io.BytesIO()
+    with tarfile.open(fileobj=archive, mode="w") as tar:
+        tar.addfile(entry.header, io.BytesIO(entry.data))
+    return FileSession(0, archive.getvalue())
 
 
 def tmpfs_of(inspected: Raw) -> list[str]:
@@ -242,9 +293,11 @@ def read_accounts(client: Client, container_id: str, name: str) -> str:
 
 async def _problem(connection: Connection, path: str) -> DriverFailed:
     failure = await connection.problem()
-    if connection.status == NOT_FOUND:
-        return DriverFailed("no_such_file", f"no such file in the task: {path}", transient=False)
-    return failure
+    return _no_such_file(path) if connection.status == NOT_FOUND else failure
+
+
+def _no_such_file(path: str) -> DriverFailed:
+    return DriverFailed("no_such_file", f"no such file in the task: {path}", transient=False)
 
 
 class FileSession:
@@ -255,8 +308,8 @@ class FileSession:
         self._output = output
 
     async def output(self) -> AsyncIterator[ExecOutput]:
-        if self._output:
-            yield ExecOutput("stdout", self._output)
+        for start in range(0, len(self._output), PIECE_BYTES):
+            yield ExecOutput("stdout", self._output[start : start + PIECE_BYTES])
 
     async def write(self, data: bytes) -> None:
         """Discard the input."""

@@ -10,6 +10,7 @@ from cube.drivers.docker.storage.files import (
     is_hidden_from_engine,
     owner_of,
     resolved,
+    volume_holding,
 )
 from cube.model.sessions import ExecOrder, FileOrder, FileOwner
 
@@ -87,3 +88,23 @@ def test_file_copy_request_is_rejected_if_its_path_is_invalid_or_it_asks_for_a_t
     for path, tty in (("", False), ("a\0b", False), ("x" * 5000, False), ("a", True)):
         order = ExecOrder(argv=("tar",), tty=tty, files=FileOrder(action="get", path=path))
         assert "files" in order.validation_error()
+
+
+@pytest.mark.parametrize(
+    ("path", "source"),
+    [
+        ("/data/x", "outer"), ("/data/sub/x", "inner"), ("/data/subway", "outer"),
+        ("/data/secret", None), ("/database/x", None), ("/etc/passwd", None),
+    ],
+)  # fmt: skip
+def test_path_belongs_to_the_innermost_mount_only_if_that_is_a_volume(
+    path: str, source: str | None
+) -> None:
+    requested = [
+        {"Type": "volume", "Source": "outer", "Target": "/data/"},
+        {"Type": "volume", "Source": "inner", "Target": "/data/sub"},
+        {"Type": "bind", "Source": "/run/secret", "Target": "/data/secret"},
+    ]
+    mounts = [{"Destination": mount["Target"].rstrip("/")} for mount in requested]
+    found = volume_holding(path, {"Mounts": mounts, "HostConfig": {"Mounts": requested}})
+    assert (found and found["Source"]) == source
