@@ -23,7 +23,7 @@ import os
 import secrets
 import subprocess
 import time
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -32,7 +32,6 @@ from typing import TypeVar
 import msgspec
 
 from cube.drivers.docker import image_store
-from cube.drivers.docker.engine import containerd
 from cube.drivers.docker.engine.engine import Client, Engine
 from cube.drivers.process.host import boot_id
 from cube.host.file_disk import sync_directory, write_atomically
@@ -93,15 +92,15 @@ class Arrivals:
         self._repairing = asyncio.Lock()
         self._repair: Mark | None = None  # the download that holds `_repairing`
         self._flushed: set[str] = set()
-        self._engine_root = ""  # as of review(), because a flush must not depend on the engine
+        # These are as of review(), because a flush must not depend on the engine.
+        self._roots: tuple[str, ...] = ()
 
     async def review(self) -> None:
         """Deal with the downloads that an earlier agent left unfinished. Later calls do nothing."""
         async with self._reviewing:
-            if self._engine_root or self._directory is None:
+            if self._roots or self._directory is None:
                 return
-            facts = await self._engine.facts()
-            root = facts.get(IMAGE_ROOT_FACT) or facts[ROOT_FACT] or "/"
+            roots = store_roots(await self._engine.facts())
             for path, mark in await asyncio.to_thread(self._read_marks):
                 if mark.boot != boot_id():
                     log.warning("docker_download_interrupted_by_reboot image=%s", mark.name)
@@ -111,8 +110,8 @@ class Arrivals:
                     with contextlib.suppress(OSError):
                         path.rename(path.with_name(f"{_key(mark.name)}.torn"))
                 elif mark.pid != os.getpid():
-                    _flusher.submit(_flush_and_unmark, root, path)
-            self._engine_root = root
+                    _flusher.submit(_flush_and_unmark, roots, path)
+            self._roots = roots
 
     async def fetch(self, name: str, download: Callable[[], Awaitable[T]]) -> T:
         """Call `download`, which gives the engine the image with this canonical name."""
@@ -161,7 +160,7 @@ class Arrivals:
 
     async def _flush(self, wait_s: float, mark_path: Path | None = None) -> None:
         """Flush the engine's disk and then remove the mark, even if the caller stops waiting."""
-        flushing = _flusher.submit(_flush_and_unmark, self._engine_root, mark_path)
+        flushing = _flusher.submit(_flush_and_unmark, self._roots, mark_path)
         await asyncio.wait([asyncio.wrap_future(flushing)], timeout=wait_s)
 
     async def _discard(self, mark: Mark) -> bool:
@@ -242,17 +241,22 @@ def _drop_leases(socket_path: str) -> None:
         log.warning("docker_doubtful_layers_kept cause=%s", error)
 
 
-def _flush_and_unmark(engine_root: str, mark_path: Path | None) -> None:
-    if flush_store(engine_root) and mark_path is not None:
+def store_roots(facts: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the directories in which an engine with these facts keeps its images and their records."""
+    roots = (facts[ROOT_FACT] or "/", facts.get(IMAGE_ROOT_FACT))
+    return tuple(filter(None, roots))
+
+
+def _flush_and_unmark(roots: Collection[str], mark_path: Path | None) -> None:
+    if flush_store(roots) and mark_path is not None:
         with contextlib.suppress(OSError):
             mark_path.unlink()
             sync_directory(mark_path.parent)
 
 
-def flush_store(engine_root: str) -> bool:
-    """Flush the file systems that hold the engine's images, and return True on success. This blocks."""
+def flush_store(roots: Collection[str]) -> bool:
+    """Flush the file systems that hold these directories, and return True on success. This blocks."""
     libc = ctypes.CDLL(None, use_errno=True)
-    roots = [engine_root, *filter(os.path.isdir, [containerd.DEFAULT_ROOT])]
     try:
         # Only root may open the engine's directories.
         readable = {os.stat(path).st_dev: path for path in map(_nearest_readable, roots)}

@@ -21,6 +21,7 @@ from typing import Any, TypeVar
 import docker.errors
 
 from cube.drivers.docker import image_store
+from cube.drivers.docker.arrivals import store_roots
 from cube.drivers.docker.engine.connection import (
     HEAD_BYTES_MAX,
     STREAM_ERRORS,
@@ -366,7 +367,8 @@ class Toolbox:
                 image = self._images.pop(key, None)
                 if image is None:
                     image = await asyncio.to_thread(plan_image, key)
-            await self.call(partial(ensure_image, image=image), IMPORT_TIMEOUT_MS)
+                roots = store_roots(await self.engine.facts())
+            await self.call(partial(ensure_image, image=image, roots=roots), IMPORT_TIMEOUT_MS)
             self._images[key] = image
         return image.name
 

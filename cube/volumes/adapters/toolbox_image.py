@@ -19,7 +19,7 @@ import sys
 import tarfile
 import tempfile
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -116,8 +116,11 @@ def _libraries(programs: list[Path]) -> dict[str, Path]:
     return files
 
 
-def ensure_image(client: Client, image: ToolsImage) -> None:
-    """Import the image unless the engine has it, and remove its unused earlier versions."""
+def ensure_image(client: Client, image: ToolsImage, roots: Collection[str]) -> None:
+    """Import the image unless the engine has it, and remove its unused earlier versions.
+
+    `roots` are the directories in which the engine keeps its images.
+    """
     with contextlib.suppress(docker.errors.NotFound):
         client.inspect_image(image.name)  # type: ignore[no-untyped-call]
         return
@@ -129,7 +132,7 @@ def ensure_image(client: Client, image: ToolsImage) -> None:
         client.import_image_from_data(
             archive, image.repository, temporary_tag, changes=[f"LABEL {LABEL_TOOLS_IMAGE}=1"]
         )
-    flush_store(client.info()["DockerRootDir"])
+    flush_store(roots)
     with contextlib.suppress(docker.errors.NotFound):  # another process may have been faster
         client.tag(f"{image.repository}:{temporary_tag}", image.repository, image.tag)
     # A failed import can still have the status 200.

@@ -1,4 +1,4 @@
-"""What the project's team does. It agrees to every question that Cube asks."""
+"""The actions of the project's team, which agrees to every question that Cube asks."""
 
 from __future__ import annotations
 
