@@ -4,11 +4,12 @@ The engine flushes its records of a new image, but not the files that it unpacks
 it lists an image whose files are empty, and reuses such layers in later pulls. Therefore:
 
 - The engine's disk is flushed before an image is first used, wherever that came from.
-- A durable mark covers each download until that flush. A mark from an earlier boot means that the
-  image may be torn. No task has used it yet, so it is removed, and fetched again when it is needed.
-- An interrupted download also leaves layers without an image, which only the removal of an image
-  frees. Until it has been repeated, every new image is downloaded, removed and downloaded again.
-  With containerd's image store, the download's lease must go as well.
+- A durable mark covers each download until that flush, and names the image once it has arrived. A
+  mark from an earlier boot means that this image may be torn. No task has used it yet, so it is
+  removed, and fetched again when it is needed. Other images are never removed.
+- An interrupted download also leaves layers without an image. containerd frees them once the
+  download's lease is deleted. In the old image store, only the removal of an image frees them, so
+  until the download has been repeated, every new image is downloaded, removed and downloaded again.
 """
 
 from __future__ import annotations
@@ -28,9 +29,11 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
+from weakref import WeakValueDictionary
 
 import msgspec
 
+from cube.asyncutil.timeouts import within
 from cube.drivers.docker import image_store
 from cube.drivers.docker.engine.engine import Client, Engine
 from cube.drivers.process.host import boot_id
@@ -47,6 +50,7 @@ OWN_TAGS = "cube.invalid/"  # the prefix of the tags in which Cube keeps notes a
 DOWNLOAD_FLUSH_S = 60.0
 OTHER_FLUSH_S = 2.0
 DOUBT_S = 30 * 86_400  # how long to expect an interrupted download to be repeated
+TURN_WAIT_S = 15.0  # how long a stalled download may hold up the others meanwhile
 FLUSHED_MAX = 1_000  # images remembered as flushed
 REMOVAL_TIMEOUT_MS = 300_000
 CTR_TIMEOUT_S = 60
@@ -56,29 +60,21 @@ _flusher = ThreadPoolExecutor(1, "docker-flush")  # so that a hung disk takes no
 
 
 class Mark(msgspec.Struct, frozen=True):
-    """A download of the image `name`. `known_ids` are the images that the engine had before it."""
+    """A download of the image `name`. `known_ids` are the images that the engine had before it.
+
+    `image_id` is the image that it has brought. It is empty until then, or if that was not new.
+    """
 
     name: str
     known_ids: frozenset[str]
-    began_s: float
     boot: str
     pid: int
+    image_id: str = ""
 
-    def covers(self, image_id: str, names: Collection[str], created_s: float) -> bool:
-        """Return True if the image came from this download, and nobody has tagged it since.
-
-        A power cut can also undo the last names that the engine gave it.
-        """
-        names = {canonical(name) for name in names if not name.startswith(OWN_TAGS)}
-        other_tags = {name for name in names if not digest_in(name)} - {self.name}
-        if image_id in self.known_ids or other_tags:
-            return False
-        if digest_in(self.name) and names:
-            return self.name in names
-        repository = self.name.rpartition(":")[0]
-        is_related = any(name == self.name or name.startswith(f"{repository}@") for name in names)
-        may_be_built_here = created_s >= int(self.began_s)
-        return (is_related or not names) and not may_be_built_here
+    def is_tagged_by_user(self, names: Collection[str]) -> bool:
+        """Return True if the image's `names` include a tag that the download did not give it."""
+        tags = (canonical(name) for name in names if not name.startswith(OWN_TAGS))
+        return any(tag != self.name and not digest_in(tag) for tag in tags)
 
 
 class Arrivals:
@@ -89,8 +85,9 @@ class Arrivals:
         self._engine = engine
         self._directory = Path(data_dir, DIRECTORY) if data_dir else None
         self._reviewing = asyncio.Lock()
-        self._repairing = asyncio.Lock()
-        self._repair: Mark | None = None  # the download that holds `_repairing`
+        self._turn = asyncio.Lock()
+        # By image id. Each lock is held while its image is removed and downloaded again.
+        self._repairs: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._flushed: set[str] = set()
         # These are as of review(), because a flush must not depend on the engine.
         self._roots: tuple[str, ...] = ()
@@ -104,11 +101,17 @@ class Arrivals:
             for path, mark in await asyncio.to_thread(self._read_marks):
                 if mark.boot != boot_id():
                     log.warning("docker_download_interrupted_by_reboot image=%s", mark.name)
-                    if await self._engine.has_containerd_store():
-                        await asyncio.to_thread(_drop_leases, self._engine.socket_path)
                     await self._discard(mark)
+                    is_containerd = await self._engine.has_containerd_store()
+                    socket_path = self._engine.socket_path
+                    are_layers_freed = is_containerd and await asyncio.to_thread(
+                        _drop_leases, socket_path
+                    )
                     with contextlib.suppress(OSError):
-                        path.rename(path.with_name(f"{_key(mark.name)}.torn"))
+                        if are_layers_freed:
+                            path.unlink()
+                        else:
+                            path.rename(path.with_name(f"{_key(mark.name)}.torn"))
                 elif mark.pid != os.getpid():
                     _flusher.submit(_flush_and_unmark, roots, path)
             self._roots = roots
@@ -118,38 +121,58 @@ class Arrivals:
         if self._directory is None:
             return await download()
         await self.review()
-        known_ids, _ = await self._engine.call(image_store.ids_by_name)
-        mark = Mark(name, frozenset(known_ids), time.time(), boot_id(), os.getpid())
         path = self._directory / f"{secrets.token_hex(8)}.mark"
         try:
-            await asyncio.to_thread(_write_mark, path, mark)
-            if not await asyncio.to_thread(self._is_in_doubt):
-                return await download()
-            result = await self._download_twice(mark, download)
-            with contextlib.suppress(OSError):
-                path.with_name(f"{_key(name)}.torn").unlink()
+            if await asyncio.to_thread(self._is_in_doubt):
+                return await self._download_twice(name, path, download)
+            result, _ = await self._download(name, path, download)
             return result
         finally:
             task = asyncio.current_task()
             await self._flush(0 if task and task.cancelling() else DOWNLOAD_FLUSH_S, path)
 
-    async def _download_twice(self, mark: Mark, download: Callable[[], Awaitable[T]]) -> T:
-        # One at a time, or two images could keep a shared layer from being freed.
-        async with self._repairing:
-            known_ids, _ = await self._engine.call(image_store.ids_by_name)
-            self._repair = mark = msgspec.structs.replace(mark, known_ids=frozenset(known_ids))
-            try:
-                result = await download()
-                return await download() if await self._discard(mark) else result
-            finally:
-                self._repair = None
+    async def _download(
+        self, name: str, path: Path, download: Callable[[], Awaitable[T]]
+    ) -> tuple[T, Mark]:
+        """Call `download` while a mark at `path` covers it."""
+        known_ids, _ = await self._engine.call(image_store.ids_by_name)
+        known_ids.add(await self._id_of(name))
+        mark = Mark(name, frozenset(known_ids), boot_id(), os.getpid())
+        await asyncio.to_thread(_write_mark, path, mark)
+        result = await download()
+        if (image_id := await self._id_of(name)) not in known_ids:
+            mark = msgspec.structs.replace(mark, image_id=image_id)
+            await asyncio.to_thread(_write_mark, path, mark)
+        return result, mark
+
+    async def _id_of(self, name: str) -> str:
+        # The engine may be unable to inspect a torn image, and its list can be incomplete.
+        _, ids = await self._engine.call(image_store.ids_by_name)
+        if name in ids:
+            return ids[name]
+        inspected = await self._engine.call(partial(image_store.inspect, reference=name))
+        return inspected["Id"] if inspected else ""
+
+    async def _download_twice(
+        self, name: str, path: Path, download: Callable[[], Awaitable[T]]
+    ) -> T:
+        async with contextlib.AsyncExitStack() as stack:
+            # One at a time, or two images could keep a shared layer from being freed.
+            await within(TURN_WAIT_S, stack.enter_async_context(self._turn))
+            result, mark = await self._download(name, path, download)
+            await stack.enter_async_context(self._repairs.setdefault(mark.image_id, asyncio.Lock()))
+            if await self._discard(mark):
+                result, _ = await self._download(name, path, download)
+        with contextlib.suppress(OSError):
+            path.with_name(f"{_key(name)}.torn").unlink()
+        return result
 
     async def settle(self, image_id: str) -> None:
         """Wait until a power cut can no longer tear this image, unless that takes too long."""
         if self._directory is None or image_id in self._flushed:
             return
-        if self._repair is not None and image_id not in self._repair.known_ids:
-            async with self._repairing:
+        if repair := self._repairs.get(image_id):
+            async with repair:
                 pass
         marks = await asyncio.to_thread(self._read_marks)
         may_be_downloaded = any(image_id not in mark.known_ids for _, mark in marks)
@@ -206,23 +229,25 @@ def _write_mark(path: Path, mark: Mark) -> None:
 
 
 def _remove_image(client: Client, mark: Mark) -> bool:
-    # Use only the list, because the engine may be unable to inspect a torn image.
-    used_ids = {container.get("ImageID") for container in client.containers(all=True)}
-    is_removed = False
-    for image in client.images():
-        names = image_store.names_of(image)
-        if image["Id"] not in used_ids and mark.covers(image["Id"], names, image["Created"]):
-            for name in (*names, image["Id"]):
-                image_store.remove_reference(client, name)
-            is_removed = True
-    return is_removed
+    if not mark.image_id:
+        return False
+    if any(found.get("ImageID") == mark.image_id for found in client.containers(all=True)):
+        return False
+    # Prefer the list, because the engine may be unable to inspect a torn image.
+    listed = (image for image in client.images() if image["Id"] == mark.image_id)
+    image = next(listed, None) or image_store.inspect(client, mark.image_id)
+    if image is None or mark.is_tagged_by_user(names := image_store.names_of(image)):
+        return False
+    for name in (*names, mark.image_id):
+        image_store.remove_reference(client, name)
+    return True
 
 
-def _drop_leases(socket_path: str) -> None:
+def _drop_leases(socket_path: str) -> bool:
     """Delete the leases by which containerd would keep the layers of dead downloads for a day.
 
-    Docker's API cannot do that. Leases that expire belong to operations, and those that are older
-    than the engine's socket have ended.
+    Return True on success. Docker's API cannot do this. Leases that expire belong to operations, and
+    those that are older than the engine's socket have ended.
     """
 
     def leases(*args: str) -> str:
@@ -239,6 +264,8 @@ def _drop_leases(socket_path: str) -> None:
                 leases("delete", "--sync", lease)
     except (OSError, ValueError, subprocess.SubprocessError) as error:
         log.warning("docker_doubtful_layers_kept cause=%s", error)
+        return False
+    return True
 
 
 def store_roots(facts: Mapping[str, str]) -> tuple[str, ...]:

@@ -100,11 +100,36 @@ def origin(host: Host) -> Iterator[Registry]:
         yield served
 
 
-def layer_with(name: str) -> bytes:
+def layer_with(name: str, content: bytes = b"") -> bytes:
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as tar:
-        tar.addfile(tarfile.TarInfo(name))
+        header = tarfile.TarInfo(name)
+        header.size = len(content)
+        tar.addfile(header, io.BytesIO(content))
     return buffer.getvalue()
+
+
+@contextlib.asynccontextmanager
+async def stalled_pull(host: Host, origin: Registry, repository: str) -> AsyncIterator[None]:
+    """Keep a pull waiting for the registry's first answer."""
+    answer = origin.answer
+    has_asked, may_answer = threading.Event(), threading.Event()
+
+    def answer_late(path: str, authorization: str) -> tuple[int, str, bytes]:
+        if f"/{repository}/" in path:
+            has_asked.set()
+            may_answer.wait()
+        return answer(path, authorization)
+
+    with mock.patch.object(origin, "answer", answer_late):
+        launch = host.asking(f"{origin.address}/{repository}:1")
+        pull = asyncio.create_task(host.driver.prepare(launch))
+        try:
+            assert await asyncio.to_thread(has_asked.wait, host.patience_s)
+            yield
+        finally:
+            pull.cancel()
+            may_answer.set()
 
 
 async def test_images_that_were_pulled_just_before_a_power_cut_are_pulled_again(
@@ -147,6 +172,37 @@ async def test_layer_of_a_pull_that_a_power_cut_interrupted_is_not_reused_by_ano
     is_cut.set()
     assert host.versions_after_cut == [""]
     assert await host.version_of(f"{origin.address}/web:2") == "base"
+
+
+async def test_torn_image_is_pulled_again_although_the_engine_does_not_list_it(
+    host: Host, origin: Registry
+) -> None:
+    origin.push("base", "1", "base")
+    await host.version_of(f"{origin.address}/base:1")
+    origin.gzip_level = 6  # Engine 26 hides an image if it has a layer in another compression
+    pinned = origin.push("web", "1", "base", top=layer_with("version", b"new"))
+    with host.never_flushing():
+        await host.driver.prepare(host.asking(f"{origin.address}/web:1", pinned))
+    await host.reboot()
+    assert await host.version_of(f"{origin.address}/web:1", pinned) == "new"
+
+
+async def test_cut_during_a_pull_spares_an_image_loaded_by_hand_and_holds_up_no_later_pull(
+    host: Host, origin: Registry, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(arrivals, "TURN_WAIT_S", 0.5)
+    for name in "source", "other":
+        origin.push(name, "1", name)
+    with host.never_flushing():
+        async with stalled_pull(host, origin, "mine"):
+            host.client.pull(f"{origin.address}/source:1")
+            host.client.tag(f"{origin.address}/source:1", f"{origin.address}/mine", "1")
+            host.client.remove_image(f"{origin.address}/source:1")
+            host.hosts.flush()
+            await host.reboot()
+    assert await host.version_of(f"{origin.address}/mine:1") == "source"
+    async with stalled_pull(host, origin, "slow"), asyncio.timeout(host.patience_s):
+        assert await host.version_of(f"{origin.address}/other:1") == "other"
 
 
 async def test_prepared_images_survive_a_power_cut_and_need_no_registry(
