@@ -8,6 +8,7 @@ configuration. See containerd-config.toml(5).
 from __future__ import annotations
 
 import contextlib
+import re
 import tomllib
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
@@ -16,6 +17,7 @@ from pathlib import Path
 DEFAULT_ADDRESS = "/run/containerd/containerd.sock"
 DEFAULT_CONFIG = "/etc/containerd/config.toml"
 DEFAULT_ROOT = "/var/lib/containerd"
+_ONE_PID = re.compile(r"^NSpid:\t\d+$", re.MULTILINE)
 
 
 def containerd_root(engine_socket: str, address: str, proc: Path = Path("/proc")) -> str:
@@ -47,11 +49,21 @@ def _address_in_options(proc: Path, engine_socket: str) -> str:
 
 
 def _command_lines(proc: Path, program: str) -> Iterator[list[str]]:
+    """Yield the command lines of the host's own processes with this name.
+
+    A container can give its processes any name and arguments, so they are left out.
+    """
     for process in proc.glob("[0-9]*"):
         with contextlib.suppress(OSError, ValueError):
             # Check the name first, because reading the command line of a hung process can block.
-            if (process / "comm").read_text().strip() == program:
+            name = (process / "comm").read_text().strip()
+            if name == program and _is_outside_containers(process):
                 yield (process / "cmdline").read_text().rstrip("\0").split("\0")
+
+
+def _is_outside_containers(process: Path) -> bool:
+    """Return True if the process has a pid in only one namespace. See proc_pid_status(5)."""
+    return _ONE_PID.search((process / "status").read_text()) is not None
 
 
 def _option(argv: Sequence[str], *names: str) -> str:

@@ -12,6 +12,7 @@ from cube.drivers.docker.engine import containerd
 DOCKERD = "/usr/bin/dockerd -H fd:// --containerd=/run/containerd/containerd.sock"
 CONTAINERD = "/usr/bin/containerd"
 OWN_DOCKERD = "dockerd --host unix:///run/docker.sock --containerd /own.sock"
+IN_CONTAINER = "/tmp/"  # the tests' processes from this directory have a PID namespace of their own
 
 
 @pytest.mark.parametrize(
@@ -26,6 +27,8 @@ OWN_DOCKERD = "dockerd --host unix:///run/docker.sock --containerd /own.sock"
         ([OWN_DOCKERD, CONTAINERD, "containerd -a /own.sock --root /own"], None, "", "/own"),
         ([OWN_DOCKERD, CONTAINERD], 'root = "/big"\ngrpc.address = "/own.sock"', "", "/big"),
         (["dockerd", CONTAINERD], None, "/run/user/1000/docker/containerd/containerd.sock", ""),
+        ([DOCKERD, "/tmp/containerd --root /run/lock"], None, "", ""),
+        ([DOCKERD, CONTAINERD, f"/tmp/{OWN_DOCKERD}"], None, "", "/var/lib/containerd"),
     ],
 )
 def test_root_is_that_of_the_containerd_at_the_engines_address(
@@ -43,5 +46,7 @@ def test_root_is_that_of_the_containerd_at_the_engines_address(
         process = tmp_path / str(pid)
         process.mkdir()
         (process / "comm").write_text(Path(command.split()[0]).name + "\n")
+        pids = f"{pid}\t7" if command.startswith(IN_CONTAINER) else pid
+        (process / "status").write_text(f"Pid:\t{pid}\nNSpid:\t{pids}\nNSpgid:\t1\n")
         (process / "cmdline").write_text(command.replace(" ", "\0") + "\0")
     assert containerd.containerd_root("/run/docker.sock", reported, tmp_path) == expected
