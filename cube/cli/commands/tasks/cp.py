@@ -221,7 +221,9 @@ def _tar_failed(remote: RemotePath, code: int | None) -> CommandError:
         return CommandError(
             FAILED,
             f"{remote.task} has no `tar`, which is required to copy {remote.path}",
-            hint="use a path in the image, a volume or a bind mount; only /proc and tmpfs require tar",
+            why="Docker cannot reach /proc or a tmpfs by itself, and some versions cannot open a "
+            "container that has a file mounted inside a read-only mount",
+            hint="add tar to the image, or for a whole volume: cube volume export VOLUME DIRECTORY",
         )
     return CommandError(
         FAILED, f"tar in {remote.task} exited with code {code}; see its output above"
