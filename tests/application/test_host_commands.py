@@ -82,6 +82,16 @@ services:
 volumes:
   db: {{x-cube: {{standby: postgres}}}}
 """
+# The README's variant for one host and no domain.
+ALONE = f"""
+name: alone
+services:
+  web:
+    image: {CADDY}
+    command: caddy respond --listen :8000 hello
+    ports: ["80:8000"]
+    x-cube: {{update: {{min_healthy: 1s}}}}
+"""
 # It passes for a release of Cube until systemd starts it.
 BROKEN_PROGRAM = """#!/bin/sh
 case $* in "agent --config "*) echo this release is broken; exit 1 ;; esac
@@ -153,6 +163,29 @@ def test_bad_input_is_refused_before_any_host_is_changed(bed: Bed) -> None:
         ("10.99.0.3", "UDP 7703"),
     ]
     assert not (laptop.home / ".config").exists()
+
+
+def test_one_host_serves_a_published_port_without_a_domain_and_takes_more_hosts_later(
+    bed: Bed, unpacked: Path
+) -> None:
+    def is_served() -> bool:
+        with contextlib.suppress(OSError), bed.network.outside():
+            connection = http.client.HTTPConnection("10.99.0.1", timeout=5)
+            with contextlib.closing(connection):
+                connection.request("GET", "/")
+                return connection.getresponse().read() == b"hello"
+        return False
+
+    laptop, (first, second, _), _ = bed
+    lend(unpacked, [first, second])
+    laptop.cube("host", "add", H1, "--yes")
+    import_image(f"unix://{first.path('/run/docker.sock')}", CADDY)
+    (laptop.home / "alone.yaml").write_text(ALONE)
+    laptop.cube("run", laptop.home / "alone.yaml")
+    wait_for("the host serves the port", is_served, WAIT_S)
+    laptop.cube("host", "add", H2, "--yes")
+    assert [node["status"] for node in items(bed, "node", "ls")] == ["ready", "ready"]
+    assert is_served()
 
 
 @pytest.mark.variation

@@ -51,7 +51,8 @@ ls /sys/class/net | grep -vxe lo -e eth0 -e docker0
 ip rule | grep -v 'from all lookup \\(local\\|main\\|default\\)'
 ip route show table all | grep -ve 'dev lo' -e 'dev eth0' -e 'dev docker0'
 find /etc /opt /root /home /tmp /usr/local /var/lib /run /dev/shm -path /var/lib/docker -prune \\
-    -o -path /run/systemd -prune -o -name '*cube*' ! -name cube-host.lock -print
+    -o -path /var/lib/containerd -prune -o -path /run/systemd -prune \\
+    -o -name '*cube*' ! -name cube-host.lock -print
 """
 
 

@@ -2,17 +2,22 @@
 
 The server needs no internet: its apt uses a repository inside the tree, which offers the packages
 that `cube host add` installs. Requires root and mmdebstrap.
+
+Debian 12's packages are given the engine and the image store that the other tests use.
 """
 
 from __future__ import annotations
 
 import fcntl
 import hashlib
+import json
 import shutil
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
+
+from tests.support.programs import CURRENT_ENGINE, ENGINE_CHOICE, ENGINE_CONFIG
 
 CACHE = Path.home() / ".cache/cube-tests"
 INSTALLED = "systemd-sysv dbus procps openssh-server sudo curl ca-certificates"
@@ -44,7 +49,8 @@ def server_tree(
     `installed` and `offered` name further packages. Root and the two users accept the SSH key
     `key`, which is beside the tree.
     """
-    recipe = Path(__file__).read_bytes() + f"{installed},{offered}".encode()
+    replaces_engine = suite == "bookworm" and not ENGINE_CHOICE
+    recipe = Path(__file__).read_bytes() + f"{installed},{offered},{replaces_engine}".encode()
     cache = CACHE / f"server-{suite}-{hashlib.sha256(recipe).hexdigest()[:12]}"
     cache.mkdir(parents=True, exist_ok=True)
     tree, new = cache / "tree", cache / "new"
@@ -53,7 +59,7 @@ def server_tree(
         if not tree.exists():
             _run("rm", "-rf", "--one-file-system", new)
             _unpack(new, suite, installed, offered, mirror or configured_mirror())
-            _index(new / REPOSITORY)
+            _index(new / REPOSITORY, replaces_engine=replaces_engine)
             _configure(new, cache / "key")
             new.rename(tree)
     return tree
@@ -86,19 +92,29 @@ def _unpack(tree: Path, suite: str, installed: str, offered: str, mirror: str) -
     )  # fmt: skip
 
 
-def _index(repository: Path) -> None:
+def _index(repository: Path, *, replaces_engine: bool) -> None:
     """Write the repository's index, and decompress its packages so that they install quickly."""
     entries = []
     for package in sorted(repository.glob("*.deb")):
         plain = repository / f"{package.name.partition('_')[0]}.deb"
         with tempfile.TemporaryDirectory() as directory:
             _run("dpkg-deb", "--raw-extract", package, f"{directory}/files")
+            if replaces_engine:
+                _replace_engine(Path(directory, "files"))
             _run("dpkg-deb", "-Znone", "--build", f"{directory}/files", plain)
             control = Path(directory, "files/DEBIAN/control").read_text().strip()
         package.unlink()
         digest, size = hashlib.sha256(plain.read_bytes()).hexdigest(), plain.stat().st_size
         entries.append(f"{control}\nFilename: ./{plain.name}\nSize: {size}\nSHA256: {digest}\n")
     (repository / "Packages").write_text("\n".join(entries))
+
+
+def _replace_engine(package: Path) -> None:
+    for program in package.glob("usr/*bin/*"):
+        if (CURRENT_ENGINE / program.name).exists():
+            shutil.copy(CURRENT_ENGINE / program.name, program)
+    if (package / "usr/sbin/dockerd").exists():
+        write_files(package, {"etc/docker/daemon.json": json.dumps(ENGINE_CONFIG)})
 
 
 def _configure(tree: Path, key: Path) -> None:
