@@ -16,6 +16,10 @@ from cube.cluster.proposer import Proposer
 from cube.cluster.readiness import Readiness
 from cube.cluster.silent_voters import without_quorum
 from cube.cluster.state_feed import StateFeed
+from cube.data.explain.backups import backup_warnings
+from cube.data.explain.missing_data import emptied_warnings, missing_data_warnings
+from cube.data.leases import leaderless_warning
+from cube.data.volume_claims import lost_volume_warnings
 from cube.images.core.blob_placement import disk_full_warning
 from cube.manager.dry_run import Foreseeable, dry_run
 from cube.manager.forecast import forecast, forecast_job
@@ -30,18 +34,14 @@ from cube.model.derived import Derived, once_per_change
 from cube.model.diagnostics.dry_run import DryRun
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
 from cube.model.diagnostics.forecast import Forecast, Surroundings
-from cube.model.diagnostics.missing_data import emptied_warnings, missing_data_warnings
 from cube.model.diagnostics.path_faults import path_warnings
-from cube.model.diagnostics.volume_backups import backup_warnings
 from cube.model.errors import Unavailable
 from cube.model.ids import CommandId, NodeId
-from cube.model.leases import leaderless_warning
 from cube.model.levels import versions
 from cube.model.notifications import failing_targets
 from cube.model.security.audit import AuditNote
 from cube.model.security.join_tokens import endless_token_warnings, enrolment_warnings
 from cube.model.units import listed
-from cube.model.volume_claims import lost_volume_warnings
 from cube.network.core.egress import without_egress
 from cube.ports.cluster import AppliedEvents, LocalTasks, MemberView, Proposed, failing
 from cube.ports.failures import LocalFailures

@@ -30,6 +30,7 @@ from cube.cluster.readiness import Readiness
 from cube.cluster.silent_voters import without_quorum
 from cube.cluster.task_probes import TaskProbes
 from cube.config import Config
+from cube.data.leases import projects_stopped_ms
 from cube.gossip.swim import Swim
 from cube.manager.autoscale_loop import AutoscaleLoop
 from cube.manager.leader_loop import LeaderLoop
@@ -40,7 +41,6 @@ from cube.model.cluster import Node as ClusterNode
 from cube.model.commands import TaskReport
 from cube.model.errors import Unavailable
 from cube.model.ids import ClusterId, NodeId
-from cube.model.leases import projects_stopped_ms
 from cube.model.levels import usable
 from cube.model.lifecycle import GossipStatus
 from cube.ports.cluster import JoinRequest, MemberStats, MemberView

@@ -14,6 +14,8 @@ from cube.agent.node import Loops, Node
 from cube.agent.volume_backups import NodeBackups
 from cube.cluster.state_feed import until
 from cube.config import Switch
+from cube.data.volume_options import options_of_set
+from cube.data.volume_sets import set_or_alone, tasks_of_set
 from cube.drivers.docker.engine.settings import DockerSettings
 from cube.drivers.docker.labels import LABEL_APP, LABEL_CLUSTER
 from cube.model.cluster import ClusterState
@@ -31,8 +33,6 @@ from cube.model.storage.operations import (
 )
 from cube.model.task import Task
 from cube.model.views.volumes import ComposeVolume, SalvageView
-from cube.model.volume_options import options_of_set
-from cube.model.volume_sets import set_or_alone, tasks_of_set
 from cube.ports.volumes import CopyProgress, VolumeArchive, VolumeDisk, VolumeSnapshot, VolumeUsage
 from cube.volumes import backup_runners
 from cube.volumes.adapters.transfer_sockets import TransferTls

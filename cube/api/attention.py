@@ -12,22 +12,15 @@ from msgspec.structs import replace
 
 from cube.api.shortfalls import JobGaps, shortfall, trimmed
 from cube.api.slots import JobStatus, SlotsOfJobs, count_everywhere
-from cube.model.abandoned_copies import AbandonedCopy, abandoned_copies
-from cube.model.cluster import ClusterState, Job, Node
-from cube.model.cluster_warnings import Topic, WarningText
-from cube.model.cron_runs import CronState, RunStatus
-from cube.model.data_names import data_label
-from cube.model.deployment import DeploymentStatus
-from cube.model.diagnostics.explain import Explanation
-from cube.model.diagnostics.memory import describe_oom_kills
-from cube.model.diagnostics.site_names import site_findings
-from cube.model.diagnostics.volume_backups import (
+from cube.data.abandoned_copies import AbandonedCopy, abandoned_copies
+from cube.data.data_names import data_label
+from cube.data.explain.backups import (
     BackupStatus,
     describe_backup_failure,
     repository_warnings,
     watched_volumes,
 )
-from cube.model.diagnostics.volume_standbys import (
+from cube.data.explain.standbys import (
     describe_exposure,
     describe_long_freezes,
     describe_loss,
@@ -37,6 +30,14 @@ from cube.model.diagnostics.volume_standbys import (
     remaining_names,
     watched_sets,
 )
+from cube.data.volume_claims import records_named, volume_reference
+from cube.model.cluster import ClusterState, Job, Node
+from cube.model.cluster_warnings import Topic, WarningText
+from cube.model.cron_runs import CronState, RunStatus
+from cube.model.deployment import DeploymentStatus
+from cube.model.diagnostics.explain import Explanation
+from cube.model.diagnostics.memory import describe_oom_kills
+from cube.model.diagnostics.site_names import site_findings
 from cube.model.finding_records import FindingCode
 from cube.model.findings import (
     AwaitsPromotion,
@@ -79,7 +80,6 @@ from cube.model.storage.copies import main_volume
 from cube.model.storage.operations import FailureCode
 from cube.model.task import Task
 from cube.model.units import format_duration, format_time, listed
-from cube.model.volume_claims import records_named, volume_reference
 from cube.notify.core.quorum import is_restarting
 from cube.scheduler.failures import FLAP_WINDOW_MS
 from cube.scheduler.group_runs import node_for_run

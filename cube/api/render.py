@@ -14,12 +14,12 @@ import msgspec
 
 from cube.api.slots import JobSummary
 from cube.cluster.core.voter_selection import LAG_ENTRIES_MAX
+from cube.data.database_accounts import account_changes
 from cube.jobfile.render import render as render_spec
 from cube.model import exposure
 from cube.model.autoscaling import describe, describe_policy
 from cube.model.cluster import ClusterState, Job, JobVersion, Node
 from cube.model.cron_runs import RUNS_ACTIVE_MAX, RUNS_KEPT, Run, RunStatus
-from cube.model.database_accounts import account_changes
 from cube.model.diagnostics.explain import Explanation, Reason
 from cube.model.network.addressing import NetworkSettings, node_network
 from cube.model.previews import is_preview

@@ -7,15 +7,14 @@ from collections.abc import Iterable, Iterator, Sequence
 import msgspec
 
 from cube.api.render import rfc3339
-from cube.model.abandoned_copies import as_abandoned
-from cube.model.cluster import ClusterState
-from cube.model.data_names import data_label
-from cube.model.diagnostics.volume_failures import (
+from cube.data.abandoned_copies import as_abandoned
+from cube.data.data_names import data_label
+from cube.data.explain.failures import (
     cannot,
     describe_failure,
     describe_missing_set_aside,
 )
-from cube.model.diagnostics.volume_standbys import (
+from cube.data.explain.standbys import (
     WatchedSet,
     describe_failover,
     describe_rescue,
@@ -25,8 +24,9 @@ from cube.model.diagnostics.volume_standbys import (
     stream_cause,
     was_lossless,
 )
+from cube.data.standby_tasks import is_checked, is_leaving
+from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
-from cube.model.standby_tasks import is_checked, is_leaving
 from cube.model.storage.copies import main_volume
 from cube.model.storage.operations import (
     MOVED_COPY_KEEP_MS,

@@ -17,9 +17,9 @@ from collections.abc import Iterable, Mapping, Sequence
 import msgspec
 
 from cube.api.slots import JobStatus, JobSummary
+from cube.data.explain.backups import BackupStatus, WatchedVolume, watched_volumes
+from cube.data.explain.standbys import StandbyStatus, WatchedSet, watched_sets
 from cube.model.cluster import ClusterState, Job
-from cube.model.diagnostics.volume_backups import BackupStatus, WatchedVolume, watched_volumes
-from cube.model.diagnostics.volume_standbys import StandbyStatus, WatchedSet, watched_sets
 from cube.model.findings import Finding
 from cube.model.ids import NodeId
 from cube.model.job import JobType

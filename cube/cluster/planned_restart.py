@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import logging
 
+from cube.data.leases import wait_ms
 from cube.model.cluster import ClusterState
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId
-from cube.model.leases import wait_ms
 from cube.model.outcome import Rejected
 from cube.model.restarts import AnnounceRestart
 from cube.ports.cluster import Cluster

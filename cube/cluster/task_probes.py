@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 
+from cube.data.failovers import is_gone
 from cube.model.cluster import ClusterState
-from cube.model.failovers import is_gone
 from cube.model.ids import NodeId
 from cube.model.lifecycle import GossipStatus
 from cube.ports.clock import Clock

@@ -2,7 +2,7 @@
 
 A shared volume would put the members on one node. Sharing is kept wherever one service may write
 for another: an empty path, a service that prepares it, or the web and the worker of an application.
-cube.model.peers says who the peers are. This module decides only whether a path is safe to split.
+cube.data.peers says who the peers are. This module decides only whether a path is safe to split.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from cube.compose.mounts import listed_mounts
 from cube.compose.notes import NAMES_MAX
 from cube.compose.section import Reading
 from cube.compose.service import group_name
+from cube.data.peers import QUORUM_MIN, Candidate, Family, families, numbered_alike, unnumbered
 from cube.model.parsing.tree_reader import shown
-from cube.model.peers import QUORUM_MIN, Candidate, Family, families, numbered_alike, unnumbered
 from cube.model.storage.copies import FILE_VOLUME_SUFFIX
 from cube.model.storage.volumes import plain_path
 from cube.model.units import listed

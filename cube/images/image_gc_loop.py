@@ -12,6 +12,7 @@ from functools import partial
 
 import msgspec
 
+from cube.data.volume_sets import set_or_alone, tasks_of_set
 from cube.images.core.image_gc import (
     NEVER_PERCENT,
     ImageMemory,
@@ -25,7 +26,6 @@ from cube.model.errors import DriverFailed, Unavailable
 from cube.model.ids import NodeId
 from cube.model.images.references import ImagePulled, canonical
 from cube.model.units import format_size
-from cube.model.volume_sets import set_or_alone, tasks_of_set
 from cube.ports.clock import Clock
 from cube.ports.disk import Disk
 from cube.ports.driver import Driver

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 
+from cube.data.standby_rules import PROJECT_LOSS_MS_MIN
 from cube.jobfile.autoscale import AUTOSCALE
 from cube.jobfile.command_keys import ABSOLUTE_PATH, ARGV, POST_START, PRE_STOP, USER
 from cube.jobfile.docker_keys import DOCKER, ULIMITS
@@ -73,7 +74,6 @@ from cube.model.middlewares import MIDDLEWARES_MAX
 from cube.model.network import service_names
 from cube.model.network.addressing import ALIASES_MAX, NETWORKS_MAX
 from cube.model.network.ingress import INGRESS_MAX
-from cube.model.standby_rules import PROJECT_LOSS_MS_MIN
 from cube.model.storage import stored_values
 from cube.model.storage.stored_values import NAME as STORED_NAME
 from cube.model.storage.stored_values import NAMES_MAX

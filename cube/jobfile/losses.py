@@ -7,7 +7,7 @@ from collections.abc import Container, Iterable, Mapping
 from cube.jobfile.update import reverted_edits
 from cube.model.job import JobSpec
 from cube.model.origin import describe_origin, origins_differ
-from cube.model.protection import removals
+from cube.model.site_guards import removals
 from cube.model.spelling import Spelling
 from cube.model.storage.anonymous import abandoned_data
 from cube.model.storage.volumes import storage_changes

@@ -6,11 +6,11 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
+from cube.data.projects import Exemption, parts_of
+from cube.data.standby_rules import MAX_LOSS_MS_MAX, DeclaredSet, database_problem, standby_sets
 from cube.model.job import TIME_ZONE_PATH, GroupSpec, JobSpec, JobType, MountType, OnPartition
 from cube.model.parsing.tree_reader import Errors, Table, join
-from cube.model.projects import Exemption, parts_of
 from cube.model.spelling import COMPOSE_FILE
-from cube.model.standby_rules import MAX_LOSS_MS_MAX, DeclaredSet, database_problem, standby_sets
 from cube.model.storage.standbys import INTERVAL_MS_MIN
 from cube.model.storage.volumes import plain_path, volumes_of, written_by
 from cube.model.units import exact_duration, format_duration

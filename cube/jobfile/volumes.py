@@ -8,17 +8,17 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from cube.jobfile.section import Key, Section
-from cube.jobfile.values import Boolean, Custom, Duration, Integer, Schema, Texts, nullable
-from cube.model.job import ARGV_BYTES_MAX, ARGV_MAX, GroupSpec, MountType, VolumeOptions
-from cube.model.parsing.tree_reader import Table, shown
-from cube.model.standby_rules import (
+from cube.data.standby_rules import (
     FAILOVER_AFTER_MS_MAX,
     FAILOVER_AFTER_MS_MIN,
     INTERVAL_MS_MAX,
     MAX_LOSS_MS_MAX,
     POSTGRES_FAILOVER_AFTER_MS,
 )
+from cube.jobfile.section import Key, Section
+from cube.jobfile.values import Boolean, Custom, Duration, Integer, Schema, Texts, nullable
+from cube.model.job import ARGV_BYTES_MAX, ARGV_MAX, GroupSpec, MountType, VolumeOptions
+from cube.model.parsing.tree_reader import Table, shown
 from cube.model.storage.standbys import INTERVAL_MS_MIN
 from cube.model.units import format_duration
 

@@ -12,6 +12,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
 
+from cube.data.failovers import is_gone
 from cube.manager import forecast_causes as causes
 from cube.manager.dry_run import NEW_JOB, effects
 from cube.manager.host_loss import HostLoss
@@ -20,7 +21,6 @@ from cube.model.cluster import ClusterState, Job, Node
 from cube.model.commands import SubmitJob
 from cube.model.diagnostics.forecast import Forecast, Surroundings, host_paths
 from cube.model.diagnostics.site_names import SiteReach, reaches, site_forecasts
-from cube.model.failovers import is_gone
 from cube.model.ids import JobId, NodeId
 from cube.model.job import GroupSpec, JobType
 from cube.model.lifecycle import Health, TaskState

@@ -10,21 +10,22 @@ from __future__ import annotations
 
 import msgspec
 
+from cube.data.data_names import data_names
+from cube.data.explain.standbys import stream_cause
+from cube.data.failovers import usable_copy
+from cube.data.leases import lost_after_ms
+from cube.data.volume_claims import NAMES_SHOWN_MAX, volume_reference
+from cube.data.volume_options import options_of_set
+from cube.data.volume_sets import VolumeSet, set_or_alone, standby_limit
 from cube.manager.host_loss import HostLoss, Lack, MissingPath
 from cube.model.cluster import Job
-from cube.model.data_names import data_names, is_project_path
 from cube.model.diagnostics.explain import Obstacle
-from cube.model.diagnostics.volume_standbys import stream_cause
-from cube.model.failovers import usable_copy
 from cube.model.images.references import split_registry
 from cube.model.job import JobType
-from cube.model.leases import lost_after_ms
 from cube.model.storage.volumes import Volume, shared_by, volumes_of
+from cube.model.storage.written_names import is_project_path
 from cube.model.units import format_duration, listed
 from cube.model.views.forecast import STAYS_DOWN, GroupForecastView
-from cube.model.volume_claims import NAMES_SHOWN_MAX, volume_reference
-from cube.model.volume_options import options_of_set
-from cube.model.volume_sets import VolumeSet, set_or_alone, standby_limit
 from cube.scheduler import filters
 from cube.scheduler.failovers import Blocker, failover_outlook
 from cube.scheduler.locality import local_volumes

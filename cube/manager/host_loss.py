@@ -6,6 +6,9 @@ from collections.abc import Mapping
 
 import msgspec
 
+from cube.data.failovers import is_gone
+from cube.data.leases import needing_project_lease
+from cube.data.volume_sets import VolumeSet, copies_in, set_of, set_or_alone, sets_on, tasks_of_set
 from cube.manager.project_verdicts import Adviser
 from cube.manager.simulation import Simulation
 from cube.model import commands as c
@@ -18,11 +21,9 @@ from cube.model.diagnostics.forecast import (
     is_pulled_from_cluster,
 )
 from cube.model.diagnostics.refusals import IMAGE_ABSENT
-from cube.model.failovers import is_gone
 from cube.model.ids import JobId, NodeId
 from cube.model.images.references import digest_in
 from cube.model.job import GroupSpec
-from cube.model.leases import needing_project_lease
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.outcome import Done, Outcome
 from cube.model.previews import is_preview
@@ -37,7 +38,6 @@ from cube.model.storage.operations import (
 from cube.model.storage.standbys import RecordStandbyRound, Standby, StandbyCopy
 from cube.model.storage.streams import RecordStream, StreamStep
 from cube.model.task import Task
-from cube.model.volume_sets import VolumeSet, copies_in, set_of, set_or_alone, sets_on, tasks_of_set
 from cube.scheduler.failovers import failover_outlook, next_step
 from cube.scheduler.liveness import BRAKE_WINDOW_MS, NODE_GRACE_MS, is_mass_failure
 from cube.scheduler.move_targets import slots_in_use

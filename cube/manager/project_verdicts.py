@@ -11,24 +11,24 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 import msgspec
 from msgspec.structs import replace
 
+from cube.data.data_names import data_names
+from cube.data.explain.standbys import describe_long_freezes, watched_set
+from cube.data.failovers import is_gone, usable_copy
+from cube.data.projects import parts_of
+from cube.data.replica_volumes import with_sharing
+from cube.data.volume_claims import NAMES_SHOWN_MAX
+from cube.data.volume_options import options_of_set
+from cube.data.volume_sets import VolumeSet, set_or_alone
 from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render
 from cube.model.cluster import ClusterState, Job
-from cube.model.data_names import data_names
 from cube.model.derived import once_per_object
-from cube.model.diagnostics.volume_standbys import describe_long_freezes, watched_set
 from cube.model.errors import BadConfig
-from cube.model.failovers import is_gone, usable_copy
 from cube.model.ids import JobId, NodeId
 from cube.model.job import JobSpec, JobType, VolumeOptions
-from cube.model.projects import parts_of
-from cube.model.replica_volumes import with_sharing
 from cube.model.storage.volumes import volumes_of
 from cube.model.units import exact_duration, listed
 from cube.model.views.forecast import STAYS_DOWN, JobForecastView, ProjectView
-from cube.model.volume_claims import NAMES_SHOWN_MAX
-from cube.model.volume_options import options_of_set
-from cube.model.volume_sets import VolumeSet, set_or_alone
 from cube.scheduler import project_plans
 
 ADVISED_LOSS_MS = 60_000

@@ -21,7 +21,7 @@ from cube.model.job import DriverName, GroupSpec, JobSpec, PortSpec, Protocol
 from cube.model.middlewares import guards_of
 from cube.model.network.ingress import site_name, site_port
 from cube.model.parsing.addresses import is_loopback
-from cube.model.protection import removals
+from cube.model.site_guards import removals
 from cube.model.spelling import Spelling
 from cube.model.task import Task
 

@@ -489,7 +489,7 @@ class GroupSpec(msgspec.Struct, frozen=True):
     endpoint_mode: EndpointMode = EndpointMode.AUTO
     ingress_h2c: bool = False  # sites connect to the tasks over HTTP/2 without TLS
     ingress_sticky_cookie: str = ""  # the name of the cookie that keeps a visitor on one task
-    shares_volumes: bool = False  # all mounts count as `shared`; see cube.model.replica_volumes
+    shares_volumes: bool = False  # all mounts count as `shared`; see cube.data.replica_volumes
     cron: CronSpec | None = None  # if set, `count` is 0, and the group runs as one-offs
 
     @property
@@ -599,7 +599,7 @@ class JobSpec(msgspec.Struct, frozen=True, weakref=True):
     volumes: dict[str, VolumeOptions] = {}  # by volume name; other volumes have the defaults
     external: tuple[str, ...] = ()  # the secrets and configs that a purge keeps, as KIND/NAME
     confidential: tuple[str, ...] = ()  # see cube.model.security.variables
-    max_loss_ms: int = 0  # protects all of the job's data; see cube.model.projects
+    max_loss_ms: int = 0  # protects all of the job's data; see cube.data.projects
 
     @property
     def fails_over(self) -> bool:

@@ -9,15 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from msgspec.structs import asdict, replace
+from msgspec.structs import asdict
 
 from cube.model.cluster import ClusterState, Job, without_ports
 from cube.model.derived import once_per_change
 from cube.model.ids import JobId
-from cube.model.job import STOP_TIMEOUT_MS, GroupSpec, JobSpec, OnPartition, VolumeOptions
-from cube.model.security.app_names import PRIORITY_MAX
 from cube.model.security.apps import App, NameKind
-from cube.model.standby_rules import groups_needing_lease
 
 PREVIEW_PRIORITY = 0  # below any that a file can give
 
@@ -45,39 +42,6 @@ def is_preview_site(apps: dict[str, App], host: str) -> bool:
 
 def priority_of(state: ClusterState, job: Job) -> int:
     return PREVIEW_PRIORITY if is_preview(state.apps, job.name) else job.spec.priority
-
-
-def as_preview(spec: JobSpec) -> JobSpec:
-    """Return the spec without the standbys, leases and priority that it has for production's sake.
-
-    Its tasks also stop promptly, because production may be waiting for their room.
-    """
-    groups = {
-        name: replace(
-            group,
-            stop_timeout_ms=min(group.stop_timeout_ms, STOP_TIMEOUT_MS),
-            shutdown_delay_ms=min(group.shutdown_delay_ms, STOP_TIMEOUT_MS),
-        )
-        for name, group in spec.groups.items()
-    }
-    for name in groups_needing_lease(spec):
-        if not groups[name].at_most_one:
-            lost_after_ms = GroupSpec().lost_after_ms
-            groups[name] = replace(
-                groups[name], on_partition=OnPartition.KEEP, lost_after_ms=lost_after_ms
-            )
-    volumes = {
-        name: replace(
-            options,
-            standby_ms=0,
-            max_loss_ms=0,
-            is_postgres=False,
-            failover_after_ms=VolumeOptions().failover_after_ms,
-        )
-        for name, options in spec.volumes.items()
-    }
-    priority = min(spec.priority, PRIORITY_MAX)
-    return replace(spec, groups=groups, volumes=volumes, priority=priority, max_loss_ms=0)
 
 
 class _ProductionState(ClusterState, frozen=True):

@@ -143,8 +143,8 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     closed_port: ClosedPort | None = None  # set while the proxy cannot connect to the attempt
     # Why the last attempt ended, if `message` also says what follows, such as a restart.
     cause: Prose = ""
-    is_upgrade: bool = False  # set with `is_standby` for the tasks of cube.model.major_upgrades
-    has_project_lease: bool = False  # known to be enforced by its node; see cube.model.leases
+    is_upgrade: bool = False  # set with `is_standby` for the tasks of cube.data.major_upgrades
+    has_project_lease: bool = False  # known to be enforced by its node; see cube.data.leases
 
     @property
     def name(self) -> str:

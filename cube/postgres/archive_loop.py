@@ -14,13 +14,13 @@ from cube.asyncutil.loop_supervisor import LoopSupervisor
 from cube.asyncutil.timeouts import within
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States
+from cube.data.volume_options import archives_wal
+from cube.data.volume_sets import set_of
 from cube.model.cluster import ClusterState
 from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId
 from cube.model.storage.operations import BackupRecord, FailureCode, VolumeFailure
 from cube.model.storage.streams import RecordArchive
-from cube.model.volume_options import archives_wal
-from cube.model.volume_sets import set_of
 from cube.ports.clock import Clock
 from cube.postgres.core.archive import (
     Archive,

@@ -13,10 +13,10 @@ from typing import NamedTuple
 from cube.asyncutil.loop_supervisor import LoopSupervisor
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States
+from cube.data.standby_tasks import database_task, mount_point
 from cube.model.cluster import ClusterState, Job
 from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId, TaskId, TaskIds
-from cube.model.standby_tasks import database_task, mount_point
 from cube.model.storage.operations import FailureCode
 from cube.model.storage.standbys import Standby
 from cube.model.storage.streams import Database

@@ -11,9 +11,9 @@ from dataclasses import dataclass, field
 from cube.asyncutil.loop_supervisor import LoopSupervisor
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States
+from cube.data.standby_tasks import database_task
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
-from cube.model.standby_tasks import database_task
 from cube.model.storage.streams import RecordStream, ServerFault, StreamStep
 from cube.model.task import Task
 from cube.ports.clock import Clock

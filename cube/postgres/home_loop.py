@@ -14,13 +14,13 @@ from dataclasses import dataclass, field
 from cube.asyncutil.loop_supervisor import LoopSupervisor
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States
+from cube.data.failovers import is_gone
+from cube.data.projects import asks_for_stream, streamed_volume
+from cube.data.standby_tasks import database_task, mount_point, standby_task
 from cube.model.cluster import ClusterState
 from cube.model.errors import VolumeFailed
-from cube.model.failovers import is_gone
 from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
-from cube.model.projects import asks_for_stream, streamed_volume
-from cube.model.standby_tasks import database_task, mount_point, standby_task
 from cube.model.storage.operations import FailureCode, VolumeFailure
 from cube.model.storage.standbys import Standby
 from cube.model.storage.streams import (

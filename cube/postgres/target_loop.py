@@ -12,12 +12,12 @@ from cube.asyncutil.loop_supervisor import LoopSupervisor
 from cube.asyncutil.timeouts import within
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States, until
+from cube.data.failovers import is_gone
+from cube.data.standby_tasks import database_task, standby_task
 from cube.model.backoff import doubling_ms
 from cube.model.cluster import ClusterState
 from cube.model.errors import DriverFailed, VolumeFailed
-from cube.model.failovers import is_gone
 from cube.model.ids import NodeId, TaskId
-from cube.model.standby_tasks import database_task, standby_task
 from cube.model.storage.operations import FailureCode, VolumeFailure, engine_name
 from cube.model.storage.standbys import Standby
 from cube.model.storage.streams import Database, RecordStream, StartStandbyTask, StreamStep

@@ -1,4 +1,4 @@
-"""Compare a database with its next image, and upgrade it. See cube.model.major_upgrades."""
+"""Compare a database with its next image, and upgrade it. See cube.data.major_upgrades."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from cube.asyncutil.timeouts import within
+from cube.data.database_guests import has_had_guests
+from cube.data.major_upgrades import upgrade_tasks
+from cube.data.standby_rules import HOME
+from cube.data.standby_tasks import database_task
+from cube.data.volume_claims import records_named
 from cube.model.cluster import ClusterState
-from cube.model.database_guests import has_had_guests
 from cube.model.errors import VolumeFailed
 from cube.model.ids import TaskId
 from cube.model.job import GroupSpec
 from cube.model.lifecycle import TaskState
-from cube.model.major_upgrades import upgrade_tasks
 from cube.model.sessions import NOT_FOUND
-from cube.model.standby_rules import HOME
-from cube.model.standby_tasks import database_task
 from cube.model.storage.operations import FailureCode, engine_name
 from cube.model.units import whole_number
-from cube.model.volume_claims import records_named
 from cube.ports.volumes import CopyProgress
 from cube.postgres.adapters.task_shell import TaskShell
 from cube.postgres.core import scripts, upgrades

@@ -8,10 +8,11 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
+from cube.data.projects import asks_for_stream
+from cube.data.volume_sets import jobs_of_set, set_or_alone
 from cube.model.cluster import ClusterState, Job
 from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId
-from cube.model.projects import asks_for_stream
 from cube.model.sessions import one_line
 from cube.model.storage.operations import (
     DETAIL_CHARS_MAX,
@@ -24,7 +25,6 @@ from cube.model.storage.operations import (
 )
 from cube.model.storage.volumes import written_by
 from cube.model.units import whole_number
-from cube.model.volume_sets import jobs_of_set, set_or_alone
 from cube.ports.volumes import VolumeSnapshot, WalSpan
 from cube.postgres.adapters.wal import commit_marker, wal_position
 from cube.postgres.archive_loop import ArchiveLoop

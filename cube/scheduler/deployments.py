@@ -4,21 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from cube.data.dropped_volumes import is_being_given_up
+from cube.data.explain.standbys import stream_cause
+from cube.data.projects import asks_for_stream
+from cube.data.standby_tasks import database_task, is_checked
+from cube.data.volume_sets import set_or_alone
 from cube.model.cluster import ClusterState, Job
 from cube.model.deployment import Deployment, DeploymentStatus, DeploymentStep
 from cube.model.diagnostics.refusals import LOW_DISK, NODE_ERRORS
-from cube.model.diagnostics.volume_standbys import stream_cause
-from cube.model.dropped_volumes import is_being_given_up
 from cube.model.images.references import pinned
 from cube.model.job import GroupSpec, OnCheckFailure, OnUpdateFailure
 from cube.model.lifecycle import PARTITIONED, Desired, Health, TaskState
 from cube.model.next_images import failed_pull
-from cube.model.projects import asks_for_stream
 from cube.model.reasons import StopReason, is_planned
-from cube.model.standby_tasks import database_task, is_checked
 from cube.model.task import Task
 from cube.model.units import format_duration
-from cube.model.volume_sets import set_or_alone
 from cube.scheduler import dependencies, filters
 from cube.scheduler.closed_ports import misdirected
 from cube.scheduler.failures import FAILED_STATES, crash_loop_ms, failures_of, status_message

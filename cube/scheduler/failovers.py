@@ -11,10 +11,8 @@ from collections.abc import Iterator, Mapping
 
 import msgspec
 
-from cube.model.backoff import doubling_ms
-from cube.model.cluster import ClusterState
-from cube.model.diagnostics.volume_standbys import failovers_of
-from cube.model.failovers import (
+from cube.data.explain.standbys import failovers_of
+from cube.data.failovers import (
     given_up_at_ms,
     is_gone,
     lacks_last_copy,
@@ -22,6 +20,10 @@ from cube.model.failovers import (
     unacknowledged_failovers,
     usable_copy,
 )
+from cube.data.volume_options import options_of_set
+from cube.data.volume_sets import VolumeSet, set_of, sets_on, tasks_of_set
+from cube.model.backoff import doubling_ms
+from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.model.lifecycle import GIVE_UP_MS, NodeStatus
 from cube.model.storage.operations import (
@@ -37,8 +39,6 @@ from cube.model.storage.standbys import (
 )
 from cube.model.storage.streams import ServerFault
 from cube.model.units import format_time
-from cube.model.volume_options import options_of_set
-from cube.model.volume_sets import VolumeSet, set_of, sets_on, tasks_of_set
 from cube.scheduler.liveness import NODE_GRACE_MS
 from cube.scheduler.move_targets import move_obstacles, slots_in_use
 from cube.statemachine.handlers.volume_operations import refusal

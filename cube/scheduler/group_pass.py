@@ -8,6 +8,7 @@ from typing import assert_never
 
 import msgspec
 
+from cube.data.volume_contents import anonymous_volumes, anonymous_volumes_of
 from cube.model.cluster import ClusterState, Job
 from cube.model.diagnostics.explain import Reason
 from cube.model.ids import NodeId, TaskId
@@ -16,7 +17,6 @@ from cube.model.lifecycle import TaskState
 from cube.model.reasons import StopReason, stop_reason_of
 from cube.model.storage.volumes import volumes_of
 from cube.model.task import Task
-from cube.model.volume_contents import anonymous_volumes, anonymous_volumes_of
 from cube.scheduler import cron, dependencies, pacing, peers, rollout, singleton
 from cube.scheduler.failures import last_resorts
 from cube.scheduler.misplaced import MisplacedTasks

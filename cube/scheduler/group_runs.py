@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from cube.data.one_offs import blocking_operation
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.commands import RunEnd, RunPlacement
 from cube.model.cron_runs import RunStatus
-from cube.model.one_offs import blocking_operation
 from cube.model.reasons import StopReason
 from cube.model.task import Task
 from cube.scheduler import cron, dependencies

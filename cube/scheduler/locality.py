@@ -11,6 +11,14 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
+from cube.data.unchanged_files import is_loose
+from cube.data.volume_claims import records_named, unassigned_copies
+from cube.data.volume_contents import (
+    anonymous_volumes,
+    is_resumable,
+    may_keep_data,
+    needs_existing,
+)
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.derived import once_per_object
 from cube.model.ids import NodeId
@@ -20,14 +28,6 @@ from cube.model.next_images import STOPS_AFTER_PULL, node_with_image
 from cube.model.reasons import StopReason
 from cube.model.storage.volumes import Volume, records_of, shared_by, shared_with, volumes_of
 from cube.model.task import Task
-from cube.model.unchanged_files import is_loose
-from cube.model.volume_claims import records_named, unassigned_copies
-from cube.model.volume_contents import (
-    anonymous_volumes,
-    is_resumable,
-    may_keep_data,
-    needs_existing,
-)
 from cube.scheduler import filters
 from cube.scheduler.work import PlacementRequest, WaitCause, Waiting, WorkDraft
 

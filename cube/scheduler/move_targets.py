@@ -13,18 +13,18 @@ from collections.abc import Container, Iterator, Sequence
 import immutables
 import msgspec
 
+from cube.data.failovers import usable_copy
+from cube.data.volume_claims import records_named
+from cube.data.volume_options import is_disposable_set
+from cube.data.volume_sets import VolumeSet, jobs_of_set, set_of, tasks_of_set
 from cube.model.cluster import ClusterState, Job, Node, without_ports
 from cube.model.diagnostics.explain import Obstacle, Reason
-from cube.model.failovers import usable_copy
 from cube.model.ids import JobId, NodeId
 from cube.model.job import GroupSpec, JobType
 from cube.model.previews import room_for
 from cube.model.resources import NOTHING, Resources
 from cube.model.storage.operations import OperationKind
 from cube.model.task import Task
-from cube.model.volume_claims import records_named
-from cube.model.volume_options import is_disposable_set
-from cube.model.volume_sets import VolumeSet, jobs_of_set, set_of, tasks_of_set
 from cube.scheduler import filters, peers, score
 from cube.scheduler.attributes import affinities_of, satisfies
 

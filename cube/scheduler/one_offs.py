@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from cube.data.projects import stores_joined_data
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.ids import NodeId
 from cube.model.images.platforms import mismatch
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.one_offs import ONE_OFF_KEPT_MS
-from cube.model.projects import stores_joined_data
 from cube.model.reasons import StopReason
 from cube.model.task import Task
 from cube.scheduler import filters

@@ -10,13 +10,13 @@ from collections.abc import Iterator
 
 import msgspec
 
+from cube.data.peers import evident_quorums, members_of
+from cube.data.volume_sets import VolumeSet, set_or_alone, tasks_of_set
 from cube.model.cluster import ClusterState, Job
 from cube.model.lifecycle import TaskState
-from cube.model.peers import evident_quorums, members_of
 from cube.model.reasons import StopReason
 from cube.model.storage.operations import OperationKind, OperationStep, VolumeOperation
 from cube.model.task import Task
-from cube.model.volume_sets import VolumeSet, set_or_alone, tasks_of_set
 from cube.scheduler import peers
 from cube.scheduler.rollout import settled_at_ms
 from cube.scheduler.work import Member

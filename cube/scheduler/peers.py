@@ -1,4 +1,4 @@
-"""Keep peers (see cube.model.peers) on different nodes, and replace them in turn.
+"""Keep peers (see cube.data.peers) on different nodes, and replace them in turn.
 
 An image's VOLUME is known only once a task has written to it, and it then ties the task to its
 node. Groups with the same image are therefore spread even without data, but only where no affinity
@@ -12,17 +12,17 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 
 import msgspec
 
+from cube.data.peers import GroupFamily, families_of, members_of, quorums
+from cube.data.volume_sets import set_or_alone
 from cube.model.cluster import ClusterState, Job
 from cube.model.derived import once_per_change
 from cube.model.ids import NodeId
 from cube.model.job import JobSpec, PlacementPolicy
 from cube.model.lifecycle import TaskState
-from cube.model.peers import GroupFamily, families_of, members_of, quorums
 from cube.model.reasons import StopReason
 from cube.model.storage.operations import OperationKind, OperationStep, VolumeOperation
 from cube.model.storage.volumes import Volume
 from cube.model.task import Task
-from cube.model.volume_sets import set_or_alone
 from cube.scheduler import filters
 from cube.scheduler.locality import local_volumes
 from cube.scheduler.restart import up_to_date

@@ -1,4 +1,4 @@
-"""Say what a job's own `max_loss` needs, and what it leaves out. See cube.model.projects."""
+"""Say what a job's own `max_loss` needs, and what it leaves out. See cube.data.projects."""
 
 from __future__ import annotations
 
@@ -8,13 +8,9 @@ from functools import partial
 import immutables
 from msgspec.structs import replace
 
-from cube.model.cluster import ClusterState, Job, JobVersion
-from cube.model.data_names import data_names, is_project_path, written_name
-from cube.model.ids import JobId
-from cube.model.job import JobSpec
-from cube.model.leases import project_loss_ms, with_project_lease
-from cube.model.lifecycle import NodeStatus
-from cube.model.projects import (
+from cube.data.data_names import data_names
+from cube.data.leases import project_loss_ms, with_project_lease
+from cube.data.projects import (
     Exemption,
     Part,
     distinct_parts,
@@ -22,13 +18,18 @@ from cube.model.projects import (
     parts_of,
     streamed_volume,
 )
+from cube.data.standby_rules import FAILOVER_NODES_MIN, database_problem, has_two_hosts
+from cube.data.volume_claims import NAMES_SHOWN_MAX, volume_reference
+from cube.data.volume_sets import jobs_of_set, tasks_of_set
+from cube.model.cluster import ClusterState, Job, JobVersion
+from cube.model.ids import JobId
+from cube.model.job import JobSpec
+from cube.model.lifecycle import NodeStatus
 from cube.model.spelling import Spelling
-from cube.model.standby_rules import FAILOVER_NODES_MIN, database_problem, has_two_hosts
 from cube.model.storage.copies import copied_volumes
+from cube.model.storage.written_names import is_project_path, written_name
 from cube.model.units import exact_duration, listed
 from cube.model.views.dry_runs import NeededMove
-from cube.model.volume_claims import NAMES_SHOWN_MAX, volume_reference
-from cube.model.volume_sets import jobs_of_set, tasks_of_set
 from cube.scheduler.projects import best_host, can_run, joined_sets, storing_groups
 
 

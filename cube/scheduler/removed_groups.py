@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Sequence
 
+from cube.data.volume_contents import anonymous_volumes, anonymous_volumes_of, mounted_by
 from cube.model.cluster import ClusterState, Job, Node, port_key
 from cube.model.deployment import DeploymentStatus
 from cube.model.diagnostics.explain import Obstacle
@@ -18,7 +19,6 @@ from cube.model.lifecycle import NodeStatus
 from cube.model.reasons import StopReason
 from cube.model.storage.volumes import shared_by, volumes_of, written_by
 from cube.model.task import Task
-from cube.model.volume_contents import anonymous_volumes, anonymous_volumes_of, mounted_by
 from cube.scheduler import filters, rollout
 from cube.scheduler.ports import binds_published_port
 from cube.scheduler.slots import reap_unwanted_slot, slots_of

@@ -11,12 +11,12 @@ import struct
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from cube.data.standby_tasks import database_task
 from cube.model.cluster import ClusterState, Node, in_mesh
 from cube.model.ids import NodeId, TaskId
 from cube.model.job import JobType, Protocol
 from cube.model.lifecycle import TaskState
 from cube.model.network.addressing import Transport, gateway, task_address
-from cube.model.standby_tasks import database_task
 from cube.model.task import Task, TaskPort
 
 PROBES_MAX = 32  # for each node; its other tasks are not asked

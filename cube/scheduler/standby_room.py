@@ -13,16 +13,16 @@ from collections.abc import Iterable, Iterator, Mapping
 import immutables
 import msgspec
 
+from cube.data.failovers import is_gone, usable_copy
+from cube.data.volume_options import options_of_set
+from cube.data.volume_sets import VolumeSet, jobs_of_set, set_of, tasks_of_set
 from cube.model.cluster import ClusterState, Job
 from cube.model.derived import once_per_change
-from cube.model.failovers import is_gone, usable_copy
 from cube.model.ids import JobId, NodeId
 from cube.model.previews import priority_of, without_preview_load
 from cube.model.resources import NOTHING, Resources
 from cube.model.storage.standbys import Standby
 from cube.model.storage.volumes import Volume
-from cube.model.volume_options import options_of_set
-from cube.model.volume_sets import VolumeSet, jobs_of_set, set_of, tasks_of_set
 from cube.scheduler.move_targets import needed_by
 from cube.scheduler.work import PlacementRequest
 

@@ -10,13 +10,16 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 
+from cube.data.dropped_volumes import is_being_given_up
+from cube.data.failovers import is_gone
+from cube.data.standby_tasks import reusable_copies
+from cube.data.volume_claims import everywhere_claims
+from cube.data.volume_options import has_options, options_of_set
+from cube.data.volume_sets import VolumeSet, sets_on, standby_limit, tasks_of_set
 from cube.model.cluster import ClusterState, Node
 from cube.model.diagnostics.explain import Obstacle, Reason
-from cube.model.dropped_volumes import is_being_given_up
-from cube.model.failovers import is_gone
 from cube.model.ids import NodeId
 from cube.model.lifecycle import INTERRUPTED, NodeStatus
-from cube.model.standby_tasks import reusable_copies
 from cube.model.storage.operations import FailureCode, OperationKind, id_from_seed
 from cube.model.storage.standbys import (
     MISSED_ROUNDS_MAX,
@@ -26,9 +29,6 @@ from cube.model.storage.standbys import (
     Standby,
 )
 from cube.model.storage.streams import STREAM_REPLACE_AFTER_MS
-from cube.model.volume_claims import everywhere_claims
-from cube.model.volume_options import has_options, options_of_set
-from cube.model.volume_sets import VolumeSet, sets_on, standby_limit, tasks_of_set
 from cube.scheduler import peers
 from cube.scheduler.move_targets import best_target, move_obstacles, slots_in_use
 from cube.scheduler.standby_room import with_siblings

@@ -9,6 +9,14 @@ from collections.abc import Iterator
 
 import msgspec
 
+from cube.data.volume_sets import (
+    VolumeSet,
+    jobs_of_set,
+    owners_of_set,
+    set_or_alone,
+    sets_on,
+    tasks_of_set,
+)
 from cube.model.backoff import doubling_ms
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId, TaskId
@@ -20,14 +28,6 @@ from cube.model.storage.operations import (
     StartVolumeOperation,
     VolumeOperation,
     id_from_seed,
-)
-from cube.model.volume_sets import (
-    VolumeSet,
-    jobs_of_set,
-    owners_of_set,
-    set_or_alone,
-    sets_on,
-    tasks_of_set,
 )
 from cube.scheduler.move_targets import best_target, running_batch_task
 from cube.scheduler.peer_moves import awaited_turn

@@ -23,13 +23,13 @@ import functools
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from cube.data.volume_contents import anonymous_volumes_of
 from cube.model.cluster import ClusterState, Job
 from cube.model.deployment import Deployment, DeploymentStatus, start_watch_ms
 from cube.model.job import GroupSpec, MountType
 from cube.model.lifecycle import Health, TaskState
 from cube.model.reasons import TaskReason
 from cube.model.task import Task
-from cube.model.volume_contents import anonymous_volumes_of
 from cube.scheduler.restart import up_to_date
 from cube.scheduler.rollout import settled_at_ms
 

@@ -9,15 +9,15 @@ from functools import partial
 
 import msgspec
 
+from cube.data.project_backups import are_all_copied, is_replayable, may_copy
+from cube.data.volume_options import before_commands, options_of_set
+from cube.data.volume_sets import VolumeSet, set_of, set_or_alone, tasks_of_set
 from cube.model.cluster import ClusterState
 from cube.model.errors import DriverFailed, VolumeFailed
 from cube.model.launch import ExecResult
 from cube.model.lifecycle import TaskState
-from cube.model.project_backups import are_all_copied, is_replayable, may_copy
 from cube.model.storage.operations import BackupRecord, FailureCode, engine_name, written_names
 from cube.model.task import Task
-from cube.model.volume_options import before_commands, options_of_set
-from cube.model.volume_sets import VolumeSet, set_of, set_or_alone, tasks_of_set
 from cube.ports.volume_backups import BackupRepository, StagedCopy, Staging
 from cube.ports.volumes import OnProgress, VolumeDisk
 from cube.volumes.core.backup_schedule import series_of

@@ -7,9 +7,9 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import Protocol
 
+from cube.data.explain.backups import is_repository_exposed
+from cube.data.explain.failures import describe_failure
 from cube.model.cluster import ClusterState
-from cube.model.diagnostics.volume_backups import is_repository_exposed
-from cube.model.diagnostics.volume_failures import describe_failure
 from cube.model.errors import Unavailable, VolumeFailed
 from cube.model.ids import NodeId
 from cube.model.storage.operations import OperationKind

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from cube.data.failovers import usable_copy
 from cube.model.errors import VolumeFailed
-from cube.model.failovers import usable_copy
 from cube.model.storage.operations import FailureCode, engine_name
 from cube.model.storage.standbys import StandbyCopy
 from cube.ports.standbys import Promoter

@@ -9,13 +9,14 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 
 from cube.asyncutil.timeouts import within
 from cube.cluster.state_feed import States
+from cube.data.failovers import is_out_of_reach, usable_copy
+from cube.data.standby_tasks import database_task
+from cube.data.volume_sets import VolumeSet, have_stopped, set_of, tasks_of_set
 from cube.model.cluster import ClusterState
 from cube.model.diagnostics.refusals import PORT_TAKEN
 from cube.model.errors import DriverFailed, VolumeFailed
-from cube.model.failovers import is_out_of_reach, usable_copy
 from cube.model.ids import NodeId
 from cube.model.lifecycle import TaskState
-from cube.model.standby_tasks import database_task
 from cube.model.storage.operations import (
     FailureCode,
     OperationKind,
@@ -26,7 +27,6 @@ from cube.model.storage.operations import (
 )
 from cube.model.storage.standbys import Standby, StandbyCopy
 from cube.model.task import Task
-from cube.model.volume_sets import VolumeSet, have_stopped, set_of, tasks_of_set
 from cube.ports.clock import Clock
 from cube.ports.standbys import Promoter
 from cube.ports.volumes import VolumeDisk, VolumeTransfer

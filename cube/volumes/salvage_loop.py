@@ -12,10 +12,10 @@ from collections.abc import Awaitable, Callable
 
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States
-from cube.model.abandoned_copies import AbandonedCopy, abandoned_copies, find_unsalvaged
+from cube.data.abandoned_copies import AbandonedCopy, abandoned_copies, find_unsalvaged
+from cube.data.failovers import is_gone
 from cube.model.backoff import doubling_ms
 from cube.model.errors import OutcomeUnknown, Unavailable, VolumeFailed
-from cube.model.failovers import is_gone
 from cube.model.ids import NodeId
 from cube.model.storage.operations import FailureCode, OperationKind, SetAsideCopy
 from cube.model.storage.standbys import RecordSalvage

@@ -17,9 +17,9 @@ from typing import Protocol
 from cube.asyncutil.timeouts import within
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States, until
+from cube.data.failovers import is_gone, lacks_last_copy
 from cube.model.cluster import ClusterState
 from cube.model.errors import OutcomeUnknown, Unavailable
-from cube.model.failovers import is_gone, lacks_last_copy
 from cube.model.ids import NodeId, TaskId
 from cube.model.restarts import SHUTDOWN_HOLD, AnnounceShutdown, ShutdownStep
 from cube.model.storage.standbys import Standby

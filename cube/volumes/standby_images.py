@@ -5,11 +5,11 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable
 
+from cube.data.volume_sets import set_or_alone, tasks_of_set
 from cube.model.cluster import ClusterState
 from cube.model.errors import DriverFailed
 from cube.model.images.references import canonical, digest_in
 from cube.model.task import Task
-from cube.model.volume_sets import set_or_alone, tasks_of_set
 from cube.volumes.moves import PullImage
 
 # A function of a node's address, a task's id and its image. It raises DriverFailed.

@@ -19,6 +19,7 @@ from cube.asyncutil.timeouts import within
 from cube.asyncutil.turns import Turns
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States
+from cube.data.volume_sets import standby_owner, tasks_of_set
 from cube.model.cluster import ClusterState
 from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable, VolumeFailed
 from cube.model.ids import NodeId
@@ -26,7 +27,6 @@ from cube.model.images.references import REFERENCE_CHARS_MAX
 from cube.model.outcome import Done
 from cube.model.storage.operations import DETAIL_CHARS_MAX, FailureCode, VolumeFailure, engine_name
 from cube.model.storage.standbys import RecordStandbyRound, Standby, StandbyCopy
-from cube.model.volume_sets import standby_owner, tasks_of_set
 from cube.ports.clock import Clock
 from cube.ports.standbys import StandbyTransfer
 from cube.ports.volumes import VolumeDisk

@@ -1,4 +1,4 @@
-"""Tell the cluster which of this node's volumes hold data. See cube.model.volume_contents."""
+"""Tell the cluster which of this node's volumes hold data. See cube.data.volume_contents."""
 
 from __future__ import annotations
 
@@ -12,21 +12,8 @@ import msgspec
 from cube.asyncutil.timeouts import within
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States
-from cube.model.cluster import ClusterState
-from cube.model.commands import TaskReport
-from cube.model.commands.storage import MountedVolumes, ReportVolumes, SeenVolume, WrittenVolume
-from cube.model.diagnostics.refusals import VOLUME_MISSING
-from cube.model.dropped_volumes import after_mounting
-from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable
-from cube.model.ids import NodeId, TaskId
-from cube.model.job import ANONYMOUS_VOLUMES_MAX, DriverName
-from cube.model.launch import Launch, Observation
-from cube.model.lifecycle import TaskState
-from cube.model.outcome import Rejected
-from cube.model.storage.anonymous import is_scratch
-from cube.model.storage.operations import Contents, VolumeData
-from cube.model.task import Task
-from cube.model.volume_contents import (
+from cube.data.dropped_volumes import after_mounting
+from cube.data.volume_contents import (
     Ending,
     after_seeing,
     anonymous_volumes_of,
@@ -37,7 +24,20 @@ from cube.model.volume_contents import (
     offered_volumes,
     unrecorded_volumes,
 )
-from cube.model.volume_sets import copies_in, sets_on
+from cube.data.volume_sets import copies_in, sets_on
+from cube.model.cluster import ClusterState
+from cube.model.commands import TaskReport
+from cube.model.commands.storage import MountedVolumes, ReportVolumes, SeenVolume, WrittenVolume
+from cube.model.diagnostics.refusals import VOLUME_MISSING
+from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable
+from cube.model.ids import NodeId, TaskId
+from cube.model.job import ANONYMOUS_VOLUMES_MAX, DriverName
+from cube.model.launch import Launch, Observation
+from cube.model.lifecycle import TaskState
+from cube.model.outcome import Rejected
+from cube.model.storage.anonymous import is_scratch
+from cube.model.storage.operations import Contents, VolumeData
+from cube.model.task import Task
 from cube.ports.clock import Clock
 from cube.ports.driver import Driver
 from cube.ports.volumes import FoundVolume, VolumeInspector

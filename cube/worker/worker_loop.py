@@ -14,6 +14,9 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from cube.cluster.state_feed import States
+from cube.data.projects import asks_for_stream
+from cube.data.volume_contents import launch_copies, preceded_by, resumed_by
+from cube.data.volume_sets import has_rounds, may_freeze
 from cube.model.cluster import ClusterState
 from cube.model.commands import ReportTasks, TaskReport
 from cube.model.derived import are_same
@@ -22,15 +25,12 @@ from cube.model.ids import NodeId, TaskId
 from cube.model.job import CheckType, JobType
 from cube.model.launch import LeasedAttempt, Observation, lease_expired
 from cube.model.listening import awaited_ports
-from cube.model.projects import asks_for_stream
 from cube.model.restarts import SHUTDOWN_HOLD
 from cube.model.security.apps import NameKind, owner_of
 from cube.model.storage.operations import OperationStep
 from cube.model.storage.state import Storage
 from cube.model.storage.volumes import volumes_of
 from cube.model.task import Task
-from cube.model.volume_contents import launch_copies, preceded_by, resumed_by
-from cube.model.volume_sets import has_rounds, may_freeze
 from cube.ports.clock import Clock
 from cube.ports.driver import Driver
 from cube.ports.host_ports import HostPorts

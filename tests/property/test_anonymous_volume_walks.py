@@ -5,11 +5,11 @@ from __future__ import annotations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from cube.data.volume_contents import launch_copies
 from cube.model import commands as c
 from cube.model.deployment import DeploymentAction
 from cube.model.job import JobSpec, UpdatePolicy
 from cube.model.lifecycle import NodeStatus, TaskState
-from cube.model.volume_contents import launch_copies
 from tests.fakes.scheduler_cluster import Cluster
 from tests.support.examples import examples
 from tests.unit.scheduler.test_scheduler_anonymous_volumes import (

@@ -18,12 +18,12 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from cube.data.leases import CLOCK_DRIFT_PER_MILLE
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.job import DriverName, RestartPolicy
 from cube.model.launch import LaunchLease, Observation, RunState
-from cube.model.leases import CLOCK_DRIFT_PER_MILLE
 from cube.model.lifecycle import GossipStatus, NodeStatus, TaskState
 from cube.scheduler.liveness import Liveness
 from cube.scheduler.plan import Scheduler

@@ -5,13 +5,13 @@ from __future__ import annotations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from cube.data.volume_claims import all_volumes
 from cube.model import commands as c
 from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage.operations import ForgetVolumeCopy, engine_name
 from cube.model.storage.standbys import RecordStandbyRound
 from cube.model.storage.volumes import RelocateVolume
-from cube.model.volume_claims import all_volumes
 from cube.volumes.core.leftovers import leftovers
 from tests.property.volume_steps import likely_operation, likely_standby
 from tests.support.examples import examples

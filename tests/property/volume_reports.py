@@ -7,12 +7,12 @@ from typing import Any
 
 from hypothesis import strategies as st
 
+from cube.data.volume_sets import sets_on
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.commands.storage import ReportVolumes, SeenVolume, WrittenVolume
 from cube.model.storage import operations as v
 from cube.model.task import Task
-from cube.model.volume_sets import sets_on
 
 ANONYMOUS = st.sampled_from([digit * 64 for digit in "12345"])
 TARGETS = st.sampled_from(["/var/lib", "/var/lib", "/var-lib", "/u", "/u/inner", "no"])

@@ -8,14 +8,14 @@ from typing import Any
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from cube.data.project_backups import backups_of, project_sets
+from cube.data.volume_sets import sets_on
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
-from cube.model.project_backups import backups_of, project_sets
 from cube.model.storage import operations as v
 from cube.model.storage import standbys as sb
-from cube.model.volume_sets import sets_on
 
 Draw = Callable[[st.SearchStrategy[Any]], Any]
 

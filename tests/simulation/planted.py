@@ -15,17 +15,17 @@ import pytest
 from cube.api.handlers import nodes as node_handlers
 from cube.cluster import log_follower, proposer
 from cube.cluster.core.clocks import Clocks
+from cube.data import failovers, leases
+from cube.data.leases import LATENESS_MS, wait_ms
+from cube.data.volume_options import options_of_set
 from cube.drivers.process.lease import LeaseWatch
 from cube.manager.host_loss import HostLoss
-from cube.model import failovers, leases
 from cube.model.commands import ApplyPlan, Command
 from cube.model.diagnostics.forecast import Surroundings
 from cube.model.encoding.codec import decode_command, encode_command
 from cube.model.ids import CommandId
-from cube.model.leases import LATENESS_MS, wait_ms
 from cube.model.storage.operations import engine_name
 from cube.model.storage.standbys import Standby
-from cube.model.volume_options import options_of_set
 from cube.notify.core import damping
 from cube.ports.log import RaftRole
 from cube.scheduler import failovers as failover_decisions

@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from cube.model import failovers
+from cube.data import failovers
+from cube.data.failovers import usable_copy
 from cube.model.errors import VolumeFailed
-from cube.model.failovers import usable_copy
 from cube.model.storage.operations import OperationKind
 from cube.model.storage.state import Storage
 from cube.model.storage.streams import StreamStep

@@ -13,6 +13,8 @@ from collections.abc import Iterator
 
 import msgspec
 
+from cube.data.volume_claims import all_volumes
+from cube.data.volume_sets import sets_on
 from cube.model.commands import Body
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.job import DriverName, JobSpec, MountSpec, MountType, UpdateOrder, UpdatePolicy
@@ -26,8 +28,6 @@ from cube.model.storage.operations import (
     VolumeFailure,
     engine_name,
 )
-from cube.model.volume_claims import all_volumes
-from cube.model.volume_sets import sets_on
 from tests.simulation.cluster import Cluster
 from tests.simulation.faults import Faults
 from tests.simulation.operators import Operator

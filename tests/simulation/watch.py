@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from cube.cluster.state_feed import StateFeed
+from cube.data.volume_sets import set_of, tasks_of_set
 from cube.model.cluster import ClusterState, Job
 from cube.model.commands import ApplyPlan, Body, CorrectTime, Entry, ReportTasks, SetNodeStatus
 from cube.model.ids import JobId, NodeId, TaskId
@@ -17,7 +18,6 @@ from cube.model.storage.operations import OperationStep, VolumeOperation
 from cube.model.storage.standbys import RecordStandbyRound
 from cube.model.storage.streams import RecordStream, ReleaseCommits
 from cube.model.task import Task
-from cube.model.volume_sets import set_of, tasks_of_set
 from cube.scheduler.rollout import settled_at_ms
 from cube.statemachine.apply import Step
 from tests.simulation.host import Host

@@ -6,6 +6,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from cube.data.replica_volumes import with_sharing
 from cube.manager.forecast import forecast, forecast_job
 from cube.manager.host_loss import HostLoss
 from cube.model import commands as c
@@ -14,7 +15,6 @@ from cube.model.commands.storage import ReportVolumes, SeenVolume
 from cube.model.diagnostics.forecast import Forecast, Surroundings
 from cube.model.ids import JobId
 from cube.model.outcome import JobAccepted
-from cube.model.replica_volumes import with_sharing
 from cube.model.storage.operations import Contents
 from cube.model.task import Task
 from tests.fakes.scheduler_cluster import Cluster

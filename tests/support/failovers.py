@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from cube.data.volume_sets import VolumeSet, set_of
 from cube.model import commands as c
 from cube.model.job import DriverName, JobSpec, OnPartition, VolumeOptions
 from cube.model.outcome import Done, Outcome
@@ -15,7 +16,6 @@ from cube.model.storage.standbys import (
     Standby,
     StandbyCopy,
 )
-from cube.model.volume_sets import VolumeSet, set_of
 from tests.fakes.scheduler_cluster import Cluster
 from tests.support.builders import group, job
 from tests.support.volume_operations import advance, node_id, start, volumes

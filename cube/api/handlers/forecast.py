@@ -19,6 +19,7 @@ from cube.api.errors import Problem
 from cube.api.forwarding import read_from
 from cube.api.lookup import find_job, find_node
 from cube.api.render_volumes import standby_view
+from cube.data.explain.standbys import WatchedSet
 from cube.images.core.blob_placement import sole_copies
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.commands import SubmitJob
@@ -31,7 +32,6 @@ from cube.model.diagnostics.forecast import (
     is_pulled_from_cluster,
     registry_wait_s,
 )
-from cube.model.diagnostics.volume_standbys import WatchedSet
 from cube.model.errors import DriverFailed
 from cube.model.ids import NodeId
 from cube.model.images.references import digest_in

@@ -18,10 +18,10 @@ from cube.api.handlers.internal import check_own
 from cube.api.query import flag, integer
 from cube.api.security.auth import CallerKind
 from cube.api.streams import relay
+from cube.data.volume_sets import set_or_alone, tasks_of_set
 from cube.model.ids import TaskId
 from cube.model.images.references import canonical
 from cube.model.images.repository import BLOB_DIGEST
-from cube.model.volume_sets import set_or_alone, tasks_of_set
 from cube.ports.blob_parts import (
     BLOB_BYTES,
     BlobServer,

@@ -22,12 +22,12 @@ from cube.api.handlers.cluster import theft
 from cube.api.handlers.cluster.keys import ca_view_after_theft
 from cube.api.handlers.services import TargetGroup
 from cube.api.lookup import find_node, shown
+from cube.data.leases import removal_blocker
 from cube.model import commands
 from cube.model.cluster import ClusterState, Node
 from cube.model.commands import Body
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId
-from cube.model.leases import removal_blocker
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done
 from cube.model.units import parse_duration_ms

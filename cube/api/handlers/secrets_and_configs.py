@@ -15,9 +15,9 @@ from cube.api.call import JSON, Answer, Call, Reply, named
 from cube.api.errors import Problem, invalid
 from cube.api.handlers.jobs import logins
 from cube.api.render import rfc3339
+from cube.data.database_accounts import account_changes
 from cube.model.cluster import ClusterState
 from cube.model.commands import RemoveStored, StoreVersion
-from cube.model.database_accounts import account_changes
 from cube.model.errors import BadPacket
 from cube.model.outcome import Done, StoredAccepted
 from cube.model.proxy_trust import is_operator

@@ -25,11 +25,23 @@ from cube.api.render_volumes import (
 )
 from cube.api.security.app_scope import may_delete_volume
 from cube.api.security.audit import PASSED_ON
+from cube.data.data_names import data_label
+from cube.data.explain.backups import describe_backup_failure
+from cube.data.explain.missing_data import missing_everywhere
+from cube.data.explain.standbys import failovers_of, watched_sets
+from cube.data.volume_claims import (
+    all_volumes,
+    claims_of,
+    is_set_aside,
+    records_named,
+    reference_of,
+    release_hint,
+    resolve_reference,
+)
+from cube.data.volume_contents import mounted_by
+from cube.data.volume_options import is_disposable, is_wal_archived, options_of_set
+from cube.data.volume_sets import sets_on
 from cube.model.cluster import ClusterState, Node
-from cube.model.data_names import data_label
-from cube.model.diagnostics.missing_data import missing_everywhere
-from cube.model.diagnostics.volume_backups import describe_backup_failure
-from cube.model.diagnostics.volume_standbys import failovers_of, watched_sets
 from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId
 from cube.model.storage.operations import (
@@ -48,18 +60,6 @@ from cube.model.views.volumes import (
     VolumeRemoved,
     VolumeView,
 )
-from cube.model.volume_claims import (
-    all_volumes,
-    claims_of,
-    is_set_aside,
-    records_named,
-    reference_of,
-    release_hint,
-    resolve_reference,
-)
-from cube.model.volume_contents import mounted_by
-from cube.model.volume_options import is_disposable, is_wal_archived, options_of_set
-from cube.model.volume_sets import sets_on
 
 NAME_CHARS_MAX = 255
 LIST_TIMEOUT_S = 10.0  # how long to wait for another node's list of volumes

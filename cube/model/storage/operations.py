@@ -58,7 +58,7 @@ class OperationKind(enum.StrEnum):
     FAILOVER = "failover"  # make the standby's last good copy current (see standbys.py)
     IMPORT = "import"  # fill a new copy from an archive that a client uploads
     UNDO = "undo"  # make data that was set aside current again
-    CHECK = "check"  # compare a database with its job's next image (see model.major_upgrades)
+    CHECK = "check"  # compare a database with its job's next image (see data.major_upgrades)
     UPGRADE = "upgrade"  # dump a database into a new copy with that image
 
 
@@ -213,7 +213,7 @@ class VolumeData(msgspec.Struct, frozen=True, kw_only=True):
     - `may_be_empty`: True if a task has been seen to empty the volume, like a spool.
     - `emptied_at_ms`: when a task last did so other than as a routine, or 0.
     - `is_suspicious`: True if that was the first time, and the data was older than a spool's.
-    - `is_unchanged`: True if it holds only a project's files (see cube.model.unchanged_files).
+    - `is_unchanged`: True if it holds only a project's files (see cube.data.unchanged_files).
     - `is_replicated`: True while its database may have Cube's settings for a streaming standby.
     - `lineage`: an id of the database's history, which changes when a restore, import or undo
       replaces the data. It is empty if the volume has never had a streaming standby.
@@ -293,7 +293,7 @@ class SetAsideCopy(msgspec.Struct, frozen=True, kw_only=True):
     series: str = ""  # that of the volume whose data this was, if it is known
     lost: Contents = Contents.ABSENT  # what it should have held, if its data was missing
     is_purged: bool = False  # its job was purged while the node was away, so the node deletes it
-    is_unexamined: bool = False  # see cube.model.unchanged_files
+    is_unexamined: bool = False  # see cube.data.unchanged_files
     is_reusable: bool = False
     job_id: JobId = JobId("")
     job_version: int = 0

@@ -51,7 +51,7 @@ class StandbyCopy(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Freezes(msgspec.Struct, frozen=True, kw_only=True):
-    """The cost of a standby's rounds to its tasks. See cube.model.freeze_budget."""
+    """The cost of a standby's rounds to its tasks. See cube.data.freeze_budget."""
 
     recent_ms: tuple[int, ...] = ()  # oldest first, with 0 for a round without a freeze
     debt_ms: int = 0  # as of the good copy, and including its freeze

@@ -64,7 +64,7 @@ class Volume(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     is_dropped: bool = False
     is_purged: bool = False  # it is about to be deleted, so no backup may start
     copied_from: tuple[str, ...] = ()  # the first and the last project from which it was restored
-    had_guests: bool = False  # see cube.model.database_guests
+    had_guests: bool = False  # see cube.data.database_guests
     accounts: tuple[Account, ...] = ()  # those of its database when its job was last removed
 
     @property

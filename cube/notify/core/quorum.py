@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from cube.data.projects import stores_joined_data
 from cube.model.cluster import ClusterState, Node
 from cube.model.findings import Finding, NoQuorum
 from cube.model.ids import NodeId
 from cube.model.notifications import NO_NOTIFICATIONS, NOTICES_MAX, Notice, Notifications
-from cube.model.projects import stores_joined_data
 from cube.model.units import listed
 from cube.notify.core.damping import Damper
 from cube.ports.cluster import MemberView, silent_voters

@@ -9,13 +9,13 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from cube.data.standby_tasks import newest_task
+from cube.data.volume_sets import set_of
 from cube.model.cluster import ClusterState
 from cube.model.lifecycle import VOLUME_HELD, Desired, TaskState
-from cube.model.standby_tasks import newest_task
 from cube.model.storage.standbys import Standby
 from cube.model.storage.streams import ServerFault
 from cube.model.task import Task
-from cube.model.volume_sets import set_of
 
 REPORT_AFTER_MS = 15_000  # longer than an ordinary restart
 RECOVERY_STALL_MS = 20_000  # a recovery that does no work for this long is stuck

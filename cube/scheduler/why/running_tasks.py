@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import assert_never
 
+from cube.data.volume_claims import records_named
+from cube.data.volume_sets import set_of
 from cube.model.cluster import ClusterState, Job
 from cube.model.deployment import DeploymentStatus, deployment_id
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
@@ -17,8 +19,6 @@ from cube.model.reasons import StopReason, TaskReason, task_reason_of
 from cube.model.spelling import Spelling
 from cube.model.task import PULLING, Task
 from cube.model.units import exact_size, listed
-from cube.model.volume_claims import records_named
-from cube.model.volume_sets import set_of
 from cube.scheduler.failures import current_failure, failures_of, flaps, restart_cause
 from cube.scheduler.filters import describe_nodes
 from cube.scheduler.locality import local_volumes

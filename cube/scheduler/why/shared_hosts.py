@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
+from cube.data.peers import QUORUM_MIN, evident_quorums, members_of
+from cube.data.projects import parts_of
+from cube.data.volume_claims import NAMES_SHOWN_MAX, volume_reference
+from cube.data.volume_sets import set_of
 from cube.model.cluster import ClusterState, Job
 from cube.model.diagnostics.explain import Explanation, ExplanationKind
 from cube.model.ids import NodeId
-from cube.model.peers import QUORUM_MIN, evident_quorums, members_of
-from cube.model.projects import parts_of
 from cube.model.storage.volumes import shared_with
 from cube.model.units import listed
 from cube.model.views.forecast import SharedHostView
-from cube.model.volume_claims import NAMES_SHOWN_MAX, volume_reference
-from cube.model.volume_sets import set_of
 from cube.scheduler import peers
 from cube.scheduler.locality import local_volumes
 from cube.scheduler.move_targets import best_target

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from cube.model.cluster import ClusterState, Node
-from cube.model.diagnostics.volume_failures import describe_failure
-from cube.model.diagnostics.volume_standbys import (
+from cube.data.explain.failures import describe_failure
+from cube.data.explain.standbys import (
     WatchedSet,
     describe_copy,
     describe_data,
@@ -16,12 +15,13 @@ from cube.model.diagnostics.volume_standbys import (
     remaining_names,
     watched_sets,
 )
-from cube.model.failovers import is_gone, is_last_copy
+from cube.data.failovers import is_gone, is_last_copy
+from cube.data.volume_claims import WARNINGS_MAX, volume_reference
+from cube.model.cluster import ClusterState, Node
 from cube.model.storage.copies import main_volume
 from cube.model.storage.operations import OperationKind, OperationStep, VolumeOperation
 from cube.model.storage.standbys import Standby
 from cube.model.units import format_duration, format_time
-from cube.model.volume_claims import WARNINGS_MAX, volume_reference
 from cube.scheduler.failovers import LOSSES_MAX, Blocker, failover_outlook
 from cube.scheduler.move_targets import slots_in_use
 from cube.scheduler.standbys import lasting_obstacles, standby_target

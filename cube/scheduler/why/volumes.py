@@ -4,20 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from cube.data.explain.missing_data import describe_missing, remedies
+from cube.data.explain.standbys import describe_return, describe_salvage, watched_set
+from cube.data.volume_claims import volume_reference
+from cube.data.volume_contents import mounted_by
+from cube.data.volume_options import is_wal_archived
+from cube.data.volume_sets import set_of, tasks_of_set
 from cube.model.cluster import ClusterState, Job
 from cube.model.diagnostics.explain import AWAITS_PEER, Explanation, ExplanationKind, Reason
-from cube.model.diagnostics.missing_data import describe_missing, remedies
 from cube.model.diagnostics.refusals import VOLUME_MISSING
-from cube.model.diagnostics.volume_standbys import describe_return, describe_salvage, watched_set
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage.operations import OperationKind, OperationStep, VolumeData, VolumeOperation
 from cube.model.storage.volumes import Volume
 from cube.model.task import Task
 from cube.model.units import format_duration
-from cube.model.volume_claims import volume_reference
-from cube.model.volume_contents import mounted_by
-from cube.model.volume_options import is_wal_archived
-from cube.model.volume_sets import set_of, tasks_of_set
 from cube.scheduler.locality import local_volumes
 from cube.scheduler.peer_moves import awaited_turn
 from cube.scheduler.precheck import draining_nodes

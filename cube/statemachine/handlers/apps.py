@@ -17,6 +17,8 @@ from collections.abc import Container, Iterable
 
 import msgspec
 
+from cube.data.volume_claims import records_named, unassigned_copies
+from cube.data.volume_sets import set_of
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.deployment import DeploymentAction
@@ -47,8 +49,6 @@ from cube.model.storage.operations import (
     written_names,
 )
 from cube.model.units import listed
-from cube.model.volume_claims import records_named, unassigned_copies
-from cube.model.volume_sets import set_of
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
 

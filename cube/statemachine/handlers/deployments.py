@@ -13,9 +13,9 @@ from __future__ import annotations
 
 import msgspec
 
+from cube.data.database_guests import routes_of
 from cube.model import commands as c
 from cube.model.cluster import Job, JobVersion
-from cube.model.database_guests import routes_of
 from cube.model.deployment import (
     DEPLOYMENTS_MAX,
     Deployment,

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import msgspec
 
-from cube.model.abandoned_copies import abandoned_copies, find_unsalvaged
+from cube.data.abandoned_copies import abandoned_copies, find_unsalvaged
+from cube.data.failovers import given_up_at_ms, lacks_last_copy, leases_of_set, usable_copy
+from cube.data.volume_options import options_of_set
+from cube.data.volume_sets import VolumeSet, set_of
 from cube.model.cluster import ClusterState
-from cube.model.failovers import given_up_at_ms, lacks_last_copy, leases_of_set, usable_copy
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason, stale_term
 from cube.model.storage.operations import (
     FailureCode,
@@ -16,8 +18,6 @@ from cube.model.storage.operations import (
 )
 from cube.model.storage.standbys import AcknowledgeFailover, FenceFailover, RecordSalvage
 from cube.model.units import plural
-from cube.model.volume_options import options_of_set
-from cube.model.volume_sets import VolumeSet, set_of
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers.failover_records import acknowledge, set_abandoned

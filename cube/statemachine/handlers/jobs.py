@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import msgspec
 
+from cube.data.previews import as_preview
+from cube.data.replica_volumes import with_sharing
 from cube.model import commands as c
 from cube.model.cluster import JOBS_MAX, Job, JobVersion
 from cube.model.job import COUNT_MAX, JobSpec, JobType
 from cube.model.lifecycle import Desired
 from cube.model.outcome import Done, JobAccepted, Outcome, Rejected, RejectReason
-from cube.model.previews import as_preview, is_preview
+from cube.model.previews import is_preview
 from cube.model.reasons import StopReason
-from cube.model.replica_volumes import with_sharing
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import (
     cycles,

@@ -1,14 +1,10 @@
-"""Change a job's version and its database's copy in one step. See cube.model.major_upgrades."""
+"""Change a job's version and its database's copy in one step. See cube.data.major_upgrades."""
 
 from __future__ import annotations
 
 from msgspec.structs import replace
 
-from cube.model import commands as c
-from cube.model.cluster import Job, JobVersion
-from cube.model.ids import JobId, TaskId
-from cube.model.lifecycle import NodeStatus
-from cube.model.major_upgrades import (
+from cube.data.major_upgrades import (
     database_volumes,
     image_changes,
     mounted_at,
@@ -18,10 +14,15 @@ from cube.model.major_upgrades import (
     version_for,
     working_version,
 )
+from cube.data.standby_rules import postgres_major
+from cube.data.volume_sets import jobs_of_set, set_or_alone
+from cube.model import commands as c
+from cube.model.cluster import Job, JobVersion
+from cube.model.ids import JobId, TaskId
+from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done, JobAccepted, Outcome, Rejected, RejectReason
 from cube.model.proxy_trust import is_operator
 from cube.model.security.apps import NameKind, owner_of
-from cube.model.standby_rules import postgres_major
 from cube.model.storage.operations import (
     ACTIVE_OPERATIONS_MAX,
     UPGRADE_KINDS,
@@ -36,7 +37,6 @@ from cube.model.storage.operations import (
     id_from_seed,
 )
 from cube.model.storage.volumes import Volume
-from cube.model.volume_sets import jobs_of_set, set_or_alone
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import (
     apps,

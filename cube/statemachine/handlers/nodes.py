@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import msgspec
 
+from cube.data.leases import removal_blocker
 from cube.model import commands as c
 from cube.model.cluster import Node, NodeFacts
 from cube.model.ids import NodeId
 from cube.model.job import DriverName, JobType
 from cube.model.launch import STATE_FACT
-from cube.model.leases import removal_blocker
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.outcome import Done, NodeRegistered, Outcome, Rejected, RejectReason, stale_term
 from cube.model.reasons import NodeReason

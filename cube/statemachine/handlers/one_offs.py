@@ -6,6 +6,8 @@ from collections.abc import Callable
 
 import msgspec
 
+from cube.data.one_offs import blocking_operation, one_off_spec
+from cube.data.projects import stores_joined_data
 from cube.model import commands as c
 from cube.model.cluster import Job, JobVersion, Node, OneOff
 from cube.model.ids import NodeId, TaskId
@@ -16,13 +18,10 @@ from cube.model.one_offs import (
     APP_STOP_TIMEOUT_MS_MAX,
     ONE_OFFS_ACTIVE_MAX,
     ONE_OFFS_KEPT,
-    blocking_operation,
     one_off_id,
-    one_off_spec,
     one_offs_of,
 )
 from cube.model.outcome import Outcome, Rejected, RejectReason, RunStarted
-from cube.model.projects import stores_joined_data
 from cube.model.reasons import StopReason
 from cube.model.task import HistoryEntry, Task
 from cube.model.token_traces import one_offs_by_token

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from cube.data.projects import stores_joined_data
+from cube.data.volume_contents import anonymous_volumes
 from cube.model import commands as c
 from cube.model.cluster import Job, Node, in_mesh, port_key
 from cube.model.exposure import loopback_ports, newest_group
@@ -20,11 +22,9 @@ from cube.model.outcome import (
     stale_term,
 )
 from cube.model.parsing.addresses import is_loopback
-from cube.model.projects import stores_joined_data
 from cube.model.reasons import DATA_REPLACED, StopReason
 from cube.model.resources import Resources
 from cube.model.task import PULLING, HistoryEntry, NextImage, Task, TaskPort
-from cube.model.volume_contents import anonymous_volumes
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import deployments, runs
 from cube.statemachine.handlers.task_addresses import (

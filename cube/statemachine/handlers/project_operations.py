@@ -6,12 +6,13 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from cube.data.database_guests import has_had_guests
+from cube.data.project_backups import migrations_since, project_records, written_originals
+from cube.data.volume_claims import records_named
 from cube.model.cluster import ClusterState
-from cube.model.database_guests import has_had_guests
 from cube.model.job import JobSpec
 from cube.model.lifecycle import Desired
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
-from cube.model.project_backups import migrations_since, project_records, written_originals
 from cube.model.reasons import StopReason
 from cube.model.security.apps import NameKind, owner_of
 from cube.model.storage.operations import (
@@ -29,7 +30,6 @@ from cube.model.storage.operations import (
     written_names,
 )
 from cube.model.storage.volumes import Volume, retired_id
-from cube.model.volume_claims import records_named
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import apps, volume_operations, volumes
 from cube.statemachine.handlers.tasks import set_desired

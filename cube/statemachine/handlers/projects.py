@@ -1,17 +1,17 @@
-"""Act on what the nodes find in a project's volumes. See cube.model.projects."""
+"""Act on what the nodes find in a project's volumes. See cube.data.projects."""
 
 from __future__ import annotations
 
 from msgspec.structs import replace
 
+from cube.data.projects import is_joined, parts_of, streamed_volume
+from cube.data.standby_rules import postgres_major
+from cube.data.volume_sets import set_or_alone
 from cube.model.cluster import Job
 from cube.model.ids import JobId
-from cube.model.projects import is_joined, parts_of, streamed_volume
-from cube.model.standby_rules import postgres_major
 from cube.model.storage.operations import Contents, FailureCode, VolumeData, VolumeFailure
 from cube.model.storage.standbys import Standby
 from cube.model.storage.streams import ProjectDatabase, Stream
-from cube.model.volume_sets import set_or_alone
 from cube.statemachine.draft import Draft
 
 # These refusals last until the user changes the server.

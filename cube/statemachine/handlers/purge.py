@@ -11,6 +11,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from cube.data.volume_claims import all_volumes, records_named
+from cube.data.volume_options import is_disposable
 from cube.model import commands as c
 from cube.model.belongings import Kind, data_belongings, is_away, stored_belongings
 from cube.model.ids import NodeId
@@ -19,8 +21,6 @@ from cube.model.proxy_trust import is_operator
 from cube.model.storage.operations import FailureCode, OperationKind, SetAsideCopy, VolumeFailure
 from cube.model.storage.stored_values import StoredKind
 from cube.model.storage.volumes import RelocateVolume, Volume
-from cube.model.volume_claims import all_volumes, records_named
-from cube.model.volume_options import is_disposable
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import (
     apps,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from cube.data.volume_sets import VolumeSet, active_backups, owners_of_set
 from cube.model.cluster import ClusterState
 from cube.model.storage.operations import (
     ACTIVE_BACKUPS_MAX,
@@ -11,7 +12,6 @@ from cube.model.storage.operations import (
     StartVolumeOperation,
     VolumeOperation,
 )
-from cube.model.volume_sets import VolumeSet, active_backups, owners_of_set
 
 _URGENT = (OperationKind.FAILOVER, OperationKind.UPGRADE, OperationKind.UNDO)
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import msgspec
 
+from cube.data.one_offs import one_off_spec
 from cube.model import commands as c
 from cube.model.cluster import MESSAGE_CHARS_MAX, Job, JobVersion
 from cube.model.cron_runs import (
@@ -26,7 +27,6 @@ from cube.model.cron_runs import (
 from cube.model.ids import TaskId
 from cube.model.job import JobSpec, JobType, Overlap
 from cube.model.lifecycle import Desired, TaskState
-from cube.model.one_offs import one_off_spec
 from cube.model.outcome import Outcome, Rejected, RejectReason, RunStarted
 from cube.model.reasons import StopReason
 from cube.model.units import format_duration, format_size

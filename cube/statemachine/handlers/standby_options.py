@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from cube.model.cluster import ClusterState, Job
-from cube.model.job import JobSpec
-from cube.model.lifecycle import NodeStatus
-from cube.model.outcome import Rejected, RejectReason
-from cube.model.spelling import Spelling
-from cube.model.standby_rules import (
+from cube.data.standby_rules import (
     FAILOVER_NODES_MIN,
     groups_needing_lease,
     has_two_hosts,
     standby_sets,
     unmet_max_loss,
 )
+from cube.model.cluster import ClusterState, Job
+from cube.model.job import JobSpec
+from cube.model.lifecycle import NodeStatus
+from cube.model.outcome import Rejected, RejectReason
+from cube.model.spelling import Spelling
 from cube.model.units import exact_duration
 from cube.statemachine.draft import Draft
 

@@ -10,13 +10,16 @@ from collections.abc import Collection, Iterable
 
 import msgspec
 
+from cube.data.freeze_budget import after_round, has_budget
+from cube.data.standby_tasks import reusable_copies
+from cube.data.volume_contents import after_emptying, may_be_emptying
+from cube.data.volume_options import options_of_set
+from cube.data.volume_sets import set_of, set_or_alone, standby_limit
 from cube.model.cluster import TIME_OFF_MS
-from cube.model.freeze_budget import after_round, has_budget
 from cube.model.ids import NodeId
 from cube.model.images.references import REFERENCE_CHARS_MAX
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
-from cube.model.standby_tasks import reusable_copies
 from cube.model.storage.operations import (
     DETAIL_CHARS_MAX,
     ID_PATTERN,
@@ -40,9 +43,6 @@ from cube.model.storage.standbys import (
     StandbyCopy,
 )
 from cube.model.storage.streams import Stream
-from cube.model.volume_contents import after_emptying, may_be_emptying
-from cube.model.volume_options import options_of_set
-from cube.model.volume_sets import set_of, set_or_alone, standby_limit
 from cube.statemachine.actors import announce, failure_detail
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import removals

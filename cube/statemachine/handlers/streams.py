@@ -8,12 +8,13 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from cube.data.projects import asks_for_stream, streamed_volume
+from cube.data.standby_tasks import standby_spec
+from cube.data.volume_sets import set_of
 from cube.model import commands as c
 from cube.model.lifecycle import Desired, NodeStatus
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
-from cube.model.projects import asks_for_stream, streamed_volume
 from cube.model.reasons import StopReason
-from cube.model.standby_tasks import standby_spec
 from cube.model.storage.operations import DETAIL_CHARS_MAX, FailureCode, VolumeFailure, engine_name
 from cube.model.storage.standbys import Standby, StandbyCopy
 from cube.model.storage.streams import (
@@ -27,7 +28,6 @@ from cube.model.storage.streams import (
     StreamCommand,
     StreamStep,
 )
-from cube.model.volume_sets import set_of
 from cube.statemachine.actors import announce, failure_detail
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import one_offs, projects, removals

@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import msgspec
 
+from cube.data.leases import needing_project_lease, owner_of_volumes
 from cube.model import commands as c
 from cube.model.cluster import MESSAGE_CHARS_MAX
 from cube.model.events import ExecEvent
 from cube.model.ids import NodeId
 from cube.model.images.references import is_digest
-from cube.model.leases import needing_project_lease, owner_of_volumes
 from cube.model.lifecycle import ENDED, Desired, Health, NodeStatus, TaskState, further, may_move
 from cube.model.listening import port_names
 from cube.model.next_images import Pull, wanted_pull

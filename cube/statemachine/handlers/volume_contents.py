@@ -1,12 +1,23 @@
 """Record what nodes find in their volumes, and adopt Docker volumes that the cluster did not create.
 
-See cube.model.storage.anonymous and cube.model.volume_contents.
+See cube.model.storage.anonymous and cube.data.volume_contents.
 """
 
 from __future__ import annotations
 
 import msgspec
 
+from cube.data.dropped_volumes import after_mounting
+from cube.data.projects import asks_for_stream
+from cube.data.volume_claims import records_named, unassigned_copies
+from cube.data.volume_contents import (
+    after_seeing,
+    anonymous_volumes_of,
+    may_keep_data,
+    offered_volumes,
+    unrecorded_volumes,
+)
+from cube.data.volume_sets import set_of, set_or_alone, tasks_of_set
 from cube.model.cluster import Job
 from cube.model.commands.storage import (
     AdoptVolume,
@@ -15,12 +26,10 @@ from cube.model.commands.storage import (
     SeenVolume,
     WrittenVolume,
 )
-from cube.model.dropped_volumes import after_mounting
 from cube.model.ids import NodeId
 from cube.model.job import ANONYMOUS_VOLUMES_MAX, GroupSpec
 from cube.model.lifecycle import Desired, TaskState
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
-from cube.model.projects import asks_for_stream
 from cube.model.reasons import StopReason
 from cube.model.security.app_names import names_in
 from cube.model.security.apps import NameKind, owner_of
@@ -42,15 +51,6 @@ from cube.model.storage.operations import (
 )
 from cube.model.storage.volumes import RelocateVolume, Volume, retired_id, volumes_of
 from cube.model.task import Task
-from cube.model.volume_claims import records_named, unassigned_copies
-from cube.model.volume_contents import (
-    after_seeing,
-    anonymous_volumes_of,
-    may_keep_data,
-    offered_volumes,
-    unrecorded_volumes,
-)
-from cube.model.volume_sets import set_of, set_or_alone, tasks_of_set
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import apps, projects, standbys, volumes

@@ -13,6 +13,7 @@ from collections.abc import Collection
 
 import msgspec
 
+from cube.data.volume_claims import everywhere_claims
 from cube.model.ids import NodeId
 from cube.model.storage.operations import (
     SET_ASIDE_MAX,
@@ -21,7 +22,6 @@ from cube.model.storage.operations import (
     VolumeData,
     data_key,
 )
-from cube.model.volume_claims import everywhere_claims
 from cube.statemachine.draft import Draft
 
 

@@ -6,21 +6,32 @@ import re
 
 import msgspec
 
+from cube.data.explain.backups import READ_ONLY
+from cube.data.explain.standbys import describe_loss
+from cube.data.failovers import failover_obstacle, is_out_of_reach, may_fail_over, usable_copy
+from cube.data.major_upgrades import upgrade_tasks
+from cube.data.standby_backups import backup_node
+from cube.data.standby_tasks import newest_task
+from cube.data.volume_claims import node_name, records_named, unassigned_copies
+from cube.data.volume_options import is_disposable_set
+from cube.data.volume_sets import (
+    VolumeSet,
+    have_stopped,
+    is_tied_to_node,
+    jobs_of_set,
+    set_of,
+    set_or_alone,
+    tasks_of_set,
+)
 from cube.model.cluster import ClusterState, Node
 from cube.model.diagnostics.explain import Obstacle
-from cube.model.diagnostics.volume_backups import READ_ONLY
-from cube.model.diagnostics.volume_standbys import describe_loss
-from cube.model.failovers import failover_obstacle, is_out_of_reach, may_fail_over, usable_copy
 from cube.model.ids import NodeId
 from cube.model.job import JobType
 from cube.model.lifecycle import Desired, NodeStatus, TaskState
-from cube.model.major_upgrades import upgrade_tasks
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.previews import room_for
 from cube.model.reasons import StopReason
 from cube.model.resources import NOTHING
-from cube.model.standby_backups import backup_node
-from cube.model.standby_tasks import newest_task
 from cube.model.storage.copies import is_copy_name
 from cube.model.storage.operations import (
     ACTIVE_OPERATIONS_MAX,
@@ -47,17 +58,6 @@ from cube.model.storage.operations import (
 )
 from cube.model.storage.standbys import Failover
 from cube.model.storage.volumes import volumes_of
-from cube.model.volume_claims import node_name, records_named, unassigned_copies
-from cube.model.volume_options import is_disposable_set
-from cube.model.volume_sets import (
-    VolumeSet,
-    have_stopped,
-    is_tied_to_node,
-    jobs_of_set,
-    set_of,
-    set_or_alone,
-    tasks_of_set,
-)
 from cube.statemachine.actors import announce, failure_detail
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers.failover_records import abandonment, add_failover

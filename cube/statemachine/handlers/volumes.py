@@ -11,15 +11,18 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
+from cube.data.database_accounts import accounts_of
+from cube.data.database_guests import has_had_guests, is_guest
+from cube.data.dropped_volumes import is_due_back, is_due_to_drop, replaced_volumes
+from cube.data.major_upgrades import database_volumes
+from cube.data.unchanged_files import is_loose
+from cube.data.volume_claims import records_named
+from cube.data.volume_sets import VolumeSet, set_or_alone, tasks_of_set
 from cube.model.belongings import external_volumes
 from cube.model.cluster import Job, Node
-from cube.model.database_accounts import accounts_of
-from cube.model.database_guests import has_had_guests, is_guest
-from cube.model.dropped_volumes import is_due_back, is_due_to_drop, replaced_volumes
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, JobSpec
 from cube.model.lifecycle import Desired, TaskState
-from cube.model.major_upgrades import database_volumes
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.reasons import StopReason
 from cube.model.security.apps import App, NameKind
@@ -34,9 +37,6 @@ from cube.model.storage.volumes import (
     shared_by,
     volumes_of,
 )
-from cube.model.unchanged_files import is_loose
-from cube.model.volume_claims import records_named
-from cube.model.volume_sets import VolumeSet, set_or_alone, tasks_of_set
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import failover_records, standbys, volume_copies
@@ -78,7 +78,7 @@ def assign_to_node(draft: Draft, job: Job, records: Records, at: NodeId) -> None
 
 
 def _leave_behind(draft: Draft, volume_set: VolumeSet) -> None:
-    """Drop a loose set's records, and set its copies aside. See cube.model.unchanged_files."""
+    """Drop a loose set's records, and set its copies aside. See cube.data.unchanged_files."""
     node_id = volume_set.node_id
     for record in volume_set.records:
         draft.drop_volume(record)
@@ -248,7 +248,7 @@ def _inherit_anonymous(draft: Draft, job: Job) -> None:
 
 
 def drop_unmounted(draft: Draft, job: Job) -> None:
-    """Retire the anonymous volumes that the job has no use for. See cube.model.dropped_volumes."""
+    """Retire the anonymous volumes that the job has no use for. See cube.data.dropped_volumes."""
     due = [record for record in draft.volumes_under(job.id) if is_due_to_drop(job, record)]
     retire(draft, [msgspec.structs.replace(record, is_dropped=True) for record in due])
     for record in due:

@@ -9,10 +9,10 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Container, Mappi
 from dataclasses import dataclass, field
 
 from cube.asyncutil.turns import Turns
+from cube.data.freeze_budget import BUDGET_PERCENT
 from cube.drivers.docker.labels import LABEL_CLUSTER
 from cube.host import entropy
 from cube.model.errors import VolumeFailed
-from cube.model.freeze_budget import BUDGET_PERCENT
 from cube.model.ids import NodeId, TaskId
 from cube.model.storage.operations import STAGING_PREFIX, FailureCode
 from cube.ports.clock import Clock

@@ -7,6 +7,8 @@ import contextlib
 from cube.asyncutil.timeouts import within
 from cube.asyncutil.turns import Turns
 from cube.cluster.state_feed import States, until
+from cube.data.volume_options import options_of_set
+from cube.data.volume_sets import VolumeSet, standby_owner, tasks_of_set
 from cube.drivers.docker.labels import LABEL_APP, LABEL_CLUSTER
 from cube.drivers.docker.storage.copies import LABEL_SINGLE_FILE
 from cube.model.cluster import ClusterState
@@ -15,8 +17,6 @@ from cube.model.job import MountSpec
 from cube.model.storage.copies import is_file_volume
 from cube.model.storage.operations import FailureCode, engine_name
 from cube.model.storage.standbys import Standby
-from cube.model.volume_options import options_of_set
-from cube.model.volume_sets import VolumeSet, standby_owner, tasks_of_set
 from cube.volumes.adapters.staging import EngineStaging, Stage
 from cube.volumes.adapters.tool_shell import output_of
 from cube.volumes.adapters.toolbox import Toolbox

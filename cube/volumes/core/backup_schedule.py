@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from cube.data.project_backups import backups_of, scheduled_with
+from cube.data.volume_options import options_of_set
+from cube.data.volume_sets import VolumeSet, active_backups, owners_of_set, sets_on
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
-from cube.model.project_backups import backups_of, scheduled_with
 from cube.model.storage.operations import StartProjectOperation, StartVolumeOperation, id_from_seed
-from cube.model.volume_options import options_of_set
-from cube.model.volume_sets import VolumeSet, active_backups, owners_of_set, sets_on
 from cube.ports.volume_backups import StoredBackup
 from cube.statemachine.handlers.project_operations import refusal
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from cube.data.volume_claims import records_named
+from cube.data.volume_options import is_disposable
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
@@ -15,8 +17,6 @@ from cube.model.storage.operations import (
     engine_name,
     written_names,
 )
-from cube.model.volume_claims import records_named
-from cube.model.volume_options import is_disposable
 from cube.volumes.core.moves import app_of_volume
 
 

@@ -12,13 +12,13 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from cube.data.project_backups import project_records, project_sets
+from cube.data.projects import is_joined
+from cube.data.volume_claims import records_named
+from cube.data.volume_options import archives_wal, has_options
+from cube.data.volume_sets import VolumeSet
 from cube.model.cluster import ClusterState
-from cube.model.project_backups import project_records, project_sets
-from cube.model.projects import is_joined
 from cube.model.storage.operations import VolumeData, data_key
-from cube.model.volume_claims import records_named
-from cube.model.volume_options import archives_wal, has_options
-from cube.model.volume_sets import VolumeSet
 from cube.ports.volumes import VolumeSnapshot
 from cube.volumes.core.owners import changed_owners
 

@@ -12,11 +12,11 @@ import datetime
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 
+from cube.data.volume_options import has_options, options_of_set
+from cube.data.volume_sets import sets_on
 from cube.model.cluster import ClusterState
 from cube.model.job import VolumeOptions
 from cube.model.lifecycle import NodeStatus
-from cube.model.volume_options import has_options, options_of_set
-from cube.model.volume_sets import sets_on
 from cube.ports.volume_backups import Retention, StoredBackup
 from cube.volumes.core.backup_schedule import series_of
 from cube.volumes.core.owners import changed_owners

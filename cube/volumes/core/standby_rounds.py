@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
+from cube.data.failovers import lacks_last_copy
+from cube.data.freeze_budget import BUDGET_PERCENT, FROZEN_PERCENT_MAX, has_budget, round_period_ms
+from cube.data.volume_contents import expected_contents, mounted_by
+from cube.data.volume_options import options_of_set
+from cube.data.volume_sets import VolumeSet, jobs_of_set, set_of, set_or_alone, tasks_of_set
 from cube.model.cluster import ClusterState
-from cube.model.failovers import lacks_last_copy
-from cube.model.freeze_budget import BUDGET_PERCENT, FROZEN_PERCENT_MAX, has_budget, round_period_ms
 from cube.model.job import MountSpec
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage.operations import Contents, FailureCode, OperationKind
 from cube.model.storage.standbys import Standby
-from cube.model.volume_contents import expected_contents, mounted_by
-from cube.model.volume_options import options_of_set
-from cube.model.volume_sets import VolumeSet, jobs_of_set, set_of, set_or_alone, tasks_of_set
 
 # The limits on a node's concurrent rounds, in each of its two roles (see asyncutil.turns.Turns).
 RECENT_ROUNDS_MAX = 2

@@ -1,6 +1,6 @@
 """The lease that limits how long this node may run its leased tasks.
 
-See cube.model.leases. The node measures the lease on its own clock, starting when it
+See cube.data.leases. The node measures the lease on its own clock, starting when it
 sent the last acknowledged heartbeat. The leader starts counting when it received that heartbeat,
 and waits longer (see scheduler/singleton.py). When the lease expires, the task gets its stop
 signal, and SIGKILL follows after `stop_timeout`. The task must have exited by that deadline, so a

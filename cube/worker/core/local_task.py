@@ -7,11 +7,11 @@ from dataclasses import dataclass, field
 
 import msgspec
 
+from cube.data.leases import with_project_lease
 from cube.model.commands import TaskReport
 from cube.model.ids import TaskId
 from cube.model.job import GroupSpec, JobType
 from cube.model.launch import LaunchCopy
-from cube.model.leases import with_project_lease
 from cube.model.lifecycle import Desired, Health, TaskState
 from cube.model.reasons import IMAGE_CHECK
 from cube.model.task import Task

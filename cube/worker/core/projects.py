@@ -10,12 +10,12 @@ from collections.abc import Collection, Iterator, Sequence
 
 import msgspec
 
+from cube.data.leases import needing_project_lease
+from cube.data.projects import streamed_volume
 from cube.model.cluster import ClusterState, Job
 from cube.model.ids import JobId, TaskId
 from cube.model.job import RestartCondition
-from cube.model.leases import needing_project_lease
 from cube.model.lifecycle import INTERRUPTED, VOLUME_HELD, Desired, Health, TaskState
-from cube.model.projects import streamed_volume
 from cube.model.task import Task
 from cube.worker.core.local_task import BEFORE_ENDING, LocalTask, Phase
 

@@ -14,6 +14,7 @@ from cube.api.attention import findings
 from cube.api.security.app_scope import view_for
 from cube.api.slots import SlotsOfJobs
 from cube.cli.exits import USAGE
+from cube.data.volume_claims import claims_of
 from cube.model import commands as c
 from cube.model.finding_records import FindingCode
 from cube.model.findings import Finding, describe
@@ -30,7 +31,6 @@ from cube.model.storage.operations import (
 )
 from cube.model.storage.volumes import RelocateVolume
 from cube.model.units import format_time
-from cube.model.volume_claims import claims_of
 from cube.ports.volumes import VolumeSnapshot
 from cube.scheduler.failovers import Blocker
 from cube.scheduler.why import standbys

@@ -15,11 +15,11 @@ from cube.cli.commands.hosts import health
 from cube.cli.commands.jobs.databases import check_databases
 from cube.cli.exits import CommandError
 from cube.client.client import Client
+from cube.data.explain.standbys import SEED_GRACE_MS
 from cube.manager.forecast import forecast, forecast_job
 from cube.model import commands as c
 from cube.model.cluster import Node
 from cube.model.diagnostics.forecast import Surroundings
-from cube.model.diagnostics.volume_standbys import SEED_GRACE_MS
 from cube.model.finding_records import FindingCode
 from cube.model.findings import Finding, describe
 from cube.model.job import JobSpec

@@ -11,6 +11,7 @@ import pytest
 from cube.api.security.auth import Access
 from cube.cli.commands.jobs import purge
 from cube.compose.project import Composed, parse_compose
+from cube.data.volume_claims import records_named
 from cube.model import commands as c
 from cube.model.belongings import Kept, belongings
 from cube.model.errors import DriverFailed
@@ -21,7 +22,6 @@ from cube.model.outcome import Done, Rejected
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.security.trust import TokenRole, secret_hash
 from cube.model.storage.stored_values import FINGERPRINT_BYTES, StoredKind
-from cube.model.volume_claims import records_named
 from cube.volumes.core.leftovers import Leftover, leftovers
 from tests.fakes.served import Served, served
 from tests.support.builders import TERM, Machine, World, job_spec

@@ -7,8 +7,8 @@ import pytest
 
 from cube.api.attention import findings
 from cube.api.slots import SlotsOfJobs
+from cube.data.explain.standbys import failovers_of
 from cube.model import commands as c
-from cube.model.diagnostics.volume_standbys import failovers_of
 from cube.model.finding_records import FindingCode
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage.volumes import RelocateVolume

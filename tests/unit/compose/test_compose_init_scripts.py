@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from cube.data.volume_claims import records_named
 from cube.manager.host_loss import HostLoss
 from cube.model.commands import SetNodeStatus
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage.volumes import volumes_of
-from cube.model.volume_claims import records_named
 from tests.support.compose_cluster import LINE, VOTERS, ComposeCluster, Tree, service
 from tests.unit.compose.composing import composed
 from tests.unit.compose.test_compose_hostpaths import directory, file, mounted

@@ -6,12 +6,12 @@ import pytest
 
 from cube.compose.project import Composed, parse_compose
 from cube.compose.surroundings import ProjectInputs
+from cube.data.one_offs import one_off_spec
 from cube.jobfile.read import parse_toml, parse_tree
 from cube.jobfile.render import render
 from cube.jobfile.toml import job_toml
 from cube.model.errors import BadConfig
 from cube.model.job import JobSpec, OnPartition, VolumeOptions, same_container
-from cube.model.one_offs import one_off_spec
 
 AUTOMATIC = 'standby = "10s"\nmax_loss = "30s"'
 DATA = '{ type = "volume", source = "data", target = "/data", shared = true }'

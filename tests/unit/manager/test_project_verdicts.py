@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 import yaml
 
+from cube.data.project_backups import is_project
+from cube.data.volume_claims import volume_reference
 from cube.model.commands.storage import ReportVolumes, SeenVolume
-from cube.model.project_backups import is_project
 from cube.model.storage.operations import Contents
-from cube.model.volume_claims import volume_reference
 from cube.scheduler import project_plans
 from cube.scheduler.why.shared_hosts import shared_hosts
 from cube.scheduler.why.standbys import standby_warnings

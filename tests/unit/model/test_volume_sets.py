@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from cube.data.volume_sets import jobs_of_set, set_of, sets_on, tasks_of_set
 from cube.model import commands as c
 from cube.model.job import DockerOptions, MountSpec, MountType
-from cube.model.volume_sets import jobs_of_set, set_of, sets_on, tasks_of_set
 from tests.support.builders import Machine, group, job
 from tests.support.volume_operations import node_id, volumes
 

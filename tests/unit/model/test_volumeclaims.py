@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from cube.data.volume_claims import all_volumes, claims_of
 from cube.model import commands as c
 from cube.model.ids import NodeId
-from cube.model.volume_claims import all_volumes, claims_of
 from tests.support.builders import World, job_spec, node_facts
 
 MOUNTS: dict[str, object] = {"driver": "docker", "image": "db", "ports": {}, "mounts": [

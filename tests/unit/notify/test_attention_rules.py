@@ -7,12 +7,12 @@ from msgspec.structs import replace
 
 from cube.api.attention import findings
 from cube.api.slots import SlotsOfJobs
+from cube.data.explain.backups import backup_warnings
+from cube.data.explain.missing_data import missing_data_warnings
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.cluster_warnings import Topic, WarningText
 from cube.model.commands.storage import ReportVolumes, SeenVolume
-from cube.model.diagnostics.missing_data import missing_data_warnings
-from cube.model.diagnostics.volume_backups import backup_warnings
 from cube.model.findings import describe
 from cube.model.job import DriverName
 from cube.model.launch import DriverInfo

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from cube.api.attention import findings
 from cube.api.slots import SlotsOfJobs
+from cube.data.explain.backups import backup_warnings
 from cube.model.cluster_warnings import Topic
-from cube.model.diagnostics.volume_backups import backup_warnings
 from cube.model.errors import VolumeFailed
 from cube.model.finding_records import FindingCode
 from cube.model.outcome import Done

@@ -6,13 +6,13 @@ from typing import Any
 
 import pytest
 
+from cube.data.database_guests import has_had_guests
+from cube.data.volume_claims import records_named
 from cube.model import commands as c
-from cube.model.database_guests import has_had_guests
 from cube.model.ids import JobId
 from cube.model.job import VERSIONS_MAX
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.outcome import JobAccepted, Rejected, RejectReason
-from cube.model.volume_claims import records_named
 from cube.postgres.core.upgrades import untrusted_roles
 from tests.support.builders import World
 from tests.support.compose_cluster import Tree

@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from cube.data.major_upgrades import upgrade_tasks
 from cube.model import commands as c
 from cube.model.cluster import Job
 from cube.model.deployment import DeploymentAction
 from cube.model.ids import JobId
 from cube.model.job import VERSIONS_MAX, JobSpec, MountSpec, MountType, VolumeOptions
 from cube.model.lifecycle import TaskState
-from cube.model.major_upgrades import upgrade_tasks
 from cube.model.outcome import JobAccepted, Outcome, Rejected
 from cube.model.storage.operations import OperationKind, StartVolumeOperation
 from cube.model.storage.volumes import written_by

@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from cube.data.standby_tasks import database_task, standby_task
 from cube.model.commands.storage import MountedVolumes, ReportVolumes, WrittenVolume
 from cube.model.deployment import DeploymentStatus
 from cube.model.job import JobSpec, UpdatePolicy
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done
-from cube.model.standby_tasks import database_task, standby_task
 from cube.scheduler.standbys import next_change
 from tests.support.failovers import MANUAL, StandbyCluster, database
 from tests.support.postgres import POSTGRES

@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
-from cube.model.diagnostics.volume_failures import describe_failure
+from cube.data.explain.failures import describe_failure
 from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import FailureCode, OperationKind, VolumeFailure
 from cube.postgres import databases

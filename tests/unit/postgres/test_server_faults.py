@@ -9,9 +9,9 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from cube.data.failovers import may_fail_over
 from cube.model import commands as c
 from cube.model.errors import VolumeFailed
-from cube.model.failovers import may_fail_over
 from cube.model.launch import PAUSED, RunState
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done, Rejected

@@ -8,15 +8,15 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
+from cube.data.explain.missing_data import missing_data_warnings
+from cube.data.failovers import usable_copy
+from cube.data.standby_tasks import is_leaving
 from cube.model import commands as c
 from cube.model.commands.storage import ReportVolumes, SeenVolume, WrittenVolume
 from cube.model.deployment import DeploymentStatus
-from cube.model.diagnostics.missing_data import missing_data_warnings
-from cube.model.failovers import usable_copy
 from cube.model.ids import TaskId
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done, Outcome, Rejected
-from cube.model.standby_tasks import is_leaving
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
     Contents,

@@ -8,10 +8,12 @@ from typing import Any
 
 import pytest
 
+from cube.data.explain.missing_data import missing_data_warnings
+from cube.data.volume_contents import launch_copies, resumed_by
+from cube.data.volume_sets import sets_on
 from cube.model import commands as c
 from cube.model.commands.storage import AdoptVolume, ReportVolumes, WrittenVolume
 from cube.model.deployment import DeploymentAction
-from cube.model.diagnostics.missing_data import missing_data_warnings
 from cube.model.job import (
     DockerOptions,
     DriverName,
@@ -29,8 +31,6 @@ from cube.model.outcome import Rejected
 from cube.model.security.apps import AppAction, ChangeApp, owner_of
 from cube.model.storage.volumes import RelocateVolume
 from cube.model.task import Task
-from cube.model.volume_contents import launch_copies, resumed_by
-from cube.model.volume_sets import sets_on
 from cube.scheduler.volume_drains import next_move
 from cube.worker.core.launch import LocalNode, build_launch, with_app_limits
 from tests.fakes.scheduler_cluster import Cluster

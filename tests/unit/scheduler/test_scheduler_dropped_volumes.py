@@ -7,14 +7,14 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from cube.data.volume_claims import claims_of
+from cube.data.volume_contents import mounted_by
 from cube.model import commands as c
 from cube.model.commands.storage import MountedVolumes, ReportVolumes
 from cube.model.deployment import DeploymentAction
 from cube.model.job import DockerOptions, JobSpec
 from cube.model.storage.volumes import retired_id
 from cube.model.task import Task
-from cube.model.volume_claims import claims_of
-from cube.model.volume_contents import mounted_by
 from tests.fakes.scheduler_cluster import Cluster
 from tests.support.invariants import violations
 from tests.support.volume_operations import complete

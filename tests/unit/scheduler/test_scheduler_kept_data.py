@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from cube.data.volume_claims import lost_volume_warnings
 from cube.model import commands as c
 from cube.model.job import (
     CheckSpec,
@@ -23,7 +24,6 @@ from cube.model.job import (
 )
 from cube.model.lifecycle import Health, TaskState
 from cube.model.storage.volumes import RelocateVolume
-from cube.model.volume_claims import lost_volume_warnings
 from cube.scheduler.why.explain import explain
 from cube.statemachine.snapshot import dump, load
 from tests.fakes.scheduler_cluster import Cluster, web

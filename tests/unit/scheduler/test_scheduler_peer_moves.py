@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock, MagicMock
 import pytest
 
 from cube.api.handlers.storage.plans import drain_warnings
+from cube.data.volume_sets import VolumeSet, set_or_alone
 from cube.manager.dry_run import dry_run
 from cube.model import commands as c
 from cube.model.ids import NodeId
@@ -18,7 +19,6 @@ from cube.model.storage.operations import (
     OperationStep,
     StartVolumeOperation,
 )
-from cube.model.volume_sets import VolumeSet, set_or_alone
 from cube.scheduler.peer_moves import awaited_turn, majority_at_risk
 from cube.scheduler.volume_drains import next_move
 from cube.scheduler.why.shared_hosts import shared_hosts

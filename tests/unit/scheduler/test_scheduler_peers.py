@@ -11,6 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from cube.cli.forecasts import risk_lines
+from cube.data.volume_sets import sets_on
 from cube.manager.forecast import forecast, forecast_job
 from cube.manager.suggestions import why
 from cube.model import commands as c
@@ -35,7 +36,6 @@ from cube.model.outcome import Done, StoredAccepted
 from cube.model.resources import Resources
 from cube.model.storage.stored_values import FINGERPRINT_BYTES, StoredKind
 from cube.model.task import Task
-from cube.model.volume_sets import sets_on
 from cube.scheduler.move_targets import best_target
 from cube.scheduler.standbys import next_change
 from tests.fakes.scheduler_cluster import Cluster

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from cube.data.volume_sets import set_or_alone
 from cube.manager.suggestions import why
 from cube.model import commands as c
 from cube.model.cluster import NodeFacts
@@ -18,7 +19,6 @@ from cube.model.launch import DriverInfo
 from cube.model.lifecycle import TaskState
 from cube.model.next_images import wanted_pull
 from cube.model.task import Task
-from cube.model.volume_sets import set_or_alone
 from cube.scheduler.move_targets import best_target, move_obstacles
 from cube.scheduler.one_offs import node_for
 from tests.fakes.scheduler_cluster import Cluster

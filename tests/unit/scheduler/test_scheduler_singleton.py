@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
+from cube.data.leases import CLOCK_DRIFT_PER_MILLE, LATENESS_MS, wait_ms
 from cube.model import commands as c
 from cube.model.diagnostics.explain import Explanation
 from cube.model.ids import NodeId
 from cube.model.job import OnPartition
-from cube.model.leases import CLOCK_DRIFT_PER_MILLE, LATENESS_MS, wait_ms
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.task import Task
 from cube.scheduler.liveness import Liveness

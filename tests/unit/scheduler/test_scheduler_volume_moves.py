@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from cube.data.volume_sets import VolumeSet, set_of
 from cube.manager.dry_run import dry_run
 from cube.model import commands as c
 from cube.model.diagnostics.dry_run import Move
@@ -35,7 +36,6 @@ from cube.model.storage.operations import (
     VolumeFailure,
     VolumeSettings,
 )
-from cube.model.volume_sets import VolumeSet, set_of
 from cube.scheduler.move_targets import best_target, move_obstacles
 from cube.scheduler.volume_drains import RECHECK_INTERVAL_MS, RETRY_MS, next_move
 from cube.scheduler.why.explain import explain

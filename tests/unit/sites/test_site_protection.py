@@ -18,8 +18,8 @@ from cube.model.lifecycle import NodeStatus
 from cube.model.logins import parse_users
 from cube.model.middlewares import login_secrets
 from cube.model.outcome import JobAccepted, Rejected
-from cube.model.protection import stale_proxies
 from cube.model.security.apps import AppAction, ChangeApp
+from cube.model.site_guards import stale_proxies
 from cube.model.spelling import JOB_FILE
 from cube.model.storage.stored_values import StoredKind
 from cube.sites.core.proxy_config import SitePlanner

@@ -10,15 +10,15 @@ import pytest
 
 from cube.api.security.app_scope import may_delete_volume
 from cube.api.security.auth import Access
+from cube.data.volume_claims import records_named
+from cube.data.volume_options import options_of_set
+from cube.data.volume_sets import set_or_alone
 from cube.model import commands as c
 from cube.model.handover import plan_handover
 from cube.model.job import MountSpec, MountType
 from cube.model.outcome import Rejected
 from cube.model.security.apps import App, AppAction, ChangeApp, name_error
 from cube.model.security.trust import TokenRole, secret_hash
-from cube.model.volume_claims import records_named
-from cube.model.volume_options import options_of_set
-from cube.model.volume_sets import set_or_alone
 from tests.fakes.served import Served, served
 from tests.property.histories import TRUST
 from tests.support.builders import Machine, World

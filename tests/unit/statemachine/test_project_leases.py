@@ -9,6 +9,13 @@ import pytest
 from cube.cluster.planned_restart import back_within_ms
 from cube.compose.project import Composed, parse_compose
 from cube.compose.surroundings import ProjectInputs
+from cube.data.failovers import SetLeases, leases_of_set
+from cube.data.leases import (
+    leaderless_warning,
+    needing_project_lease,
+    project_loss_ms,
+    projects_stopped_ms,
+)
 from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render
 from cube.manager.forecast import forecast_job
@@ -16,15 +23,8 @@ from cube.model import commands as c
 from cube.model.commands.storage import ReportVolumes, WrittenVolume
 from cube.model.diagnostics.forecast import Surroundings
 from cube.model.errors import BadConfig
-from cube.model.failovers import SetLeases, leases_of_set
 from cube.model.ids import JobId, TaskId
 from cube.model.job import DockerOptions, DriverName, GroupSpec, JobSpec, MountSpec, MountType
-from cube.model.leases import (
-    leaderless_warning,
-    needing_project_lease,
-    project_loss_ms,
-    projects_stopped_ms,
-)
 from cube.model.outcome import Done, Rejected
 from cube.model.task import Task
 from cube.scheduler.failovers import next_step

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from cube.data.volume_claims import claims_of
 from cube.model import commands as c
 from cube.model.belongings import belongings
 from cube.model.job import DriverName
@@ -12,7 +13,6 @@ from cube.model.outcome import Done, Rejected
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.security.trust import TokenRole, secret_hash
 from cube.model.storage.operations import ForgetVolumeCopy, VolumeSettings
-from cube.model.volume_claims import claims_of
 from cube.volumes.core.backup_schedule import next_backup
 from cube.volumes.core.leftovers import Leftover, leftovers
 from tests.fakes.scheduler_cluster import Cluster, one

@@ -7,8 +7,8 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
+from cube.data import volume_sets
 from cube.model import commands as c
-from cube.model import volume_sets
 from cube.model.events import ClusterEvent
 from cube.model.job import MountSpec, MountType, VolumeOptions
 from cube.model.lifecycle import NodeStatus

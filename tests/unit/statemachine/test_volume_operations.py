@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from cube.data.volume_claims import claims_of
 from cube.model import commands as c
 from cube.model.job import (
     DockerOptions,
@@ -31,7 +32,6 @@ from cube.model.storage.operations import (
     VolumeFailure,
 )
 from cube.model.storage.volumes import RelocateVolume
-from cube.model.volume_claims import claims_of
 from cube.statemachine.snapshot import dump, load
 from cube.volumes.core.leftovers import leftovers
 from tests.fakes.scheduler_cluster import Cluster, web

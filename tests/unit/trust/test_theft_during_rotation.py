@@ -7,8 +7,8 @@ import asyncio
 import msgspec
 import pytest
 
+from cube.data.explain.backups import is_repository_exposed
 from cube.model import commands as c
-from cube.model.diagnostics.volume_backups import is_repository_exposed
 from cube.model.ids import NodeId
 from cube.model.outcome import Done, Rejected
 from cube.model.security.rotation import RotationPhase

@@ -24,8 +24,8 @@ from cube.api.routes import ROUTES
 from cube.api.security.auth import Role
 from cube.cli.commands.volumes import archives as volume_archives
 from cube.cli.files.tar_streams import read_archive
+from cube.data.explain.backups import backup_warnings
 from cube.model import commands as c
-from cube.model.diagnostics.volume_backups import backup_warnings
 from cube.model.errors import VolumeFailed
 from cube.model.job import VolumeOptions
 from cube.model.lifecycle import NodeStatus

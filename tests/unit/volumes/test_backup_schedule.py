@@ -9,9 +9,9 @@ from unittest.mock import AsyncMock, MagicMock
 import pytest
 from msgspec.structs import replace
 
+from cube.data.explain.backups import backup_warnings
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
-from cube.model.diagnostics.volume_backups import backup_warnings
 from cube.model.errors import VolumeFailed
 from cube.model.job import VolumeOptions
 from cube.model.launch import ExecResult

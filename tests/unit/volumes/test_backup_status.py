@@ -10,8 +10,10 @@ import pytest
 from msgspec.structs import replace
 
 from cube.api.state_metrics import MetricInputs, samples_of
+from cube.data.explain.backups import backup_warnings
+from cube.data.volume_options import before_commands, options_of_set
+from cube.data.volume_sets import VolumeSet, sets_on
 from cube.model import commands as c
-from cube.model.diagnostics.volume_backups import backup_warnings
 from cube.model.ids import NodeId
 from cube.model.job import JobSpec, MountSpec, MountType, VolumeOptions
 from cube.model.outcome import Rejected
@@ -26,8 +28,6 @@ from cube.model.storage.operations import (
     VolumeFailure,
     VolumeSettings,
 )
-from cube.model.volume_options import before_commands, options_of_set
-from cube.model.volume_sets import VolumeSet, sets_on
 from cube.ports.log import RaftRole
 from cube.scheduler.why.explain import explain
 from tests.fakes.cluster import FakeCluster

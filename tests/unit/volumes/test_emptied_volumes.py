@@ -6,12 +6,12 @@ import pytest
 
 from cube.api.errors import Problem
 from cube.api.handlers.storage.lookup import require_plain_default
+from cube.data.explain.missing_data import remedies
+from cube.data.volume_contents import Ending, expected_contents, may_have_emptied
 from cube.drivers.docker.storage.contents import contents_with
 from cube.model.commands.storage import ReportVolumes, SeenVolume
-from cube.model.diagnostics.missing_data import remedies
 from cube.model.job import JobSpec, JobType
 from cube.model.storage.operations import Contents, OperationKind, StartVolumeOperation
-from cube.model.volume_contents import Ending, expected_contents, may_have_emptied
 from cube.ports.volumes import VolumeSnapshot
 from tests.support.builders import job
 from tests.support.failovers import MANUAL, StandbyCluster, database

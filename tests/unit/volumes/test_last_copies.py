@@ -7,9 +7,9 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from cube.data.leases import leaderless_warning
 from cube.model import commands as c
 from cube.model.errors import Unavailable
-from cube.model.leases import leaderless_warning
 from cube.model.storage.operations import FailureCode
 from cube.ports.cluster import Proposed
 from cube.scheduler.failovers import Blocker, failover_outlook

@@ -12,6 +12,9 @@ import pytest
 from msgspec.structs import replace
 
 from cube.api.security.auth import Access
+from cube.data.project_backups import are_all_copied, may_copy
+from cube.data.volume_claims import claims_of
+from cube.data.volume_sets import set_or_alone
 from cube.model import commands as c
 from cube.model.ids import JobId
 from cube.model.job import (
@@ -25,7 +28,6 @@ from cube.model.job import (
 )
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done, Rejected
-from cube.model.project_backups import are_all_copied, may_copy
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.security.trust import TokenRole, secret_hash
 from cube.model.storage.operations import (
@@ -39,8 +41,6 @@ from cube.model.storage.operations import (
     VolumeSettings,
     copied_name,
 )
-from cube.model.volume_claims import claims_of
-from cube.model.volume_sets import set_or_alone
 from cube.ports.volume_backups import StoredBackup
 from cube.ports.volumes import VolumeSnapshot, WalSpan
 from cube.postgres.core.archive import Archive, expired_pieces, owner_tag, with_pins

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
+from cube.data.replica_volumes import warnings
 from cube.model import commands as c
 from cube.model.deployment import DeploymentAction
-from cube.model.replica_volumes import warnings
 from tests.support.compose_cluster import LINE, ComposeCluster, Tree, service
 
 UPLOADS = "uploads:/uploads"

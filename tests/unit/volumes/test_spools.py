@@ -8,15 +8,15 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from cube.data.explain.missing_data import emptied_warnings, missing_data_warnings
+from cube.data.volume_contents import launch_copies
 from cube.model import commands as c
-from cube.model.diagnostics.missing_data import emptied_warnings, missing_data_warnings
 from cube.model.errors import Unavailable
 from cube.model.ids import ClusterId, TaskId
 from cube.model.launch import Launch
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.storage.operations import BackupRecord, Contents, FailureCode, data_key
 from cube.model.task import Task
-from cube.model.volume_contents import launch_copies
 from cube.ports.cluster import Proposed
 from cube.ports.volumes import AnonymousVolume, FoundVolume
 from cube.volumes.core.standby_rounds import must_have_files

@@ -8,13 +8,13 @@ from collections.abc import Callable
 
 import pytest
 
+from cube.data.volume_sets import may_freeze
 from cube.model.cluster import ClusterState
 from cube.model.job import JobSpec
 from cube.model.outcome import Done
 from cube.model.resources import Resources
 from cube.model.storage.standbys import AssignStandby, Standby
 from cube.model.task import Task
-from cube.model.volume_sets import may_freeze
 from cube.scheduler.failovers import next_step
 from cube.scheduler.standbys import next_change
 from cube.volumes.standby_loop import StandbyLoop

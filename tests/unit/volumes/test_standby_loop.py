@@ -9,6 +9,8 @@ from unittest.mock import AsyncMock, patch
 import pytest
 
 from cube.asyncutil.turns import Turns
+from cube.data.volume_contents import launch_copies
+from cube.data.volume_sets import may_freeze
 from cube.images.image_gc_loop import wanted_images
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
@@ -20,8 +22,6 @@ from cube.model.outcome import Done, Rejected
 from cube.model.storage.operations import Contents, FailureCode, OperationKind, StartVolumeOperation
 from cube.model.storage.standbys import AssignStandby, EndStandby, RecordStandbyRound, Standby
 from cube.model.task import Task
-from cube.model.volume_contents import launch_copies
-from cube.model.volume_sets import may_freeze
 from cube.ports.cluster import Proposed
 from cube.ports.standbys import RoundResult
 from cube.scheduler.why.standbys import standby_warnings

@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from cube.data.volume_options import options_of_set
+from cube.data.volume_sets import sets_on
 from cube.model import commands as c
 from cube.model.job import Constraint, CronSpec, JobSpec, JobType, MountSpec, MountType, OnPartition
 from cube.model.job import VolumeOptions as Options
@@ -15,8 +17,6 @@ from cube.model.outcome import Outcome, Rejected
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.spelling import Spelling
 from cube.model.storage.operations import VolumeSettings
-from cube.model.volume_options import options_of_set
-from cube.model.volume_sets import sets_on
 from cube.scheduler.standby_warnings import warnings
 from tests.fakes.scheduler_cluster import Cluster
 from tests.fakes.served import served

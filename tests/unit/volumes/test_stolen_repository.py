@@ -7,8 +7,8 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
+from cube.data.explain.backups import backup_warnings
 from cube.model import commands as c
-from cube.model.diagnostics.volume_backups import backup_warnings
 from cube.model.outcome import Rejected
 from cube.model.security.trust import GossipKey
 from cube.model.storage.operations import RecordNewRepository, VolumeSettings

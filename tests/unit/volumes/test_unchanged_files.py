@@ -10,13 +10,13 @@ from typing import Any
 import msgspec
 import pytest
 
+from cube.data.explain.missing_data import missing_data_warnings
 from cube.drivers.docker.storage.edits import EditFinder
 from cube.manager.forecast import forecast, forecast_job
 from cube.model import commands as c
 from cube.model.checkouts import Checkout
 from cube.model.commands.storage import StoreVersion
 from cube.model.diagnostics.forecast import Surroundings
-from cube.model.diagnostics.missing_data import missing_data_warnings
 from cube.model.ids import JobId, TaskId
 from cube.model.job import Constraint, DriverName, GroupSpec, MountSpec, MountType, Placement
 from cube.model.lifecycle import Desired, NodeStatus

@@ -24,8 +24,8 @@ from cube.cli.commands.volumes import progress
 from cube.cli.exits import CommandError
 from cube.client.client import Client
 from cube.client.errors import NoAgent
+from cube.data.explain.failures import describe_failure
 from cube.model import commands as c
-from cube.model.diagnostics.volume_failures import describe_failure
 from cube.model.errors import VolumeFailed
 from cube.model.lifecycle import Desired, NodeStatus, TaskState
 from cube.model.storage.operations import (

@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
+from cube.data.volume_contents import mounted_by
 from cube.model import commands as c
 from cube.model.errors import DriverFailed, Unavailable
 from cube.model.ids import TaskId
 from cube.model.lifecycle import TaskState
 from cube.model.outcome import Rejected, RejectReason
 from cube.model.storage.operations import Contents
-from cube.model.volume_contents import mounted_by
 from cube.ports.cluster import Proposed
 from cube.ports.volumes import AnonymousVolume, FoundVolume
 from cube.worker.volume_watch import POLL_S_MAX, VolumeWatch

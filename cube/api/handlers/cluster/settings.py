@@ -13,6 +13,8 @@ import msgspec
 from cube.api.bodies import Duration, read_json, within
 from cube.api.call import Call, Reply
 from cube.api.errors import Problem, invalid, refused
+from cube.data.explain.failures import describe_failure
+from cube.data.standby_rules import INTERVAL_MS_MAX
 from cube.model import commands
 from cube.model.cluster import (
     FINISHED_FOR_MS_MIN,
@@ -20,7 +22,6 @@ from cube.model.cluster import (
     ClusterSettings,
     ClusterState,
 )
-from cube.model.diagnostics.volume_failures import describe_failure
 from cube.model.dns import (
     DNS_SECRET,
     PROVIDER,
@@ -39,7 +40,6 @@ from cube.model.network.certificates import CA_CHARS_MAX, LETS_ENCRYPT, OFF, Cer
 from cube.model.network.ingress import TRUSTED_PROXIES_MAX, IngressSettings, has_valid_punycode
 from cube.model.outcome import Done
 from cube.model.parsing.addresses import is_host_ipv4, is_loopback
-from cube.model.standby_rules import INTERVAL_MS_MAX
 from cube.model.storage.operations import FailureCode, OperationKind, VolumeSettings
 from cube.model.storage.repository import (
     BANDWIDTH_BYTES_PER_S_MIN,

@@ -30,13 +30,15 @@ from cube.api.lookup import find_job, shown
 from cube.api.refusals import refusals, refusals_here
 from cube.api.security.viewer_scope import has_masks
 from cube.api.slots import JobStatus, JobSummary
+from cube.data import replica_volumes
+from cube.data.database_accounts import account_changes
+from cube.data.previews import as_preview
 from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render as render_spec
 from cube.jobfile.update import edits_of, reverted_edits
-from cube.model import commands, exposure, protection, replica_volumes
+from cube.model import commands, exposure, site_guards
 from cube.model.checkouts import CHECKOUT_KEY, Checkout, within_limit
 from cube.model.cluster import ClusterState, Job, JobVersion
-from cube.model.database_accounts import account_changes
 from cube.model.deployment import deployment_id
 from cube.model.diagnostics.warnings import warnings
 from cube.model.errors import BadConfig
@@ -45,7 +47,7 @@ from cube.model.job import COUNT_MAX, NAME_CHARS_MAX, JobSpec, JobType
 from cube.model.origin import API, is_origin
 from cube.model.outcome import Done, JobAccepted
 from cube.model.parsing.tree_text import JSON_BYTES_MAX, TEXT_BYTES_MAX, json_tree, toml_tree
-from cube.model.previews import as_preview, is_preview
+from cube.model.previews import is_preview
 from cube.model.proxy_trust import is_operator
 from cube.model.security.apps import App, NameKind, owner_of
 from cube.model.spelling import COMPOSE, JOB_FILE, Spelling
@@ -351,7 +353,7 @@ def _job_of(call: Call, kind: str, data: bytes, state: ClusterState) -> _ReadJob
         raise Problem("refused", obstacle[0], hint=obstacle[1])
     notes += (
         *exposure.bypasses(spec, spelling),
-        *protection.stale_proxies(state, spec, spelling),
+        *site_guards.stale_proxies(state, spec, spelling),
         *warnings(spec, spelling),
         *replica_volumes.warnings(state, spec, spelling, checkout),
         *dependencies.warnings(state, spec, spelling),

@@ -23,17 +23,18 @@ from cube.api.handlers.storage import adoption
 from cube.api.handlers.storage.plans import drain_warnings, drained_volumes
 from cube.api.lookup import find_node
 from cube.api.security.viewer_scope import hidden_spec
+from cube.data.database_accounts import account_changes
+from cube.data.major_upgrades import image_changes
+from cube.data.volume_claims import all_volumes
 from cube.jobfile.diff import spec_changes
 from cube.jobfile.losses import prepare
 from cube.model import commands
 from cube.model.checkouts import Checkout, emptied_variables
 from cube.model.cluster import ClusterState, Job, JobVersion, Node
-from cube.model.database_accounts import account_changes
 from cube.model.diagnostics.dry_run import DryRun, GroupEffect, JobEffect, Move
 from cube.model.ids import JobId
 from cube.model.images.references import digest_in, pinned
 from cube.model.job import GROUPS_MAX, MOUNTS_MAX, JobSpec
-from cube.model.major_upgrades import image_changes
 from cube.model.outcome import JobAccepted, Rejected
 from cube.model.proxy_trust import is_operator
 from cube.model.security.apps import App, NameKind
@@ -51,7 +52,6 @@ from cube.model.views.dry_runs import (
     PreparedJob,
 )
 from cube.model.views.volumes import TakeoverView
-from cube.model.volume_claims import all_volumes
 from cube.scheduler.project_plans import is_newly_protected, needed_moves
 from cube.statemachine.handlers.apps import free_names, not_granted, not_owned
 

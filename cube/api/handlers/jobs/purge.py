@@ -15,6 +15,7 @@ from cube.api.call import Call, Reply
 from cube.api.errors import Problem, invalid
 from cube.api.lookup import find_job, shown
 from cube.api.security.app_scope import may_delete_volume
+from cube.data.volume_claims import node_name
 from cube.model import commands
 from cube.model.belongings import Belonging, Kept, Kind, app_of_job, belongings, is_away
 from cube.model.cluster import ClusterState
@@ -25,7 +26,6 @@ from cube.model.security.apps import NameKind, owner_of
 from cube.model.storage.operations import OperationKind
 from cube.model.units import listed
 from cube.model.views.belongings import BelongingsView, BelongingView, JobPurged
-from cube.model.volume_claims import node_name
 
 KEYS_BYTES_MAX = 512 << 10  # half of a log entry
 NAMED_MAX = 3  # maximum number of jobs or tags in one line

@@ -26,10 +26,11 @@ from cube.api.handlers.storage.operations import find_operation, new_operation_i
 from cube.api.handlers.storage.space import local_volumes_of, space_of
 from cube.api.lookup import find_node
 from cube.api.render_volumes import operation_view
+from cube.data.explain.failures import describe_export_failure
+from cube.data.explain.missing_data import describe_missing, remedies
+from cube.data.volume_claims import all_volumes, records_named, unassigned_copies
 from cube.model.belongings import is_from_project
 from cube.model.cluster import ClusterState, Node
-from cube.model.diagnostics.missing_data import describe_missing, remedies
-from cube.model.diagnostics.volume_failures import describe_export_failure
 from cube.model.errors import Unavailable, VolumeFailed
 from cube.model.storage.operations import (
     ARCHIVE_TYPE,
@@ -42,7 +43,6 @@ from cube.model.storage.operations import (
 )
 from cube.model.units import whole_number
 from cube.model.views.volumes import OperationView, ReplacePlan
-from cube.model.volume_claims import all_volumes, records_named, unassigned_copies
 
 UPLOAD_IDLE_S = 600.0  # the client's tar may be scanning a large sparse file
 OUTCOME_WAIT_MS = 10_000

@@ -10,16 +10,15 @@ from cube.api.handlers.storage import plans
 from cube.api.handlers.storage.lookup import choose_node, find_volume
 from cube.api.handlers.storage.operations import new_operation_id, start_operation
 from cube.api.render_volumes import failover_view, whole_second
-from cube.model.cluster import ClusterState
-from cube.model.data_names import data_label
-from cube.model.diagnostics.missing_data import remedies
-from cube.model.diagnostics.volume_standbys import (
+from cube.data.data_names import data_label
+from cube.data.explain.missing_data import remedies
+from cube.data.explain.standbys import (
     absent_part,
     describe_salvage,
     failovers_of,
     present_home,
 )
-from cube.model.failovers import (
+from cube.data.failovers import (
     is_gone,
     is_last_copy,
     is_out_of_reach,
@@ -27,16 +26,17 @@ from cube.model.failovers import (
     may_fail_over,
     usable_copy,
 )
+from cube.data.project_backups import is_project, project_records
+from cube.data.volume_claims import NAMES_SHOWN_MAX, node_name, records_named
+from cube.data.volume_options import is_wal_archived
+from cube.data.volume_sets import VolumeSet
+from cube.model.cluster import ClusterState
 from cube.model.lifecycle import GIVE_UP_MS
-from cube.model.project_backups import is_project, project_records
 from cube.model.storage.copies import main_volume
 from cube.model.storage.operations import OperationKind, StartVolumeOperation, VolumeData
 from cube.model.storage.standbys import AcknowledgeFailover, Failover, StandbyCopy
 from cube.model.units import format_duration, format_time, listed
 from cube.model.views.volumes import Acknowledged, FailoverPlan, OperationView
-from cube.model.volume_claims import NAMES_SHOWN_MAX, node_name, records_named
-from cube.model.volume_options import is_wal_archived
-from cube.model.volume_sets import VolumeSet
 
 
 async def plan_failover(call: Call) -> Reply[FailoverPlan]:

@@ -8,14 +8,14 @@ from cube.api.errors import Problem, did_you_mean
 from cube.api.lookup import CANDIDATES_MAX, shown
 from cube.api.render import rfc3339
 from cube.api.render_volumes import set_aside_view
+from cube.data.explain.failures import describe_set_aside
+from cube.data.volume_claims import all_volumes, node_name, records_named, unassigned_copies
+from cube.data.volume_sets import VolumeSet, set_of, set_or_alone
 from cube.model.cluster import ClusterState
-from cube.model.diagnostics.volume_failures import describe_set_aside
 from cube.model.ids import NodeId
 from cube.model.storage.operations import SetAsideCopy, VolumeData, engine_name
 from cube.model.storage.repository import ADDRESS_EXAMPLE
 from cube.model.units import format_time
-from cube.model.volume_claims import all_volumes, node_name, records_named, unassigned_copies
-from cube.model.volume_sets import VolumeSet, set_of, set_or_alone
 from cube.ports.volumes import VolumeSnapshot
 
 NEW_VOLUME_MS = 7 * 24 * 3_600_000  # a volume is new until its backups span this long

@@ -31,11 +31,13 @@ from cube.api.render_volumes import (
     set_aside_view,
     snapshot_view,
 )
+from cube.data.explain.failures import describe_failure
+from cube.data.explain.standbys import failovers_of, watched_set
+from cube.data.project_backups import backups_of, is_project, project_sets
+from cube.data.volume_claims import node_name, records_named
+from cube.data.volume_options import archives_wal
 from cube.model.cluster import ClusterState
-from cube.model.diagnostics.volume_failures import describe_failure
-from cube.model.diagnostics.volume_standbys import failovers_of, watched_set
 from cube.model.errors import VolumeFailed
-from cube.model.project_backups import backups_of, is_project, project_sets
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
     FailureCode,
@@ -54,8 +56,6 @@ from cube.model.views.volumes import (
     SetAsideView,
     VolumeHistory,
 )
-from cube.model.volume_claims import node_name, records_named
-from cube.model.volume_options import archives_wal
 from cube.ports.volumes import CopyProgress
 from cube.volumes.core.owners import is_backup_of_app
 

@@ -22,17 +22,20 @@ from cube.api.lookup import find_node
 from cube.api.render import rfc3339
 from cube.api.render_volumes import snapshot_view
 from cube.api.slots import SlotState, state_of_slot
+from cube.data.data_names import data_label
+from cube.data.explain.failures import describe_failure, volumes_named
+from cube.data.explain.standbys import describe_copy, describe_fault, describe_rescue
+from cube.data.failovers import is_gone, is_stranded, usable_copy
+from cube.data.project_backups import is_project, project_sets
+from cube.data.volume_claims import node_name, unassigned_copies
+from cube.data.volume_options import archives_wal, options_of_set
+from cube.data.volume_sets import VolumeSet, jobs_of_set, set_or_alone, sets_on
 from cube.model.cluster import TIME_OFF_MS, ClusterState, Node
-from cube.model.data_names import data_label
 from cube.model.diagnostics.dry_run import JobEffect
-from cube.model.diagnostics.volume_failures import describe_failure, volumes_named
-from cube.model.diagnostics.volume_standbys import describe_copy, describe_fault, describe_rescue
 from cube.model.errors import VolumeFailed
-from cube.model.failovers import is_gone, is_stranded, usable_copy
 from cube.model.job import DriverName, JobType, MountType
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import RejectReason
-from cube.model.project_backups import is_project, project_sets
 from cube.model.storage.operations import (
     FailureCode,
     OperationKind,
@@ -44,9 +47,6 @@ from cube.model.storage.volumes import is_common_host_path
 from cube.model.units import format_size, format_time
 from cube.model.views.dry_runs import VolumeSetView
 from cube.model.views.volumes import BackupView, MovePlan, ReplacePlan, RestorePlan, VolumeSpace
-from cube.model.volume_claims import node_name, unassigned_copies
-from cube.model.volume_options import archives_wal, options_of_set
-from cube.model.volume_sets import VolumeSet, jobs_of_set, set_or_alone, sets_on
 from cube.ports.volumes import VolumeSnapshot, WalSpan
 from cube.scheduler.move_targets import best_target, move_obstacles, running_batch_task
 from cube.scheduler.peer_moves import majority_at_risk

@@ -16,12 +16,15 @@ from cube.api.handlers.storage.snapshots import read_snapshots
 from cube.api.lookup import shown
 from cube.api.render import rfc3339
 from cube.api.render_volumes import operation_view, set_aside_view
+from cube.data.explain.failures import describe_failure
+from cube.data.failovers import is_gone, is_stranded
+from cube.data.project_backups import migrations_since, project_records, project_sets
+from cube.data.volume_claims import all_volumes, node_name, volume_reference
+from cube.data.volume_options import archives_wal
+from cube.data.volume_sets import VolumeSet, set_or_alone
 from cube.jobfile.keys import NAME, NAME_ACCEPTED
 from cube.model.cluster import ClusterState, Node
-from cube.model.diagnostics.volume_failures import describe_failure
 from cube.model.errors import VolumeFailed
-from cube.model.failovers import is_gone, is_stranded
-from cube.model.project_backups import migrations_since, project_records, project_sets
 from cube.model.resources import NOTHING
 from cube.model.security.apps import NameKind, owner_of
 from cube.model.storage.operations import (
@@ -32,9 +35,6 @@ from cube.model.storage.operations import (
 from cube.model.storage.volumes import written_by
 from cube.model.units import format_time
 from cube.model.views.volumes import BackupView, RestorePlan, VolumeHistory
-from cube.model.volume_claims import all_volumes, node_name, volume_reference
-from cube.model.volume_options import archives_wal
-from cube.model.volume_sets import VolumeSet, set_or_alone
 from cube.scheduler.move_targets import best_target, move_obstacles, needed_by
 from cube.statemachine.handlers.project_operations import refusal
 from cube.volumes.core.owners import is_backup_of_app

@@ -15,13 +15,13 @@ from cube.api.handlers.storage.lookup import find_set_aside, find_volume
 from cube.api.handlers.storage.space import local_volumes_of
 from cube.api.lookup import shown
 from cube.api.render_volumes import set_aside_view
-from cube.model.abandoned_copies import abandoned_copies, find_unsalvaged
-from cube.model.diagnostics.volume_failures import describe_command_failure
+from cube.data.abandoned_copies import abandoned_copies, find_unsalvaged
+from cube.data.explain.failures import describe_command_failure
+from cube.data.failovers import is_gone
+from cube.data.project_backups import is_project
+from cube.data.volume_claims import all_volumes, records_named
 from cube.model.errors import VolumeFailed
-from cube.model.failovers import is_gone
-from cube.model.project_backups import is_project
 from cube.model.views.volumes import AbandonedCopies, SalvageView
-from cube.model.volume_claims import all_volumes, records_named
 
 
 async def list_abandoned(call: Call) -> Reply[AbandonedCopies]:

@@ -9,12 +9,12 @@ from cube.api import forwarding
 from cube.api.call import Call, Reply
 from cube.api.errors import Problem
 from cube.api.lookup import find_node
+from cube.data.explain.failures import describe_failure
+from cube.data.volume_sets import sets_on
 from cube.model.cluster import ClusterState, Node
-from cube.model.diagnostics.volume_failures import describe_failure
 from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import FailureCode, OperationKind
 from cube.model.views.volumes import VolumeSpace
-from cube.model.volume_sets import sets_on
 from cube.ports.volumes import LocalVolumes, VolumeUsage
 
 MEASURE_TIMEOUT_S = 6.0  # volumes that take longer are reported as unmeasured

@@ -11,10 +11,12 @@ from cube.api.handlers.storage import projects
 from cube.api.handlers.storage.lookup import find_any_volume, find_set_aside
 from cube.api.handlers.storage.operations import Start, new_operation_id, start_operation
 from cube.api.handlers.storage.plans import project_warnings, replace_plan, status_of
+from cube.data.major_upgrades import version_for
+from cube.data.project_backups import is_project, project_records
+from cube.data.volume_claims import records_named
+from cube.data.volume_sets import set_of, set_or_alone
 from cube.model.cluster import ClusterState
 from cube.model.lifecycle import NodeStatus
-from cube.model.major_upgrades import version_for
-from cube.model.project_backups import is_project, project_records
 from cube.model.storage.operations import (
     OperationKind,
     SetAsideCopy,
@@ -23,8 +25,6 @@ from cube.model.storage.operations import (
 )
 from cube.model.units import format_time
 from cube.model.views.volumes import OperationView, ReplacePlan
-from cube.model.volume_claims import records_named
-from cube.model.volume_sets import set_of, set_or_alone
 
 
 async def plan_undo(call: Call) -> Reply[ReplacePlan]:

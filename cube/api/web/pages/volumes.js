@@ -11,7 +11,7 @@ import { act, ask } from "../parts/confirm.js";
 import { useForecast, Verdicts } from "../parts/forecast.js";
 import { Ago, Command, NodeLink, Panel, Progress, State } from "../parts/widgets.js";
 
-const LATE_INTERVALS = 2; // as in cube/model/diagnostics/volume_backups.py
+const LATE_INTERVALS = 2; // as in cube/data/explain/backups.py
 const FINISHED_SHOWN = 5;
 const KINDS = { move: "Move", backup: "Backup", restore: "Restore", failover: "Failover", import: "Import", undo: "Undo" };
 const STEPS = { "move holding": "last pass; tasks are stopped", "failover copying": "waiting for the old tasks' leases to expire", "failover holding": "switching to the copy" };

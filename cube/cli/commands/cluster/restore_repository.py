@@ -122,7 +122,7 @@ def _read(file: str) -> bytes:
 @contextlib.contextmanager
 def explained(what: str, again: str) -> Iterator[None]:
     """Convert a failure to read the repository to a CommandError. `again` is the command to retry."""
-    from cube.model.diagnostics.volume_failures import describe_failure
+    from cube.data.explain.failures import describe_failure
     from cube.model.storage.operations import FailureCode, OperationKind
 
     try:
@@ -197,9 +197,9 @@ def restore_images(
 
 def volume_steps(state: ClusterState, address: str) -> list[str]:
     """Return one restore command for each project, and for each remaining volume set."""
-    from cube.model.project_backups import project_sets
-    from cube.model.volume_claims import all_volumes
-    from cube.model.volume_sets import jobs_of_set, sets_on
+    from cube.data.project_backups import project_sets
+    from cube.data.volume_claims import all_volumes
+    from cube.data.volume_sets import jobs_of_set, sets_on
 
     volumes = all_volumes(state)
     homes = Counter(name for name, _ in {(volume.name, volume.node_id) for volume in volumes})
@@ -219,7 +219,7 @@ def volume_steps(state: ClusterState, address: str) -> list[str]:
 
 
 def _whole_projects(state: ClusterState) -> list[str]:
-    from cube.model.project_backups import is_project, project_records
+    from cube.data.project_backups import is_project, project_records
 
     return [
         name

@@ -20,7 +20,7 @@ from cube.cli.exits import FAILED, NO_CLUSTER, CommandError, clean
 from cube.cli.output import age, note
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
-from cube.model.diagnostics.volume_failures import volumes_named
+from cube.data.explain.failures import volumes_named
 from cube.model.storage.repository import CREDENTIALS_SECRET, PASSWORD_SECRET, is_credential_key
 from cube.model.views.dns import DnsStatus
 from cube.model.views.health import shortfalls_of

@@ -14,7 +14,7 @@ from cube.cli.context import Settings
 from cube.cli.exits import FAILED, TIMED_OUT, USAGE, CommandError
 from cube.cli.job_state import spec_of
 from cube.cli.output import note
-from cube.model.leases import PROJECT_LOST_AFTER_MS
+from cube.data.leases import PROJECT_LOST_AFTER_MS
 from cube.model.units import format_duration, listed, plural
 from cube.model.views.jobs import JobView
 from cube.model.views.nodes import NodeView

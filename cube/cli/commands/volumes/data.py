@@ -18,7 +18,7 @@ from cube.cli.output import age, note, out, print_json_result, table, until
 from cube.cli.waiting.progress import state_of
 from cube.client.clustertime import now
 from cube.client.errors import ApiProblem
-from cube.model.diagnostics.volume_failures import volumes_named
+from cube.data.explain.failures import volumes_named
 from cube.model.units import format_duration, format_size, listed
 from cube.model.views.volumes import (
     BackupView,

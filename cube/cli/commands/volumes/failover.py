@@ -14,7 +14,7 @@ from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command
 from cube.cli.output import age, note, out, print_json_result
 from cube.client.errors import ApiProblem
-from cube.model.diagnostics.volume_failures import volumes_named
+from cube.data.explain.failures import volumes_named
 from cube.model.storage.copies import main_volume
 
 

@@ -20,11 +20,11 @@ from cube.cli.exits import CONFLICT, NOT_FOUND, USAGE, CommandError
 from cube.cli.output import note, print_json_result
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
-from cube.model.diagnostics.volume_failures import describe_set_aside
+from cube.data.explain.failures import describe_set_aside
+from cube.data.volume_claims import release_hint
 from cube.model.storage.operations import COPY_SEPARATOR
 from cube.model.units import plural
 from cube.model.views.volumes import AbandonedCopies, NodeVolumeView, VolumeView
-from cube.model.volume_claims import release_hint
 
 
 @group("volume")

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from cube.api.security.auth import Access
+from cube.data.explain.backups import is_repository_exposed
 from cube.model import commands as c
-from cube.model.diagnostics.volume_backups import is_repository_exposed
 from cube.model.ids import ClusterId
 from cube.model.security.rotation import ca_id
 from cube.model.security.trust import TokenRole

@@ -17,6 +17,7 @@ from cube.agent.offline.recovery import replayed
 from cube.agent.offline.restore import newest_saved, read_keys, read_saved
 from cube.api.handlers.cluster.raft_snapshot import encoded
 from cube.cli.install.systemd import start_command
+from cube.data.volume_claims import all_volumes
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.dns import DnsSettings
@@ -28,7 +29,6 @@ from cube.model.network.ingress import IngressSettings
 from cube.model.security.trust import NodeKeys, TokenRole, parse_api_token, secret_matches
 from cube.model.storage.operations import VolumeSettings
 from cube.model.storage.stored_values import StoredKind
-from cube.model.volume_claims import all_volumes
 from cube.raft.offline import read_contents
 from cube.statemachine.snapshot import digest
 from cube.trust.adapters.authority import X509Certificates

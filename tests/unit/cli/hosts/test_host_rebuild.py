@@ -18,8 +18,9 @@ from cube.cli.context import Settings
 from cube.cli.exits import CommandError
 from cube.client.contexts import Context, Contexts
 from cube.client.ssh import Destination
+from cube.data.explain.standbys import describe_return
+from cube.data.volume_claims import all_volumes, records_named
 from cube.model import commands as c
-from cube.model.diagnostics.volume_standbys import describe_return
 from cube.model.dns import DnsName, Record, RecordType
 from cube.model.encoding.codec import decode_command
 from cube.model.ids import NodeId
@@ -28,7 +29,6 @@ from cube.model.security.apps import App
 from cube.model.storage.operations import data_key
 from cube.model.storage.volumes import RelocateVolume
 from cube.model.views.dns import DnsNameView, DnsStatus
-from cube.model.volume_claims import all_volumes, records_named
 from cube.volumes.core.cluster_backups import essentials
 from tests.support.command_line import cube, cube_alone
 from tests.unit.cli.hosts.test_host_planning import host

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from cube.data.database_accounts import account_changes
 from cube.model import commands as c
 from cube.model.commands.storage import ReportVolumes, SeenVolume
-from cube.model.database_accounts import account_changes
 from cube.model.job import JobSpec
 from cube.model.security.trust import TokenRole
 from cube.model.storage.operations import Contents

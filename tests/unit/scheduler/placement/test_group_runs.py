@@ -10,6 +10,8 @@ import pytest
 from cube.api.attention import findings
 from cube.api.render import run_views
 from cube.api.slots import JobStatus, SlotsOfJobs, slots_of_job
+from cube.data.volume_options import options_of_set
+from cube.data.volume_sets import sets_on
 from cube.manager.dry_run import dry_run
 from cube.model import commands as c
 from cube.model.cron_runs import RUNS_KEPT
@@ -17,8 +19,6 @@ from cube.model.diagnostics.dry_run import GroupEffect
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.outcome import Done, JobAccepted, Rejected, RunStarted
 from cube.model.task import Task
-from cube.model.volume_options import options_of_set
-from cube.model.volume_sets import sets_on
 from cube.scheduler.failovers import next_step
 from cube.scheduler.why.explain import explain
 from tests.fakes.cron_cluster import HOUR_MS, MINUTE_MS

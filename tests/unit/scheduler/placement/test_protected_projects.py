@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 
 from cube.compose.project import Composed, parse_compose
+from cube.data.volume_options import options_of_set
+from cube.data.volume_sets import sets_on
 from cube.model import commands as c
 from cube.model.commands.storage import ReportVolumes, SeenVolume
 from cube.model.errors import BadConfig
@@ -13,8 +15,6 @@ from cube.model.outcome import Done, Rejected
 from cube.model.spelling import COMPOSE
 from cube.model.storage.operations import Contents, DataDirectory, FailureCode, VolumeFailure
 from cube.model.storage.streams import Database, RecordStream, StreamStep
-from cube.model.volume_options import options_of_set
-from cube.model.volume_sets import sets_on
 from cube.scheduler import project_plans
 from tests.fakes.scheduler_cluster import Cluster
 from tests.support.volume_operations import assign_standby, complete, data_on, record_round

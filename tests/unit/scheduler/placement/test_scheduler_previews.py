@@ -7,24 +7,24 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from cube.data.explain.backups import watched_volumes
+from cube.data.explain.missing_data import emptied_warnings, missing_data_warnings
+from cube.data.leases import lost_after_ms
+from cube.data.previews import as_preview
+from cube.data.volume_claims import lost_volume_warnings
+from cube.data.volume_sets import set_or_alone
 from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render
 from cube.manager.forecast import forecast, forecast_job
 from cube.manager.suggestions import why
 from cube.model import commands as c
 from cube.model.diagnostics.forecast import Surroundings
-from cube.model.diagnostics.missing_data import emptied_warnings, missing_data_warnings
-from cube.model.diagnostics.volume_backups import watched_volumes
 from cube.model.dns import DnsName, Record, RecordType
 from cube.model.job import DriverName, JobSpec, JobType, PortSpec, UpdateOrder, UpdatePolicy
-from cube.model.leases import lost_after_ms
 from cube.model.outcome import Done, JobAccepted, Rejected
-from cube.model.previews import as_preview
 from cube.model.resources import Resources
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.storage.operations import VolumeSettings, data_key
-from cube.model.volume_claims import lost_volume_warnings
-from cube.model.volume_sets import set_or_alone
 from cube.scheduler.move_targets import move_obstacles
 from cube.scheduler.standbys import next_change
 from cube.sites.core.record_status import record_findings

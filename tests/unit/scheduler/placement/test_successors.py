@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from cube.data.volume_sets import set_or_alone
 from cube.model import commands as c
 from cube.model.deployment import Deployment, DeploymentStatus
 from cube.model.job import (
@@ -27,7 +28,6 @@ from cube.model.reasons import StopReason
 from cube.model.resources import DISK_FACT, DISK_SHORT, Resources
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.task import Task
-from cube.model.volume_sets import set_or_alone
 from cube.scheduler.move_targets import move_obstacles
 from cube.scheduler.one_offs import node_for
 from tests.fakes.scheduler_cluster import Cluster

@@ -10,10 +10,10 @@ from __future__ import annotations
 
 import statistics
 
+from cube.data.volume_options import DEFAULT_OPTIONS, options_of_set
+from cube.data.volume_sets import VolumeSet, jobs_of_set
 from cube.model.cluster import ClusterState
 from cube.model.storage.standbys import Freezes, Standby, StandbyCopy
-from cube.model.volume_options import DEFAULT_OPTIONS, options_of_set
-from cube.model.volume_sets import VolumeSet, jobs_of_set
 
 BUDGET_PERCENT = 2
 FROZEN_PERCENT_MAX = 20  # applies instead if a user has chosen the interval

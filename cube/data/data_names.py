@@ -4,27 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from cube.data.volume_claims import NAMES_SHOWN_MAX, records_named
 from cube.model.cluster import ClusterState, Job
-from cube.model.spelling import Spelling
-from cube.model.storage.copies import FILE_VOLUME_SUFFIX
+from cube.model.storage.written_names import written_name
 from cube.model.units import listed
-from cube.model.volume_claims import NAMES_SHOWN_MAX, records_named
-
-
-def is_project_path(spelling: Spelling, volume: str) -> bool:
-    """Return True if the volume stands for a path such as `./data`, which cannot have options."""
-    return spelling.is_compose and (
-        volume.startswith(f"{spelling.job}.") or volume in spelling.paths
-    )
-
-
-def written_name(spelling: Spelling, volume: str) -> str:
-    """Return `images` for the volume `wiki_images`, and `./data` for `wiki.data`."""
-    if not is_project_path(spelling, volume):
-        return spelling.volume_key(volume)
-    stem = volume.removesuffix(FILE_VOLUME_SUFFIX)[len(spelling.job) + 1 :]
-    path = spelling.paths.get(volume, stem)
-    return path if path.partition("/")[0] in (".", "..") else f"./{path}"
 
 
 def data_names(state: ClusterState, job: Job, volumes: Iterable[str]) -> str:

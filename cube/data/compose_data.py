@@ -9,6 +9,7 @@ import enum
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from cube.data.volume_claims import all_volumes, records_named, unassigned_copies
 from cube.model.cluster import ClusterState, Node
 from cube.model.commands.storage import AdoptVolume
 from cube.model.ids import NodeId
@@ -18,7 +19,6 @@ from cube.model.storage.anonymous import clean_path, is_same_name, is_scratch, k
 from cube.model.storage.copies import copied_volumes
 from cube.model.storage.similar_names import is_similar
 from cube.model.views.volumes import ComposeVolume
-from cube.model.volume_claims import all_volumes, records_named, unassigned_copies
 
 Listings = Mapping[NodeId, Sequence[ComposeVolume]]
 

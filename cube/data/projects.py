@@ -14,11 +14,8 @@ import enum
 import msgspec
 from msgspec.structs import replace
 
-from cube.model.cluster import ClusterState, Job
-from cube.model.derived import once_per_object
-from cube.model.job import JobSpec, VolumeOptions
-from cube.model.peers import QUORUM_MIN, evident_quorums, families_of, numbered_alike
-from cube.model.standby_rules import (
+from cube.data.peers import QUORUM_MIN, evident_quorums, families_of, numbered_alike
+from cube.data.standby_rules import (
     POSTGRES_FAILOVER_AFTER_MS,
     DeclaredSet,
     database_problem,
@@ -26,6 +23,9 @@ from cube.model.standby_rules import (
     interval_for_ms,
     is_database_path,
 )
+from cube.model.cluster import ClusterState, Job
+from cube.model.derived import once_per_object
+from cube.model.job import JobSpec, VolumeOptions
 from cube.model.storage.anonymous import clean_path
 from cube.model.storage.standbys import INTERVAL_MS_MIN
 from cube.model.storage.volumes import Volume, shared_by, volumes_of

@@ -11,23 +11,24 @@ import re
 
 import msgspec
 
+from cube.data.data_names import data_label
+from cube.data.explain.failures import describe_round_failure, volumes_named
+from cube.data.failovers import is_gone, is_stranded, usable_copy
+from cube.data.freeze_budget import BUDGET_PERCENT, FROZEN_PERCENT_MAX, forced_age_ms, has_budget
+from cube.data.standby_tasks import database_task
+from cube.data.volume_claims import NAMES_SHOWN_MAX, node_name, records_named, volume_reference
+from cube.data.volume_options import options_of_set
+from cube.data.volume_sets import VolumeSet, jobs_of_set, set_of, sets_on, standby_limit
 from cube.model.cluster import ClusterState
-from cube.model.data_names import data_label, is_project_path
-from cube.model.diagnostics.volume_failures import describe_round_failure, volumes_named
-from cube.model.failovers import is_gone, is_stranded, usable_copy
-from cube.model.freeze_budget import BUDGET_PERCENT, FROZEN_PERCENT_MAX, forced_age_ms, has_budget
 from cube.model.ids import NodeId
 from cube.model.job import VolumeOptions
 from cube.model.lifecycle import NodeStatus
-from cube.model.standby_tasks import database_task
 from cube.model.storage.copies import main_volume
 from cube.model.storage.operations import FailureCode, SetAsideCopy, VolumeFailure, engine_name
 from cube.model.storage.standbys import MISSED_ROUNDS_MAX, Failover, Standby, StandbyCopy
 from cube.model.storage.streams import STREAM_REPLACE_AFTER_MS, ServerFault, Stream
+from cube.model.storage.written_names import is_project_path
 from cube.model.units import format_duration, format_time, listed
-from cube.model.volume_claims import NAMES_SHOWN_MAX, node_name, records_named, volume_reference
-from cube.model.volume_options import options_of_set
-from cube.model.volume_sets import VolumeSet, jobs_of_set, set_of, sets_on, standby_limit
 
 SEED_GRACE_MS = 600_000  # a database whose new standby is not in sync by then has a problem
 _POSTGRES_IMAGE = re.compile(r"(^|/)(postgres(ql)?|postgis|pgvector|timescaledb(-ha)?)([:@]|$)")
@@ -62,7 +63,7 @@ class WatchedSet(msgspec.Struct, frozen=True, kw_only=True):
     home: str
     is_home_gone: bool  # see is_stranded
     is_used: bool  # False once its jobs have been removed
-    forced_age_ms: int  # see cube.model.freeze_budget
+    forced_age_ms: int  # see cube.data.freeze_budget
 
     @property
     def is_troubled(self) -> bool:

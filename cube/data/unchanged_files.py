@@ -13,10 +13,10 @@ from __future__ import annotations
 
 from itertools import takewhile
 
+from cube.data.failovers import is_gone
+from cube.data.volume_sets import copies_in, set_or_alone
 from cube.model.cluster import ClusterState, Job
-from cube.model.failovers import is_gone
 from cube.model.storage.volumes import Volume
-from cube.model.volume_sets import copies_in, set_or_alone
 
 
 def is_loose(state: ClusterState, record: Volume) -> bool:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from cube.data.volume_options import before_commands, options_of_set
+from cube.data.volume_sets import VolumeSet
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage.standbys import MISSED_ROUNDS_MAX
-from cube.model.volume_options import before_commands, options_of_set
-from cube.model.volume_sets import VolumeSet
 
 
 def backup_node(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> NodeId:

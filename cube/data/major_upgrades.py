@@ -14,12 +14,12 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from cube.data.one_offs import one_off_spec
+from cube.data.projects import asks_for_stream
+from cube.data.standby_rules import is_database_path, postgres_major
 from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.ids import TaskId, TaskIds
 from cube.model.job import GroupSpec, JobSpec, JobType, MountSpec, MountType
-from cube.model.one_offs import one_off_spec
-from cube.model.projects import asks_for_stream
-from cube.model.standby_rules import is_database_path, postgres_major
 from cube.model.storage.anonymous import clean_path, keeps_volume_at
 from cube.model.storage.copies import copied_volumes
 from cube.model.storage.operations import UPGRADE_KINDS, StartVolumeOperation, VolumeOperation

@@ -11,17 +11,17 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
+from cube.data.standby_rules import is_database_path
+from cube.data.volume_claims import NAMES_SHOWN_MAX
 from cube.model.checkouts import Checkout
 from cube.model.cluster import ClusterState
-from cube.model.data_names import written_name
 from cube.model.job import GroupSpec, JobSpec, MountType
 from cube.model.spelling import COMPOSE, Spelling
-from cube.model.standby_rules import is_database_path
 from cube.model.storage.anonymous import clean_path, keeps_volume_at
 from cube.model.storage.copies import FILE_VOLUME_SUFFIX, copied_volumes
 from cube.model.storage.volumes import Volume, retired_id, shared_by, volumes_of
+from cube.model.storage.written_names import written_name
 from cube.model.units import listed
-from cube.model.volume_claims import NAMES_SHOWN_MAX
 
 
 def with_sharing(

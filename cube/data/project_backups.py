@@ -8,16 +8,16 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from cube.data.projects import Exemption, parts_of
+from cube.data.volume_claims import names_protected_project, records_named
+from cube.data.volume_options import archives_wal, options_of_set
+from cube.data.volume_sets import VolumeSet, app_of, jobs_of_set, set_or_alone
 from cube.model.cluster import ClusterState
 from cube.model.job import JobSpec
 from cube.model.lifecycle import TaskState
-from cube.model.projects import Exemption, parts_of
 from cube.model.security.apps import NameKind
 from cube.model.storage.operations import OperationKind, OperationStep, StartVolumeOperation
 from cube.model.storage.volumes import Volume, retired_id, written_by
-from cube.model.volume_claims import names_protected_project, records_named
-from cube.model.volume_options import archives_wal, options_of_set
-from cube.model.volume_sets import VolumeSet, app_of, jobs_of_set, set_or_alone
 
 
 def project_records(state: ClusterState, project: str) -> list[Volume]:

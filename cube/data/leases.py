@@ -15,14 +15,14 @@ from collections.abc import Callable, Iterable, Sequence
 
 from msgspec.structs import replace
 
+from cube.data.projects import parts_of, stores_joined_data
+from cube.data.volume_sets import sets_of_task
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.cluster_warnings import WarningText
 from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.job import GroupSpec, JobSpec, OnPartition
-from cube.model.projects import parts_of, stores_joined_data
 from cube.model.task import Task
 from cube.model.units import format_duration
-from cube.model.volume_sets import sets_of_task
 
 # Maximum relative clock drift, in parts per thousand. Quartz drifts by at most 0.1, and NTP slews
 # by up to 0.5 on each side.

@@ -6,20 +6,20 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
+from cube.data.one_offs import one_off_spec
+from cube.data.projects import asks_for_stream
+from cube.data.volume_contents import anonymous_volumes_of, mounted_by
+from cube.data.volume_sets import VolumeSet, set_of, tasks_of_set
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.model.job import JobSpec, MountSpec, MountType
 from cube.model.lifecycle import TaskState
-from cube.model.one_offs import one_off_spec
-from cube.model.projects import asks_for_stream
 from cube.model.storage.operations import ADOPTED, SetAsideCopy, VolumeData
 from cube.model.storage.standbys import Standby
 from cube.model.storage.state import Storage
 from cube.model.storage.streams import LAST_ERROR, LOG_PIPE, RUN_DIRECTORY
 from cube.model.storage.volumes import Volume
 from cube.model.task import Task
-from cube.model.volume_contents import anonymous_volumes_of, mounted_by
-from cube.model.volume_sets import VolumeSet, set_of, tasks_of_set
 
 RUN_DIRECTORY_BYTES = 1 << 20
 # The image's entrypoint never runs, because it would create a new database in an empty copy. The

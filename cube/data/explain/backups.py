@@ -6,18 +6,18 @@ import enum
 
 import msgspec
 
+from cube.data.explain.failures import describe_failure
+from cube.data.volume_claims import NAMES_SHOWN_MAX, all_volumes
+from cube.data.volume_options import DEFAULT_OPTIONS, is_disposable, options_of_set
+from cube.data.volume_sets import set_or_alone
 from cube.model.cluster import ClusterState
 from cube.model.cluster_warnings import WarningText
-from cube.model.diagnostics.volume_failures import describe_failure
 from cube.model.ids import NodeId
 from cube.model.storage.operations import CheckStage, FailureCode, OperationKind, VolumeData
 from cube.model.storage.repository import CREDENTIALS_SECRET, PASSWORD_SECRET
 from cube.model.storage.stored_values import StoredKind, StoredRef
 from cube.model.units import format_duration, listed
 from cube.model.views.volumes import FailureView
-from cube.model.volume_claims import NAMES_SHOWN_MAX, all_volumes
-from cube.model.volume_options import DEFAULT_OPTIONS, is_disposable, options_of_set
-from cube.model.volume_sets import set_or_alone
 
 FIRST_BACKUP_MS = 3_600_000  # a volume may be this old before it needs a backup
 LATE_INTERVALS = 2  # a backup is late once it is this many intervals old

@@ -4,16 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from cube.model.cluster import ClusterState, Job
-from cube.model.derived import once_per_object
-from cube.model.job import JobSpec, VolumeOptions
-from cube.model.projects import effective_options
-from cube.model.security.apps import NameKind
-from cube.model.standby_rules import standby_interval_ms
-from cube.model.storage.operations import VolumeData
-from cube.model.storage.volumes import volumes_of
-from cube.model.task import Task
-from cube.model.volume_sets import (
+from cube.data.projects import effective_options
+from cube.data.standby_rules import standby_interval_ms
+from cube.data.volume_sets import (
     VolumeSet,
     app_of,
     is_tied_to_node,
@@ -21,6 +14,13 @@ from cube.model.volume_sets import (
     set_or_alone,
     tasks_of_set,
 )
+from cube.model.cluster import ClusterState, Job
+from cube.model.derived import once_per_object
+from cube.model.job import JobSpec, VolumeOptions
+from cube.model.security.apps import NameKind
+from cube.model.storage.operations import VolumeData
+from cube.model.storage.volumes import volumes_of
+from cube.model.task import Task
 
 DEFAULT_OPTIONS = VolumeOptions()
 

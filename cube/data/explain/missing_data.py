@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
+from cube.data.failovers import usable_copy
+from cube.data.volume_claims import WARNINGS_MAX, records_named, volume_reference
+from cube.data.volume_contents import mounted_by, unrecorded_volumes
+from cube.data.volume_options import is_disposable, is_wal_archived
+from cube.data.volume_sets import set_of, set_or_alone
 from cube.model.cluster import ClusterState
 from cube.model.cluster_warnings import WarningText
-from cube.model.failovers import usable_copy
 from cube.model.storage.operations import SetAsideCopy, SetAsideReason, VolumeData
 from cube.model.storage.volumes import Volume
 from cube.model.units import format_time
-from cube.model.volume_claims import WARNINGS_MAX, records_named, volume_reference
-from cube.model.volume_contents import mounted_by, unrecorded_volumes
-from cube.model.volume_options import is_disposable, is_wal_archived
-from cube.model.volume_sets import set_of, set_or_alone
 
 EMPTIED_SHOWN_MS = 86_400_000
 

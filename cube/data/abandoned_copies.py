@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import msgspec
 
+from cube.data.project_backups import is_project
+from cube.data.volume_claims import records_named, volume_reference
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
-from cube.model.project_backups import is_project
 from cube.model.storage.operations import Abandonment, SetAsideCopy, VolumeData
-from cube.model.volume_claims import records_named, volume_reference
 
 
 class AbandonedCopy(msgspec.Struct, frozen=True):

@@ -14,10 +14,11 @@ from collections.abc import Container, Mapping
 
 import msgspec
 
+from cube.data.dropped_volumes import dropped_volumes_of
+from cube.data.volume_claims import records_named
 from cube.model.cluster import ClusterState, Job
 from cube.model.commands.storage import SeenVolume
 from cube.model.derived import once_per_change
-from cube.model.dropped_volumes import dropped_volumes_of
 from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.job import DriverName, GroupSpec, JobType
 from cube.model.launch import LaunchCopy
@@ -28,7 +29,6 @@ from cube.model.storage.anonymous import keeps_volume_at
 from cube.model.storage.operations import Contents, VolumeData
 from cube.model.storage.volumes import Volume, volumes_of, written_by
 from cube.model.task import Task
-from cube.model.volume_claims import records_named
 
 ROUTINE_MS = 8 * 86_400_000  # a spool holds its files for less, even if it is emptied only weekly
 _STOPPED = (0, 137, 143)  # the exit codes of a clean stop, SIGKILL and SIGTERM

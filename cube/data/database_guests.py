@@ -12,13 +12,13 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from cube.data.volume_claims import records_named
 from cube.model.cluster import ClusterState, Job
 from cube.model.derived import once_per_object
 from cube.model.exposure import Way, is_on_host, loopback_openings, openings
 from cube.model.job import GroupSpec, JobSpec, MountType
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.storage.volumes import Volume, plain_path, written_by
-from cube.model.volume_claims import records_named
 
 Route = tuple[str, str]  # a kind and a name
 _PUBLIC_PORT = ("port", "public")

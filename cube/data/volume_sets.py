@@ -6,18 +6,18 @@ from collections.abc import Iterable, Iterator, Mapping
 
 import msgspec
 
+from cube.data.projects import is_joined_volume
+from cube.data.volume_contents import mounted_by
 from cube.model.cluster import ClusterState, Job
 from cube.model.derived import once_per_change
 from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.lifecycle import TaskState
-from cube.model.projects import is_joined_volume
 from cube.model.security.apps import App, NameKind, owners
 from cube.model.storage.copies import copied_volumes
 from cube.model.storage.operations import OperationKind, VolumeOperation
 from cube.model.storage.standbys import OWNER_STANDBYS_MAX, STANDBYS_MAX, Standby
 from cube.model.storage.volumes import Volume
 from cube.model.task import Task
-from cube.model.volume_contents import mounted_by
 
 SlotKey = tuple[JobId, str, int]  # Job.volumes_id, group and slot number
 
@@ -26,7 +26,7 @@ class VolumeSet(msgspec.Struct, frozen=True, kw_only=True):
     """Volumes on one node that must be frozen, backed up and moved together.
 
     A volume set contains the volumes of one task slot and of all slots on the node that share a
-    volume or a network with that slot, or are joined to it (see cube.model.projects).
+    volume or a network with that slot, or are joined to it (see cube.data.projects).
 
     All fields are sorted. `names` includes host directories
     that count as volumes; their names begin with a slash. `records` includes the retired and

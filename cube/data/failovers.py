@@ -6,9 +6,17 @@ from collections.abc import Sequence
 
 import msgspec
 
+from cube.data.leases import wait_ms
+from cube.data.volume_contents import mounted_by
+from cube.data.volume_sets import (
+    VolumeSet,
+    jobs_of_set,
+    owners_of_set,
+    set_of,
+    tasks_of_set,
+)
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
-from cube.model.leases import wait_ms
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage.operations import (
     ADOPTED,
@@ -18,14 +26,6 @@ from cube.model.storage.standbys import (
     OWNER_ACTIVE_FAILOVERS_MAX,
     Failover,
     StandbyCopy,
-)
-from cube.model.volume_contents import mounted_by
-from cube.model.volume_sets import (
-    VolumeSet,
-    jobs_of_set,
-    owners_of_set,
-    set_of,
-    tasks_of_set,
 )
 
 

@@ -15,10 +15,10 @@ from collections.abc import Container, Iterable
 
 from msgspec.structs import replace
 
+from cube.data.projects import asks_for_stream, streamed_volume
 from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.job import GroupSpec
 from cube.model.lifecycle import NodeStatus
-from cube.model.projects import asks_for_stream, streamed_volume
 from cube.model.storage.anonymous import clean_path, is_scratch, keeps_volume_at
 from cube.model.storage.volumes import Volume, retired_id, shared_by, volumes_of
 from cube.model.task import Task

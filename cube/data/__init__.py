@@ -1,0 +1,1 @@
+"""The rules that keep the data in volumes safe. See DESIGN.md."""

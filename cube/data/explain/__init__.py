@@ -1,0 +1,1 @@
+"""Descriptions of backups, standbys and their failures, for users."""
