@@ -14,7 +14,6 @@ from cube.data.volume_options import archives_wal, options_of_set
 from cube.data.volume_sets import VolumeSet, app_of, jobs_of_set, set_or_alone
 from cube.model.cluster import ClusterState
 from cube.model.job import JobSpec
-from cube.model.lifecycle import TaskState
 from cube.model.security.apps import NameKind
 from cube.model.storage.operations import OperationKind, OperationStep, StartVolumeOperation
 from cube.model.storage.volumes import Volume, retired_id, written_by
@@ -77,17 +76,6 @@ def written_originals(state: ClusterState, spec: JobSpec) -> list[Volume]:
         for record in project_records(state, project)
         if any(record.name in written_by(group) for group in spec.groups.values())
     ]
-
-
-def migrations_since(state: ClusterState, project: str, at_ms: int) -> set[str]:
-    """Return the one-shot groups whose work is missing from the project's data of that time."""
-    if (job := state.job_named(project)) is None:
-        return set()
-    return {name for name, group in job.spec.groups.items() if group.one_shot} & {
-        task.group
-        for task in state.tasks_of_job(job.id)
-        if task.state is TaskState.COMPLETED and task.finished_at_ms > at_ms
-    }
 
 
 def is_replayable(state: ClusterState, volume_set: VolumeSet) -> bool:

@@ -1,12 +1,15 @@
-"""Start a job's tasks in the right order after a restore has replaced them."""
+"""Start a job's tasks in the right order after its data has gone back in time."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from cube.data.migrations import dependents_of
+from cube.model.job import JobSpec
 from cube.model.reasons import StopReason
 from cube.model.task import Task
 from cube.scheduler import dependencies
+from cube.scheduler.restart import completed_by_itself
 from cube.scheduler.work import WaitCause, Waiting, WorkDraft
 
 
@@ -27,6 +30,7 @@ def wait_for_restore(draft: WorkDraft, by_group: Mapping[str, Sequence[Task]]) -
         return
     stopping = [f"{task.name} to stop" for task in replaced if not task.ended]
     groups = {task.group for task in replaced}
+    migrations = _awaited_migrations(draft.job.spec, by_group)
     requests = []
     for request in draft.requests:
         awaited = stopping
@@ -38,9 +42,24 @@ def wait_for_restore(draft: WorkDraft, by_group: Mapping[str, Sequence[Task]]) -
                 for name, problem in unmet
                 if name in groups or request.spec.one_shot
             ]
+        if not awaited and request.group in migrations:
+            awaited = [f"{migrations[request.group]} to run again, because its changes were lost"]
         if awaited:
             cause = WaitCause.DEPENDS_ON
             draft.waiting.append(Waiting(request.group, request.slots, cause, 0, awaited[0]))
         else:
             requests.append(request)
     draft.requests = requests
+
+
+def _awaited_migrations(spec: JobSpec, by_group: Mapping[str, Sequence[Task]]) -> dict[str, str]:
+    """Map each group that depends on a migration which must run again to that migration."""
+    awaited: dict[str, str] = {}
+    for name, group in spec.groups.items():
+        if not (group.one_shot and group.count):
+            continue
+        completed = filter(completed_by_itself, by_group.get(name, ()))
+        last = max(completed, key=lambda task: task.fence, default=None)
+        if last is not None and last.stop_reason is StopReason.VOLUME_RESTORED:
+            awaited |= dict.fromkeys(dependents_of(spec, [name]), name)
+    return awaited

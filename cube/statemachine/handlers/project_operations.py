@@ -7,13 +7,11 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from cube.data.database_guests import has_had_guests
-from cube.data.project_backups import migrations_since, project_records, written_originals
+from cube.data.project_backups import project_records, written_originals
 from cube.data.volume_claims import records_named
 from cube.model.cluster import ClusterState
 from cube.model.job import JobSpec
-from cube.model.lifecycle import Desired
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
-from cube.model.reasons import StopReason
 from cube.model.security.apps import NameKind, owner_of
 from cube.model.storage.operations import (
     PARTS_MAX,
@@ -32,7 +30,6 @@ from cube.model.storage.operations import (
 from cube.model.storage.volumes import Volume, retired_id
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import apps, volume_operations, volumes
-from cube.statemachine.handlers.tasks import set_desired
 from cube.statemachine.handlers.volume_copies import put_data
 
 _KINDS = ({OperationKind.BACKUP}, {OperationKind.RESTORE}, {OperationKind.UNDO})
@@ -137,8 +134,6 @@ def _finish(draft: Draft, parts: Sequence[VolumeOperation]) -> None:
     else:
         for part in parts:
             _switch(draft, part)
-        at_ms = min(_data_time_ms(draft.base, part) for part in parts)
-        _restart(draft, parts[0].request.project, at_ms)
         volumes.prune_copies(draft)
     for part in parts:
         volume_operations.set_step(draft, part, OperationStep.DONE)
@@ -152,26 +147,6 @@ def _switch(draft: Draft, part: VolumeOperation) -> None:
             # As a new volume, it gets the files and the owner that the image has at its path.
             data = draft.storage.data_of(request.target, name)
             put_data(draft, replace(data, must_exist=False, backup=None))
-
-
-def _data_time_ms(state: ClusterState, part: VolumeOperation) -> int:
-    """Return the time to which the part takes its volumes back, or 0 if they start empty."""
-    request = part.request
-    for copy in state.storage.set_aside_with(request.target, request.set_aside).values():
-        return copy.at_ms
-    return request.until_ms or (part.backup.at_ms if part.backup else 0)
-
-
-def _restart(draft: Draft, project: str, at_ms: int) -> None:
-    """Replace all tasks to clear their stale caches, and rerun migrations that the data lacks."""
-    job = draft.job_named(project)
-    migrations = migrations_since(draft.base, project, at_ms)
-    reason = StopReason.VOLUME_RESTORED
-    for task in () if job is None else draft.tasks_of_job(job.id):
-        if not task.ended:
-            set_desired(draft, task, Desired.STOP, reason)
-        elif task.group in migrations and task.desired is not Desired.REMOVE:
-            draft.put_task(replace(task, desired=Desired.STOP, desired_reason=reason), "desired")
 
 
 def _hand_over(draft: Draft, request: StartVolumeOperation) -> None:

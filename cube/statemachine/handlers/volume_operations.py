@@ -62,6 +62,7 @@ from cube.statemachine.actors import announce, failure_detail
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers.failover_records import abandonment, add_failover
 from cube.statemachine.handlers.removals import forget_run
+from cube.statemachine.handlers.rewind import rewind
 from cube.statemachine.handlers.running_backups import backup_limit, displaced_backups
 from cube.statemachine.handlers.standbys import count_failed_failover, swap_roles
 from cube.statemachine.handlers.tasks import enter, set_desired
@@ -459,7 +460,10 @@ def _shortage(state: ClusterState, volume_set: VolumeSet, target: Node) -> Obsta
 def switch(draft: Draft, operation: VolumeOperation, backup: BackupRecord | None) -> None:
     """Make the operation's copies current. `backup` is the one that a restore has read."""
     _switch(draft, operation)
-    if backup is not None and not operation.request.as_name:
+    if operation.request.as_name:
+        return
+    rewind(draft, operation, backup)
+    if backup is not None:
         _record_backup(draft, operation.request, backup=backup)
 
 

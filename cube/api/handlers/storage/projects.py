@@ -18,7 +18,8 @@ from cube.api.render import rfc3339
 from cube.api.render_volumes import operation_view, set_aside_view
 from cube.data.explain.failures import describe_failure
 from cube.data.failovers import is_gone, is_stranded
-from cube.data.project_backups import migrations_since, project_records, project_sets
+from cube.data.migrations import migrations_since
+from cube.data.project_backups import project_records, project_sets
 from cube.data.volume_claims import all_volumes, node_name, volume_reference
 from cube.data.volume_options import archives_wal
 from cube.data.volume_sets import VolumeSet, set_or_alone

@@ -1,0 +1,76 @@
+"""Bring a job's tasks into step with data that a failover, restore or undo has taken back in time.
+
+The scheduler starts their replacements in the right order; see cube.scheduler.restores.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container
+
+from msgspec.structs import replace
+
+from cube.data.failovers import usable_copy
+from cube.data.migrations import dependents_of, migrations_of, migrations_since
+from cube.data.volume_sets import VolumeSet, jobs_of_set, set_or_alone
+from cube.model.cluster import ClusterState, Job
+from cube.model.lifecycle import Desired
+from cube.model.reasons import StopReason
+from cube.model.storage.operations import BackupRecord, OperationKind, VolumeOperation
+from cube.statemachine.draft import Draft
+from cube.statemachine.handlers.tasks import set_desired
+
+
+def rewind(draft: Draft, operation: VolumeOperation, backup: BackupRecord | None) -> None:
+    """Rerun the migrations that the operation's data lacks, and restart what depends on them.
+
+    `backup` is the one that a restore has read. An operation on a whole project restarts all of its
+    tasks, to clear their caches.
+    """
+    state = draft.base
+    request = operation.request
+    volume_set = set_or_alone(state, request.source, request.names[0])
+    at_ms = _instant_ms(state, operation, volume_set, backup)
+    if at_ms is None:
+        return
+    volumes = [record for record in volume_set.records if record.name in request.names]
+    for job in jobs_of_set(state, volume_set):
+        undone = migrations_since(state, job.name, at_ms)
+        if job.name == request.project:
+            restarted = {task.group for task in state.tasks_of_job(job.id)}
+        else:
+            # A migration that is still running may have lost the first part of its work.
+            affected = migrations_of(job.spec, volumes)
+            undone &= affected
+            restarted = affected | dependents_of(job.spec, undone)
+        _restart(draft, job, restarted, undone)
+
+
+def _instant_ms(
+    state: ClusterState,
+    operation: VolumeOperation,
+    volume_set: VolumeSet,
+    backup: BackupRecord | None,
+) -> int | None:
+    """Return the time to which the data goes back, 0 if that is unknown, or None if it does not."""
+    request = operation.request
+    match request.kind:
+        case OperationKind.FAILOVER if not operation.is_lossless:
+            copy = usable_copy(state, volume_set)
+            return copy.at_ms if copy else 0
+        case OperationKind.RESTORE:
+            return request.until_ms or (backup.at_ms if backup else 0)
+        case OperationKind.UNDO:
+            copies = state.storage.set_aside_with(request.target, request.set_aside)
+            return copies[request.names[0]].at_ms
+        case _:
+            return None
+
+
+def _restart(draft: Draft, job: Job, restarted: Container[str], undone: Container[str]) -> None:
+    """Stop the tasks of the `restarted` groups, and void the results of the `undone` migrations."""
+    reason = StopReason.VOLUME_RESTORED
+    for task in draft.tasks_of_job(job.id):
+        if task.ended and task.group in undone and task.desired is not Desired.REMOVE:
+            draft.put_task(replace(task, desired=Desired.STOP, desired_reason=reason), "desired")
+        elif not task.ended and task.group in restarted:
+            set_desired(draft, task, Desired.STOP, reason)
