@@ -282,6 +282,9 @@ class SetAsideCopy(msgspec.Struct, frozen=True, kw_only=True):
     took over from it without a loss, and has not been replaced or found missing since.
 
     `job_id` and `job_version` are set if the copy needs that version, because of a major upgrade.
+
+    `stands_in_for` is set for the copy of a replaced standby. It is the series of its volume, and the
+    copy is deleted once that volume's next standby is complete.
     """
 
     node_id: NodeId
@@ -299,6 +302,7 @@ class SetAsideCopy(msgspec.Struct, frozen=True, kw_only=True):
     job_version: int = 0
     beside: str = ""  # a path that the standby lacked when it took over; see Database
     abandoned: Abandonment | None = None  # set by failovers, except those of a database in sync
+    stands_in_for: str = ""
 
     @property
     def expires(self) -> bool:

@@ -83,7 +83,7 @@ def _assign(draft: Draft, body: AssignStandby) -> Outcome:
             draft.storage.data_of(body.source, name).copy_id for name in body.names
         ),
         assigned_at_ms=draft.now_ms,
-        # Copies of sets that have been joined are of different instants, so only one can be kept.
+        # Copies of sets that have been joined are of different instants, so only one can be used.
         copy=max(copies, key=lambda copy: (len(copy.names), copy.at_ms), default=None),
     )
     volume_set = set_of(draft.base, body.source, body.names[0])
@@ -91,9 +91,43 @@ def _assign(draft: Draft, body: AssignStandby) -> Outcome:
         standby = _streaming(draft, standby, draft.storage.standby_of(body.source, body.names[0]))
     else:
         standby = _extending(draft, standby)
+    for copy in copies:
+        if copy is not standby.copy:
+            _keep_until_superseded(draft, body.source, copy)
     _store(draft, [*filter(None, others), standby])
     _announce(draft, standby, "assigned", f"on {draft.base.name_of_node(body.target)}")
     return Done()
+
+
+def _keep_until_superseded(draft: Draft, source: NodeId, copy: StandbyCopy) -> None:
+    for name in copy.names:
+        aside = SetAsideCopy(
+            node_id=copy.node_id,
+            name=name,
+            copy_id=copy.copy_id,
+            replaced_by=OperationKind.RESTORE,
+            at_ms=copy.at_ms,
+            stands_in_for=draft.storage.data_of(source, name).series,
+        )
+        set_aside(draft, aside)
+
+
+def _discard_superseded(draft: Draft, standby: Standby) -> None:
+    """Discard the copies that were kept only until this standby had a complete one."""
+    storage = draft.storage
+    volumes = {(name, storage.data_of(standby.source, name).series) for name in standby.names}
+    superseded = [copy for copy in storage.set_aside if (copy.name, copy.stands_in_for) in volumes]
+    if not superseded or any(operation.request.set_aside for operation in storage.active()):
+        return  # such an operation may be reading one of them
+    discarded = tuple(
+        DiscardedCopy(node_id=copy.node_id, name=copy.name, copy_id=copy.copy_id)
+        for copy in superseded
+    )
+    draft.storage = msgspec.structs.replace(
+        storage,
+        set_aside=tuple(copy for copy in storage.set_aside if copy not in superseded),
+        discarded=(storage.discarded + discarded)[-DISCARDED_MAX:],
+    )
 
 
 def _extending(draft: Draft, standby: Standby) -> Standby:
@@ -168,6 +202,8 @@ def swap_roles(draft: Draft, request: StartVolumeOperation) -> None:
 
 def replace_standby(draft: Draft, before: Standby, after: Standby) -> None:
     _store(draft, [after if one is before else one for one in draft.storage.standbys])
+    if after.in_sync:
+        _discard_superseded(draft, after)
 
 
 def _refusal(draft: Draft, body: AssignStandby) -> Rejected | None:
@@ -312,6 +348,7 @@ def _record(draft: Draft, standby: Standby, body: RecordStandbyRound) -> Outcome
         is_budgeted = has_budget(draft.base, volume_set)
         freezes = after_round(standby, copy, body.age_ms, is_budgeted=is_budgeted)
         after = msgspec.structs.replace(after, freezes=freezes)
+        _discard_superseded(draft, after)
         if standby.failure is not None or not standby.has_own_copy:
             _announce(draft, standby, "ready", f"on {draft.base.name_of_node(standby.target)}")
     standbys = tuple(after if one is standby else one for one in draft.storage.standbys)

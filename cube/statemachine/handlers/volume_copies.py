@@ -86,12 +86,14 @@ def keep_moved_copies(draft: Draft, name: str) -> None:
 
 
 def end_reuse(draft: Draft, name: str) -> None:
-    """Forbid standbys to overwrite the volume's set-aside copies.
+    """Forbid standbys to overwrite or delete the volume's set-aside copies.
 
     Call this when the current copy is replaced by one that may lack some of their data.
     """
     copies = tuple(
-        msgspec.structs.replace(copy, is_reusable=False) if copy.name == name else copy
+        msgspec.structs.replace(copy, is_reusable=False, stands_in_for="")
+        if copy.name == name
+        else copy
         for copy in draft.storage.set_aside
     )
     if copies != draft.storage.set_aside:
