@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from cube.data.projects import effective_options
+from cube.data.projects import effective_options, parts_of
 from cube.data.standby_rules import standby_interval_ms
 from cube.data.volume_sets import (
     VolumeSet,
@@ -124,13 +124,21 @@ def _standby_ms(state: ClusterState, jobs: list[Job], volume_set: VolumeSet) -> 
 
 
 def _options_in(job: Job, volume_set: VolumeSet) -> list[VolumeOptions]:
-    """Return the job's options for each named volume that it mounts from the volume set."""
+    """Return the job's options for each volume that it mounts from the volume set.
+
+    Anonymous volumes have no options. They follow the declared volumes in their set, unless it is
+    only the job's `max_loss` that joins them.
+    """
     mounted = _mounted_by(job.spec)
-    users = [(mounted[name], name) for name in volume_set.named_volumes if name in mounted]
-    # Anonymous volumes have no options, and follow those of the declared volumes in their set.
-    own = (one for one in volume_set.records if one.target and one.job_id == job.id)
-    users = users or [(one.group, one.name) for one in own]
-    return [effective_options(job, group, name) for group, name in users]
+    declared = [(mounted[name], name) for name in volume_set.named_volumes if name in mounted]
+    parts = parts_of(job.spec)
+    anonymous = [
+        (record.group, record.name)
+        for record in volume_set.records
+        if record.target and record.job_id == job.id
+        if not declared or (record.group in parts and not parts[record.group].declared.volumes)
+    ]
+    return [effective_options(job, group, name) for group, name in declared + anonymous]
 
 
 @once_per_object
