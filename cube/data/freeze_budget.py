@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import statistics
 
+from cube.data.guests import protecting_jobs
 from cube.data.volume_options import DEFAULT_OPTIONS, options_of_set
 from cube.data.volume_sets import VolumeSet, jobs_of_set
 from cube.model.cluster import ClusterState
@@ -23,7 +24,8 @@ RECENT_FREEZES_MAX = 5
 
 def has_budget(state: ClusterState, volume_set: VolumeSet) -> bool:
     """Return True if Cube has chosen the interval of the set's rounds."""
-    specs = [job.spec for job in jobs_of_set(state, volume_set)]
+    jobs = protecting_jobs(state, volume_set) or jobs_of_set(state, volume_set)
+    specs = [job.spec for job in jobs]
     own = (spec.volumes.get(name, DEFAULT_OPTIONS) for spec in specs for name in volume_set.names)
     return (
         all(spec.max_loss_ms for spec in specs)

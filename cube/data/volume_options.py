@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
+from cube.data.guests import borrowed_volumes, protecting_jobs
 from cube.data.projects import effective_options, parts_of
 from cube.data.standby_rules import standby_interval_ms
 from cube.data.volume_sets import (
@@ -33,12 +32,14 @@ def options_of_set(state: ClusterState, volume_set: VolumeSet) -> VolumeOptions:
     each command belongs to one task; see `before_commands`.
 
     `standby_ms` is never None: it is 0 if the set gets no standby. `max_loss_ms` is 0 unless every
-    job in the set has accepted a loss, and the longest `failover_after_ms` applies.
+    job in the set has accepted a loss, and the longest `failover_after_ms` applies. The guests of a
+    protected set can only ask for more backups; see cube.data.guests.
     """
     is_purged = bool(volume_set.records) and all(one.is_purged for one in volume_set.records)
     if is_purged or is_disposable_set(state, volume_set):
         return VolumeOptions(backup_ms=0, standby_ms=0)
-    jobs = jobs_of_set(state, volume_set)
+    users = jobs_of_set(state, volume_set)
+    jobs = protecting_jobs(state, volume_set) or users
     by_job = [_options_in(job, volume_set) for job in jobs]
     every = [options for of_job in by_job for options in of_job]
     if not every:
@@ -50,7 +51,9 @@ def options_of_set(state: ClusterState, volume_set: VolumeSet) -> VolumeOptions:
         automatic = [DEFAULT_OPTIONS]
     streamed = [options for options in every if options.is_postgres and standby_ms]
     automatic = streamed or automatic
-    backed_up = [options for options in every if options.backup_ms] or every
+    guests = [job for job in users if job not in jobs]
+    of_guests = [options for job in guests for options in _options_in(job, volume_set)]
+    backed_up = [options for options in every + of_guests if options.backup_ms] or every
     return VolumeOptions(
         backup_ms=min(options.backup_ms for options in backed_up),
         keep_daily=max(options.keep_daily for options in backed_up),
@@ -101,13 +104,6 @@ def before_commands(
                     _ = commands.setdefault((job.volumes_id, mount.source), (task, before))
     distinct = {(task.id, before): (task, before) for task, before in commands.values()}
     return list(distinct.values())
-
-
-def borrowed_volumes(state: ClusterState, job: str, names: Iterable[str]) -> list[str]:
-    """Return the volumes among `names` that the job's application may use but does not own."""
-    app = app_of(state.apps, NameKind.JOB.of(job))
-    granted = state.apps[app].granted if app else ()
-    return [name for name in names if NameKind.VOLUME.of(name) in granted]
 
 
 def _standby_ms(state: ClusterState, jobs: list[Job], volume_set: VolumeSet) -> int:

@@ -8,6 +8,7 @@ import msgspec
 
 from cube.data.failovers import is_gone
 from cube.data.leases import needing_project_lease
+from cube.data.volume_claims import records_named
 from cube.data.volume_sets import VolumeSet, copies_in, set_of, set_or_alone, sets_on, tasks_of_set
 from cube.manager.project_verdicts import Adviser
 from cube.manager.simulation import Simulation
@@ -125,7 +126,10 @@ class HostLoss(Simulation):
 
     def _report_leases(self, job_id: JobId) -> None:
         """Make the nodes report that the running tasks have gained or lost their project leases."""
-        jobs = (job for job in self.state.jobs.values() if job.volumes_id == job_id)
+        names = {record.name for record in self.state.volumes.get(job_id, {}).values()}
+        users = {record.job_id for name in names for record in records_named(self.state, name)}
+        users.add(job_id)
+        jobs = (job for job in self.state.jobs.values() if job.volumes_id in users)
         tasks = [task for job in jobs for task in self.state.tasks_of_job(job.id)]
         leased = needing_project_lease(self.state, tasks)
         for task in tasks:

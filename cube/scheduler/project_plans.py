@@ -9,6 +9,7 @@ import immutables
 from msgspec.structs import replace
 
 from cube.data.data_names import data_names
+from cube.data.guests import protecting_jobs
 from cube.data.leases import project_loss_ms, with_project_lease
 from cube.data.projects import (
     Exemption,
@@ -46,6 +47,12 @@ def _as_submitted(state: ClusterState, spec: JobSpec) -> Job:
     if (job := state.job_named(spec.name)) is None:
         return Job(id=JobId(""), name=spec.name, versions=(JobVersion(1, spec, 0),))
     return replace(job, versions=(replace(job.versions[-1], spec=spec),), stopped=False)
+
+
+def with_spec(state: ClusterState, spec: JobSpec) -> ClusterState:
+    """Return the state as if `spec` were its job's newest version. No task or volume changes."""
+    job = _as_submitted(state, spec)
+    return replace(state, jobs=state.jobs.set(job.id, job))
 
 
 def obstacle(state: ClusterState, spec: JobSpec, spelling: Spelling) -> tuple[str, str] | None:
@@ -142,8 +149,9 @@ def warnings(state: ClusterState, spec: JobSpec, spelling: Spelling) -> list[str
     known = state.job_named(spec.name)
     if known is None or known.spec.max_loss_ms != spec.max_loss_ms:
         lines += _about_leases(job)
-    sets = joined_sets(state, job)
-    others = {other.name: other for one in sets for other in jobs_of_set(state, one)}
+    after = with_spec(state, spec)
+    sets = [found for found in joined_sets(state, job) if not protecting_jobs(after, found)]
+    others = {other.name: other for found in sets for other in jobs_of_set(state, found)}
     lines += [
         f"job {name} shares a volume but has no max_loss, so the project needs a manual failover"
         for name, other in sorted(others.items())

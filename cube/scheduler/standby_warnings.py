@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from cube.data.guests import borrowed_volumes
 from cube.data.leases import stopped_within_ms
 from cube.data.standby_rules import DeclaredSet, has_two_hosts, standby_sets
 from cube.data.volume_claims import NAMES_SHOWN_MAX, records_named
-from cube.data.volume_options import borrowed_volumes
 from cube.model.cluster import ClusterState
 from cube.model.images.repository import pushed_platforms
 from cube.model.job import GroupSpec, JobSpec

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from cube.data.projects import stores_joined_data
+from cube.data.leases import starts_with_project_lease
 from cube.data.volume_contents import anonymous_volumes
 from cube.model import commands as c
 from cube.model.cluster import Job, Node, in_mesh, port_key
@@ -231,7 +231,7 @@ class _GroupPlacer:
             placed_reason=placement.reason,
             health=Health.UNKNOWN if group.checks else Health.NONE,
             history=(HistoryEntry(TaskState.SCHEDULED, draft.now_ms, 1, "", placement.reason),),
-            has_project_lease=stores_joined_data(draft.base, job, placement.group),
+            has_project_lease=starts_with_project_lease(draft.base, job, placement.group, group),
         )
 
     def _place(

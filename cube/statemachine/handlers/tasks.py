@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import msgspec
 
-from cube.data.leases import needing_project_lease, owner_of_volumes
+from cube.data.leases import lease_rules_index, needing_project_lease, owner_of_volumes
 from cube.model import commands as c
 from cube.model.cluster import MESSAGE_CHARS_MAX
 from cube.model.events import ExecEvent
@@ -248,8 +248,9 @@ def report(draft: Draft, body: c.ReportTasks) -> Outcome:
 def _note_lease(draft: Draft, task: Task, body: c.ReportTasks) -> bool:
     """Set Task.has_project_lease unless the report may be stale. Return True if it changed."""
     has_lease = body.leases[task.id]
-    job = owner_of_volumes(draft.base, task)
-    if job is None or job.modified_index > body.seen_index or has_lease == task.has_project_lease:
+    if owner_of_volumes(draft.base, task) is None or has_lease == task.has_project_lease:
+        return False
+    if lease_rules_index(draft.base, task) > body.seen_index:
         return False
     if has_lease != bool(needing_project_lease(draft.base, [task])):
         return False
