@@ -1,7 +1,7 @@
 """Count and salvage the files that failovers of this node's volumes have left on other nodes.
 
 A salvage is not an operation in the log, because it must never delay a round or a failover. It only
-adds whole files, so it can break off at any point and be repeated.
+adds and renames whole files, so it can break off at any point and be repeated.
 """
 
 from __future__ import annotations
@@ -95,10 +95,13 @@ class SalvageLoop:
             if not is_dry_run or count != copy.status.files:
                 record = RecordSalvage(old.node_id, old.engine_name, count, is_done=not is_dry_run)
                 await self._propose(record, actor=f"node:{self._node_id}")
+        added = sorted(set(selection.files) - set(selection.partial))
         return SalvageView(
             count=count,
             size_bytes=selection.size_bytes,
-            paths=_printable(selection.files[:PATHS_SHOWN_MAX]),
+            paths=_printable(added[:PATHS_SHOWN_MAX]),
+            replaced_count=len(selection.partial),
+            replaced_paths=_printable(selection.partial[:PATHS_SHOWN_MAX]),
             left_out=tuple(
                 LeftOutFiles(reason.value, len(paths), _printable(paths[:LEFT_OUT_SHOWN_MAX]))
                 for reason, paths in selection.left_out.items()

@@ -24,6 +24,7 @@ FAILOVERS_MAX = 2_000  # beyond this, the set with the most records loses its ol
 # Automatic failovers leave most of ACTIVE_OPERATIONS_MAX to other applications.
 OWNER_ACTIVE_FAILOVERS_MAX = 20
 FAILOVER_ATTEMPTS_MAX = 5  # automatic ones; a successful round resets the count
+PARTIAL_PREFIX = ".cube-partial-"  # a salvage keeps a file that it replaces as PREFIX + SIZE-NAME
 INTERVAL_MS_MIN = 10_000
 MISSED_ROUNDS_MAX = 3  # a standby that has missed this many rounds is reported as late
 REPLACE_AFTER_MS = 600_000  # how long a standby may be down or failing before another is chosen

@@ -111,12 +111,17 @@ class LeftOutFiles(msgspec.Struct, frozen=True):
 
 
 class SalvageView(msgspec.Struct, frozen=True, kw_only=True):
-    """The files that a salvage copies. `paths` has the first 1,000, with odd characters escaped."""
+    """The files that a salvage copies. `paths` has the first 1,000, with odd characters escaped.
+
+    Those that replace a half-written file are part of `count`, but are listed in `replaced_paths`.
+    """
 
     count: int = 0
     size_bytes: int = 0
     paths: tuple[str, ...] = ()
     left_out: tuple[LeftOutFiles, ...] = ()
+    replaced_count: int = 0
+    replaced_paths: tuple[str, ...] = ()
 
 
 class VolumeView(msgspec.Struct, frozen=True, kw_only=True):

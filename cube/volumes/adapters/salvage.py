@@ -25,6 +25,7 @@ from cube.volumes.core.salvage import (
     Selection,
     parse_differences,
     select,
+    without_partial,
 )
 from cube.volumes.core.staging_scripts import FREE
 from cube.volumes.core.tools import Purpose
@@ -55,8 +56,13 @@ async def salvage(
         except ValueError:
             raise VolumeFailed(FailureCode.TRANSFER, compared.message) from None
         selection = await asyncio.to_thread(select, differences, since_s)
-        if selection.files and not is_dry_run:
-            await _fetch(selection, receiver, toolbox, shell)
+        if is_dry_run or not selection.files:
+            return selection
+        await _fetch(selection, receiver, toolbox, shell)
+        if selection.partial:
+            unreplaced = await _run(toolbox, shell, scripts.LIST_UNREPLACED)
+            differences = without_partial(differences, set(unreplaced.stdout.split(b"\0")))
+            selection = await asyncio.to_thread(select, differences, since_s)
         return selection
 
 
@@ -66,8 +72,10 @@ async def _fetch(
     [free_bytes] = numbers_of(await shell.run(FREE, VOLUMES, timeout_s=SCRIPT_TIMEOUT_S), 1)
     if (needed_bytes := space_needed_bytes(selection.size_bytes)) > free_bytes:
         raise VolumeFailed(FailureCode.NO_SPACE, f"{needed_bytes} {free_bytes}")
-    wanted = b"".join(b"%b/%b\0" % (scripts.SALVAGED.encode(), path) for path in selection.paths)
-    await _run(toolbox, shell, scripts.STORE_WANTED, str(len(wanted)), stdin=wanted)
+    lists = {scripts.STORE_WANTED: selection.paths, scripts.STORE_PARTIAL: selection.partial}
+    for script, paths in lists.items():
+        records = b"".join(b"%b/%b\0" % (scripts.SALVAGED.encode(), path) for path in paths)
+        await _run(toolbox, shell, script, str(len(records)), stdin=records)
     await receiver.exchange(t.WantFiles(), shell, scripts.SEND_WANTED)
     try:
         fetch = scripts.fetch_script(len(selection.files))

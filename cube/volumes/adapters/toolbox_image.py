@@ -35,7 +35,7 @@ LABEL_TOOLS_IMAGE = "cube.tools"
 UTILITIES = (
     *("sh", "cat", "chmod", "chown", "cp", "date", "du", "env", "find", "flock", "grep", "head"),
     *("ln", "ls", "mkdir", "mkfifo", "mv", "rm", "sleep", "sort", "stat", "sync", "timeout"),
-    *("touch", "tr", "wc", "xargs", "comm", "cut", "sed", "uniq"),
+    *("touch", "tr", "wc", "xargs", "comm", "cut", "sed", "uniq", "sha256sum"),
 )
 SYSTEM_PATH = "/usr/local/bin:/usr/bin:/bin"
 CERTIFICATES = "etc/ssl/certs/ca-certificates.crt"

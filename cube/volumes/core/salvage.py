@@ -3,6 +3,9 @@
 A file is salvaged if the current copy lacks it and it is newer than the standby's copy was. An
 older file that is missing must have been deleted after the failover. Age is judged by ctime, which
 a rename changes and a task cannot set.
+
+A file is *partial* if a round caught it half written, and it has not changed since. Its whole version
+replaces it, provided that it begins with the same bytes. Only the transfer can check that.
 """
 
 from __future__ import annotations
@@ -10,7 +13,7 @@ from __future__ import annotations
 import enum
 import posixpath
 import re
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 
 import msgspec
 
@@ -30,6 +33,8 @@ _DATABASE_PART = re.compile(
 _TEMPORARY = re.compile(
     rb"(.*\.)?(lock|pid)|.*\.(lck|tmp|temp|part|partial|swp)|\.~lock\..*", re.IGNORECASE
 )
+# A program would go on writing to the replaced version of such a file.
+_HELD_OPEN = re.compile(rb".*\.(db3?|sqlite3?|log)", re.IGNORECASE | re.DOTALL)
 _GIT_OBJECT = re.compile(rb"objects/([0-9a-f]{2}/[0-9a-f]+|pack/pack-[0-9a-f]+\.(pack|idx))")
 # Besides references, these complete a repository that the standby caught while it was being created.
 _GIT_ADDITION = re.compile(
@@ -52,7 +57,7 @@ class Omission(enum.StrEnum):
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """An entry of the abandoned copy. Times are on its host's clock."""
+    """An entry of a copy. Times are on the clock of the host that wrote it."""
 
     kind: bytes  # as `find -type` spells it
     size_bytes: int
@@ -70,6 +75,7 @@ class Differences(msgspec.Struct, frozen=True):
     lacking: dict[bytes, Entry]
     changed: dict[bytes, Entry]
     landmarks: set[bytes]  # of both copies
+    current: dict[bytes, Entry] = {}  # the current copy's versions of `changed`
 
 
 class Selection(msgspec.Struct, frozen=True):
@@ -79,14 +85,15 @@ class Selection(msgspec.Struct, frozen=True):
     paths: list[bytes]
     size_bytes: int
     left_out: dict[Omission, list[bytes]]
+    partial: list[bytes]  # those of `files` that replace a partial file
 
 
 def parse_differences(output: bytes) -> Differences:
     """Parse the output of transfer_scripts.COMPARE. Raise ValueError if it is incomplete."""
-    lacking, differing, landmarks, _ = output.split(b"/\0")
+    lacking, differing, current, landmarks, _ = output.split(b"/\0")
     absent = dict(_entries(lacking))
     changed = {path: entry for path, entry in _entries(differing) if path not in absent}
-    return Differences(absent, changed, set(landmarks.split(b"\0")[:-1]))
+    return Differences(absent, changed, set(landmarks.split(b"\0")[:-1]), dict(_entries(current)))
 
 
 def _entries(records: bytes) -> Iterator[tuple[bytes, Entry]]:
@@ -104,16 +111,26 @@ def select(differences: Differences, since_s: float) -> Selection:
     chosen: set[bytes] = set()
     left_out: dict[Omission, list[bytes]] = {}
     recent = {path: one for path, one in differences.changed.items() if one.ctime_s >= since_s}
-    for path, entry in sorted((lacking | recent).items()):
+    entries = lacking | recent
+    for path, entry in sorted(entries.items()):
         if path in parents or path.startswith(b".cube-"):
             continue
         if (omission := rules.omission(path, entry)) is None:
-            chosen.update(one for one in (path, *_ancestors(path)) if one in lacking)
+            chosen.add(path)
+            chosen.update(parent for parent in _ancestors(path) if parent in lacking)
         elif not entry.is_directory:
             left_out.setdefault(omission, []).append(path)
     paths = sorted(chosen)
-    files = [path for path in paths if not lacking[path].is_directory]
-    return Selection(files, paths, sum(lacking[path].size_bytes for path in files), left_out)
+    files = [path for path in paths if not entries[path].is_directory]
+    size_bytes = sum(entries[path].size_bytes for path in files)
+    partial = [path for path in files if path in recent]
+    return Selection(files, paths, size_bytes, left_out, partial)
+
+
+def without_partial(differences: Differences, paths: Container[bytes]) -> Differences:
+    """Return the differences, given that these files have turned out not to be partial."""
+    current = {path: entry for path, entry in differences.current.items() if path not in paths}
+    return msgspec.structs.replace(differences, current=current)
 
 
 def _ancestors(path: bytes) -> list[bytes]:
@@ -129,6 +146,7 @@ class _Rules:
     def __init__(self, differences: Differences, since_s: float) -> None:
         self._lacking = differences.lacking
         self._changed = differences.changed
+        self._current = differences.current
         self._since_s = since_s
         marks = set(map(posixpath.split, differences.landmarks))
         self._databases = {top for top, name in marks if name not in (b"HEAD", b"objects")}
@@ -161,7 +179,9 @@ class _Rules:
             return Omission.DATABASE
         if not self._is_new(path, entry):
             return Omission.OLD
-        if any(one in self._changed for one in (path, *above)):
+        if any(parent in self._changed for parent in above):
+            return Omission.EXISTS
+        if path in self._changed and (repository is not None or not self._is_partial(path, entry)):
             return Omission.EXISTS
         if repository is not None:
             return self._git_omission(repository, inner, entry)
@@ -200,6 +220,13 @@ class _Rules:
 
     def _is_new(self, path: bytes, entry: Entry) -> bool:
         return entry.ctime_s >= self._since_s or not self._renamed.isdisjoint(_ancestors(path))
+
+    def _is_partial(self, path: bytes, whole: Entry) -> bool:
+        current = self._current.get(path)
+        if current is None or not current.kind == whole.kind == b"f" or _HELD_OPEN.fullmatch(path):
+            return False
+        # A copy keeps the mtime, so a later one comes from a write after the failover.
+        return current.size_bytes < whole.size_bytes and current.mtime_s <= whole.mtime_s
 
     def _is_truncated(self, entry: Entry) -> bool:
         return not (entry.is_directory or entry.size_bytes) and entry.ctime_s >= self._since_s

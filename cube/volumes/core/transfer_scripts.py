@@ -11,6 +11,7 @@ import re
 import msgspec
 
 from cube.model.storage.operations import DETAIL_CHARS_MAX
+from cube.model.storage.standbys import PARTIAL_PREFIX
 from cube.volumes.core.changed_files import list_changes_script
 from cube.volumes.core.staging_scripts import STAGING
 
@@ -175,6 +176,7 @@ def _script(text: str, *arguments: str) -> Argv:
 # A salvage mounts one volume on each node. See cube.volumes.core.salvage.
 
 SALVAGED = "data"
+DIGEST_TIMEOUT_S = 600  # a task could exchange the file for a pipe
 _TOP = f"/volumes/{SALVAGED}"
 _ARRIVALS = f"{_TOP}/.cube-salvage"  # in the volume, because a rename cannot cross mounts
 # Each record is `CTIME MTIME VERSION PATH`. Equal files have equal versions.
@@ -184,35 +186,55 @@ SEND_LISTING = _script(_LIST + r"; printf 'end\0'")
 RECEIVE_LISTING = _script(
     "cd /scratch; cat >sent; grep -qzx end sent; head -z -n -1 sent >old; rm sent"
 )
-# Print the old copy's records that the current copy lacks, those that differ in any way, and the
-# paths whose names match $1 but not $2. Each section ends with a record that is a slash. Git's
-# packed references count as files, because a loose one would override them.
+# Print the old copy's records that the current copy lacks, those that differ in any way, the current
+# copy's records for the latter, and the paths whose names match $1 but not $2. Each section ends with
+# a record that is a slash. Git's packed references count as files, because a loose one would
+# override them.
 COMPARE = rf"""
 cd {_TOP}
 {_LIST} >/scratch/current || [ $? = 1 ]  # a task may remove a directory meanwhile
 grep -rao --include=packed-refs ' refs/.*' . |
-    sed 's,^\./,0 0 r0 ,; s,packed-refs: refs/,refs/,' | tr '\n' '\0' >>/scratch/current
+    sed 's,^\./,0 0 r0 ,; s,packed-refs: refs/,refs/,' | tr '\n' '\0' >/scratch/refs
 cd /scratch
 for skipped in 3 2; do
-    sort -z -S 64M -T . -t ' ' -k $((skipped + 1)) -o sorted old current current
-    uniq -z -u -f $skipped sorted
+    sort -z -S 64M -T . -t ' ' -k $((skipped + 1)) -o sorted old current current refs refs
+    uniq -z -u -f $skipped sorted >differing
+    cat differing
     printf '/\0'
 done
-cut -z -d ' ' -f 4- old current | grep -zxE "(.*/)?($1)" | grep -zvE "$2" | sort -zu
+sort -z -S 64M -T . -t ' ' -k 4 --stable -o sorted current differing
+uniq -z -d -f 3 sorted
+printf '/\0'
+cut -z -d ' ' -f 4- old current refs | grep -zxE "(.*/)?($1)" | grep -zvE "$2" | sort -zu
 printf '/\0'
 """
 STORE_WANTED = 'head -c "$1" >/scratch/wanted'
+STORE_PARTIAL = 'head -c "$1" >/scratch/partial; : >/scratch/unreplaced'
+LIST_UNREPLACED = "cat /scratch/unreplaced"
 SEND_WANTED = _script("cat /scratch/wanted")
 RECEIVE_WANTED = _script(f"cat >{CHANGED}")
 REMOVE_ARRIVALS = f"rm -rf {_ARRIVALS}"
 
 # Rename each path into place, unless it has gone there with its directory. The working directory
-# and descriptor 5 stay the same directories, even if a task replaces their paths with links.
-_PLACE = """
+# and descriptor 5 stay the same directories, even if a task replaces their paths with links. If $0 is
+# "replace", a partial file is first renamed, so that nothing is ever overwritten.
+_PLACE = rf"""
+keep_partial() {{
+    [ -f "$name" ] && [ ! -L "$name" ] && [ ! "$name" -nt "$from" ] || return
+    size=$(stat -c %s "$name") || return
+    digest=$(timeout {DIGEST_TIMEOUT_S} head -c "$size" "$name" | sha256sum)
+    [ "$digest" = "$(head -c "$size" "$from" | sha256sum)" ] && [ ! "$name" -nt "$from" ] || return
+    mv -nT "$name" "./{PARTIAL_PREFIX}$size-${{name#./}}" && [ ! -e "$name" ]
+}}
 for path; do
-    from=/proc/self/fd/5/$path parent=/volumes/${path%/*} name=./${path##*/}
+    from=/proc/self/fd/5/$path parent=/volumes/${{path%/*}} name=./${{path##*/}}
     [ -e "$from" ] || [ -L "$from" ] || continue
-    cd -P "$parent" && [ "$PWD" = "$parent" ] || { echo 'a directory has changed' >&2; exit 255; }
+    cd -P "$parent" && [ "$PWD" = "$parent" ] || {{ echo 'a directory has changed' >&2; exit 255; }}
+    if [ "$0" = replace ] && ! keep_partial; then
+        printf '%s\0' "${{path#*/}}" >>/scratch/unreplaced
+        rm "$from"
+        continue
+    fi
     mv -nT "$from" "$name" || [ -e "$name" ] || [ -L "$name" ] || exit 255
 done
 """
@@ -228,6 +250,7 @@ cd -P {_ARRIVALS}
 rsync --rsh='sh /tmp/remote-shell' --blocking-io "$@" source:/volumes/ . 3<&0 4>&1 >&2
 [ "$(find . ! -type d -printf x | wc -c)" = "$count" ] || {{ echo 'files are missing' >&2; exit 1; }}
 sync -f .
+xargs -0 sh -c "$place" replace </scratch/partial 5<.
 xargs -0 sh -c "$place" place </scratch/wanted 5<.
 sync -f .
 """

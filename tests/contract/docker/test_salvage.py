@@ -69,7 +69,7 @@ async def test_only_new_independent_files_come_back(move: Move) -> None:
         """
         put new/deep/file album/new linked/new both sql/t.ibd app.db-wal own.db own.db-wal a.pid
         chown -R 33:44 new; chmod 2750 new; chmod 640 new/deep/file; touch -d 2001-01-01 new/deep/file
-        mv draft final; mv unpacked placed; echo more >>edited; : >cut; ln -s /etc link; mkfifo pipe
+        mv draft final; mv unpacked placed; echo edit >edited; : >cut; ln -s /etc link; mkfifo pipe
         """,
     )
     odd = {*ODD_NAMES, "end", "  edited", "$(x)\n"}
@@ -99,6 +99,54 @@ async def test_only_new_independent_files_come_back(move: Move) -> None:
         Omission.SPECIAL: [b"pipe"],
         Omission.TEMPORARY: [b"a.pid"],
     }
+
+
+async def test_half_written_files_are_replaced_unless_they_have_changed(move: Move) -> None:
+    shell(move.source, "put 'a/ half' appended cleared rewritten app.sqlite shrunk; : >begun")
+    await last_round(move)
+    shell(
+        move.source,
+        """
+        for name in 'a/ half' appended cleared app.sqlite begun; do echo the rest >>"$name"; done
+        echo something else entirely >rewritten; echo s >shrunk
+        """,
+    )
+    shell(
+        move.copy,
+        "echo me >>appended; : >cleared; touch -d '1 min' appended cleared; chown -R 33 .",
+    )
+    planned = await salvage(move, is_dry_run=True)
+    assert planned.partial == [b"a/ half", b"begun", b"rewritten"]
+    done = await salvage(move)
+    assert done.files == done.partial == [b"a/ half", b"begun"]
+    assert {name: (move.copy / name).read_text() for name in listing(move.copy) - {"a"}} == {
+        "a/ half": "a/ half\nthe rest\n",
+        "a/.cube-partial-8- half": "a/ half\n",
+        "begun": "the rest\n",
+        ".cube-partial-0-begun": "",
+        "appended": "appended\nme\n",
+        "cleared": "",
+        "rewritten": "rewritten\n",
+        "app.sqlite": "app.sqlite\n",
+        "shrunk": "shrunk\n",
+    }
+
+
+@pytest.mark.promise("P2")
+async def test_half_written_file_that_a_task_exchanges_meanwhile_is_left_alone(
+    move: Move, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shell(move.source, "touch link pipe taken secret")
+    await last_round(move)
+    shell(move.source, "put link pipe taken")
+
+    def select_and_race(differences: Differences, since_s: float) -> Selection:
+        shell(move.copy, "rm pipe; mkfifo pipe; ln -sf secret link; put .cube-partial-0-taken")
+        return select(differences, since_s)
+
+    monkeypatch.setattr(adapter, "select", select_and_race)
+    assert not (await salvage(move)).files
+    assert shell(move.copy, "cat link taken .cube-partial-*") == ".cube-partial-0-taken\n"
 
 
 async def test_hostile_entries_neither_escape_nor_hold_up_other_files(

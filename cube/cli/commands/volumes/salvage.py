@@ -13,12 +13,13 @@ from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command
 from cube.cli.exits import CommandError
 from cube.cli.output import note, out, print_json_result
+from cube.model.storage.standbys import PARTIAL_PREFIX
 from cube.model.units import format_size, plural
 from cube.model.views.volumes import SalvageView, SetAsideView
 
 LEFT_OUT_SHOWN_MAX = 5
 _CAUTION = (
-    "nothing is overwritten; a file that was being written when its host failed may be incomplete"
+    "nothing is deleted; a file that was being written when its host failed may be incomplete"
 )
 
 
@@ -34,8 +35,9 @@ def volume_salvage(settings: Settings, name: str, dry_run: bool, yes: bool) -> N
     """Bring back the files that a failover left on the old host.
 
     The files that never reached the standby are listed, and then added to the running volume with
-    their owners, modes and times. Nothing is overwritten. Databases, lock files and empty files are
-    left out, and a Git repository gets only new objects, branches and tags.
+    their owners, modes and times. A file that was copied half written is replaced, and its short
+    version is kept beside it. Databases, lock files and empty files are left out, and a Git
+    repository gets only new objects, branches and tags.
     """
     results: dict[SetAsideView, SalvageView] = {}
     errors: list[CommandError] = []
@@ -63,8 +65,10 @@ def volume_salvage(settings: Settings, name: str, dry_run: bool, yes: bool) -> N
             f"copy {plural(count, 'file')} into {name}{settings.at_cluster}", [_CAUTION], yes=yes
         )
         # Also close copies with nothing to salvage, or a later salvage could revive deleted files.
-        for copy in results:
+        for copy, planned in results.items():
             results[copy] = request(copy, is_dry_run=False)
+            for path in sorted(set(planned.replaced_paths) - set(results[copy].replaced_paths)):
+                note(f"did not replace {path}, because it is not the start of the old host's file")
         count = sum(result.count for result in results.values())
         note(f"copied {plural(count, 'file')} into {name}")
     elif not errors:
@@ -108,7 +112,10 @@ def _show(copy: SetAsideView, result: SalvageView) -> None:
     files = f"{plural(result.count, 'file')} ({format_size(result.size_bytes)})"
     source = f"{copy.node_name}, abandoned at {utc_time(copy.at)}"
     out(f"{copy.label or copy.volume}: {files} to copy from {source}")
-    _show_paths(result.paths, result.count, "  ")
+    _show_paths(result.paths, result.count - result.replaced_count, "  ")
+    if result.replaced_count:
+        out(f"  half written, so replaced (each short version is kept as {PARTIAL_PREFIX}*):")
+        _show_paths(result.replaced_paths, result.replaced_count, "    ")
     for group in result.left_out:
         out(f"  left out ({group.reason}):")
         _show_paths(group.paths[:LEFT_OUT_SHOWN_MAX], group.count, "    ")
