@@ -109,7 +109,7 @@ def test_agent_does_not_enter_a_directory_that_became_a_link(tmp_path: Path) -> 
     (host / "inner").mkdir(parents=True)
     (host / "inner/secret").touch()
 
-    class SwappingMounts:
+    class SwappingMounts(frozenset[str]):
         def __contains__(self, path: object) -> bool:
             assert path != "outer/inner/secret"
             if path == "outer/inner":

@@ -12,7 +12,8 @@ import os
 import posixpath
 import re
 import stat
-from collections.abc import Collection, Container, Iterable
+from collections.abc import Collection, Iterable
+from pathlib import PurePosixPath
 
 import docker.errors
 
@@ -233,13 +234,15 @@ def _started_ns(inspected: Raw) -> int:
     return time_ns(inspected["State"]["StartedAt"])
 
 
-def has_newer_files(top: str, created_ns: int, started_ns: int, mounted: Container[str]) -> bool:
+def has_newer_files(top: str, created_ns: int, started_ns: int, mounted: Collection[str]) -> bool:
     """Return True if a task has changed the directory that the engine filled from its image.
 
     The engine copies the files with their old modification times, after `created_ns`. The change
     times alone would miss what the task wrote before its latest start, at `started_ns`.
     `mounted` holds the relative paths of mount points. May raise OSError.
     """
+    # The engine creates these, such as `18` in PostgreSQL's VOLUME for a mount at 18/docker.
+    above_mounts = {str(parent) for path in mounted for parent in PurePosixPath(path).parents}
     pending = [""]
     count = 0
     while pending:
@@ -248,6 +251,9 @@ def has_newer_files(top: str, created_ns: int, started_ns: int, mounted: Contain
                 if (path := posixpath.join(directory, entry.name)) in mounted:
                     continue
                 info = entry.stat(follow_symlinks=False)
+                if path in above_mounts and stat.S_ISDIR(info.st_mode):
+                    pending.append(path)
+                    continue
                 count = count + 1
                 is_new = stat.S_ISREG(info.st_mode) and info.st_mtime_ns > created_ns
                 if is_new or info.st_ctime_ns > started_ns or count > ENTRIES_MAX:
