@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from cube.data.data_names import data_names
 from cube.data.explain.standbys import describe_long_freezes, watched_set
 from cube.data.failovers import is_gone, usable_copy
+from cube.data.memory_stores import describe_unsaved, unsaved_groups
 from cube.data.projects import parts_of
 from cube.data.replica_volumes import with_sharing
 from cube.data.volume_claims import NAMES_SHOWN_MAX
@@ -120,15 +121,18 @@ def verdict(
     `state` is the simulated state, which may be ahead of `real`. `fates` maps the name of each lost
     host to the job's forecast. `failovers` holds the volumes that failed over.
     """
+
+    def unprotected(text: str, fix: str) -> ProjectView:
+        return ProjectView(job.name, False, f"{job.name} is not protected{text}", fix)
+
+    if unsaved := unsaved_groups(state, job.spec):
+        why, fix = describe_unsaved(job.spec, unsaved[0], job.spelling)
+        return unprotected(f": {why}", fix)
     if len(state.nodes) < 2 or not (sets := _data_sets(state, job)):
         return None
     advice = adviser.of(job)
     automatic = [one for one in sets if options_of_set(state, one).is_automatic]
     others = [one for one in sets if one not in automatic]
-
-    def unprotected(text: str, fix: str) -> ProjectView:
-        return ProjectView(job.name, False, f"{job.name} is not protected{text}", fix)
-
     if exposed := [one for one in others if advice.groups & _groups(job, one)]:
         fix = advice.fix or "set max_loss in every job that uses these volumes"
         return unprotected(f": it stays down without {_places(state, job, exposed)}", fix)

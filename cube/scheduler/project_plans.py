@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from cube.data.data_names import data_names
 from cube.data.guests import protecting_jobs
 from cube.data.leases import project_loss_ms, with_project_lease
+from cube.data.memory_stores import describe_unsaved, unsaved_groups
 from cube.data.projects import (
     Exemption,
     Part,
@@ -146,6 +147,8 @@ def warnings(state: ClusterState, spec: JobSpec, spelling: Spelling) -> list[str
     job = _as_submitted(state, spec)
     parts = distinct_parts(spec)
     lines = [line for part in parts for line in _about_part(state, job, part, spelling)]
+    for name in unsaved_groups(state, spec):
+        lines.append("; ".join(describe_unsaved(spec, name, spelling)))
     known = state.job_named(spec.name)
     if known is None or known.spec.max_loss_ms != spec.max_loss_ms:
         lines += _about_leases(job)
