@@ -69,6 +69,7 @@ from cube.model.findings import (
     StandbyBehind,
     TokenExpiring,
     TooFewAddressHolders,
+    Unprotected,
     VolumeFinding,
 )
 from cube.model.ids import NodeId
@@ -83,6 +84,7 @@ from cube.model.units import format_duration, format_time, listed
 from cube.notify.core.quorum import is_restarting
 from cube.scheduler.failures import FLAP_WINDOW_MS
 from cube.scheduler.group_runs import node_for_run
+from cube.scheduler.weakenings import lasting_gap
 from cube.scheduler.why.standbys import describe_outlook, running_failover, standby_problem
 from cube.sites.core.certificate_status import site_view
 from cube.sites.core.certified_names import names_of, reported_groups
@@ -119,11 +121,17 @@ _NOTES = (ClusterWarning, DnsForeign, StandbyBehind, FailedOver, TokenExpiring)
 
 
 def findings(
-    state: ClusterState, now_ms: int, warnings: Warnings, slots: SlotsOfJobs, explain: Explain
+    state: ClusterState,
+    now_ms: int,
+    warnings: Warnings,
+    slots: SlotsOfJobs,
+    explain: Explain,
+    whole: ClusterState | None = None,
 ) -> list[Finding]:
     """Return the cluster's problems, most urgent first. Only warnings can share a `problem`.
 
-    `warnings` and `explain` are those of ports.cluster.Cluster.
+    `warnings` and `explain` are those of ports.cluster.Cluster. If `state` is only what a caller may
+    see, `whole` is the real state.
     """
     bereft: dict[NodeId, set[str]] = {}
     problems = [
@@ -134,6 +142,7 @@ def findings(
         *failing_site_findings(state),
         *record_findings(state),
         *address_findings(state),
+        *_of_projects(state, whole or state),
         *_of_standbys(state, now_ms),
         *_of_failovers(state, now_ms),
         *_of_abandoned_files(state),
@@ -402,6 +411,13 @@ def _of_backups(state: ClusterState, now_ms: int) -> Iterator[Finding]:
                 why += f"; {hint}"
         kind = BackupFailed if cause else BackupLate
         yield kind(data.name, detail=why, is_implied=_is_absent(state, data.node_id))
+
+
+def _of_projects(state: ClusterState, whole: ClusterState) -> Iterator[Finding]:
+    jobs = filter(None, map(whole.job_named, state.job_names))
+    for job in jobs:
+        if job.spec.max_loss_ms and not job.stopped and (why := lasting_gap(whole, job)):
+            yield Unprotected(job.name, detail=why)
 
 
 def _of_standbys(state: ClusterState, now_ms: int) -> Iterator[Finding]:

@@ -49,7 +49,7 @@ from cube.model.views.why import (
 )
 from cube.ports.cluster import MemberStats, MemberView
 from cube.ports.log import LogStatus, Progress, RaftRole
-from cube.scheduler import cron
+from cube.scheduler import cron, weakenings
 from cube.sites.core.floating_status import holder_of
 
 # the maximum number of runs that the state keeps for one job
@@ -155,12 +155,18 @@ def version_view(state: ClusterState, job: Job, version: JobVersion) -> JobVersi
         version.digests,
         name_of(state, version.actor),
         tuple(exposure.notices(job.spec, version.spec, job.spelling)),
-        reverts=reverted_logins(state, job, version),
+        reverts=rollback_losses(state, job, version),
         rollback_target=version is job.rollback_target,
     )
 
 
-def reverted_logins(state: ClusterState, job: Job, target: JobVersion) -> tuple[str, ...]:
+def rollback_losses(state: ClusterState, job: Job, target: JobVersion) -> tuple[str, ...]:
+    """Return the reasons to ask before the job is rolled back to `target`."""
+    protection = weakenings.of_deploy(state, target.spec, job.spelling, is_rollback=True)
+    return (*_reverted_logins(state, job, target), *protection)
+
+
+def _reverted_logins(state: ClusterState, job: Job, target: JobVersion) -> tuple[str, ...]:
     """Warn about the manually set secrets and database accounts that a rollback would revert."""
     changed = (
         state.stored.get(key)

@@ -51,3 +51,10 @@ def dependents_of(spec: JobSpec, names: Collection[str]) -> set[str]:
         dependents |= found
         pending += found
     return dependents
+
+
+def describe_rerun(project: str, name: str) -> str:
+    return (
+        f"{project}/{name} has run since then, and will run again; if you want to undo its "
+        "changes, deploy the earlier version first"
+    )

@@ -190,7 +190,7 @@ VOLUME = Section(
     "are copied together get the shortest intervals and the longest retention of any of them, so "
     "their backups or their standby stop only if all of them are `off`. They also fail over "
     "together, with the smallest `max_loss` and the longest `failover_after`, but only if every "
-    "job that uses them sets `max_loss`.",
+    "job that uses them sets `max_loss`, or their owner sets it for the whole job.",
 )
 
 

@@ -33,6 +33,7 @@ class FindingCode(enum.StrEnum):
     TASKS_WAITING = "tasks_waiting"
     OUT_OF_MEMORY = "out_of_memory"
     FILES_ABANDONED = "files_abandoned"
+    UNPROTECTED = "unprotected"
     STANDBY_BEHIND = "standby_behind"
     MAX_LOSS_UNMET = "max_loss_unmet"
     BACKUP_FAILED = "backup_failed"

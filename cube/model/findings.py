@@ -287,6 +287,18 @@ class JobFailed(JobFinding, frozen=True):
         return f"{self.job} failed"
 
 
+class Unprotected(JobFinding, frozen=True):
+    """A job with `max_loss` would not survive the loss of a host, even with working standbys."""
+
+    code = FindingCode.UNPROTECTED
+
+    def summary(self) -> str:
+        return f"{self.job} is not protected"
+
+    def command(self) -> str:
+        return "cube plan lose"
+
+
 class RolloutFinding(JobFinding, frozen=True):
     outcome: ClassVar[str]
     stored = {"number": "version"}

@@ -58,8 +58,11 @@ def with_spec(state: ClusterState, spec: JobSpec) -> ClusterState:
 
 def obstacle(state: ClusterState, spec: JobSpec, spelling: Spelling) -> tuple[str, str] | None:
     """Return why the cluster cannot begin to protect the project, with a hint."""
-    if not is_newly_protected(state, spec):
-        return None
+    return lack_of_hosts(state, spec, spelling) if is_newly_protected(state, spec) else None
+
+
+def lack_of_hosts(state: ClusterState, spec: JobSpec, spelling: Spelling) -> tuple[str, str] | None:
+    """Return why no other host could take over the project's data, with a hint."""
     path = spelling.path("max_loss")
     # Only lasting conditions count, so assume that every node is up and empty.
     nodes = [
@@ -147,8 +150,8 @@ def warnings(state: ClusterState, spec: JobSpec, spelling: Spelling) -> list[str
     job = _as_submitted(state, spec)
     parts = distinct_parts(spec)
     lines = [line for part in parts for line in _about_part(state, job, part, spelling)]
-    for name in unsaved_groups(state, spec):
-        lines.append("; ".join(describe_unsaved(spec, name, spelling)))
+    unsaved = unsaved_groups(state, spec)
+    lines += ["; ".join(describe_unsaved(spec, name, spelling)) for name in unsaved]
     known = state.job_named(spec.name)
     if known is None or known.spec.max_loss_ms != spec.max_loss_ms:
         lines += _about_leases(job)

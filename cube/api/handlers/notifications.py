@@ -84,9 +84,10 @@ async def problems(call: Call) -> list[Finding]:
             return []
         return with_hidden_obstacles(call, job, cluster.explain(seen, job))
 
+    whole = call.whole_state
     # The shared cache of slots belongs to the event loop.
     found = await call.in_thread(
-        lambda: attention.findings(state, now_ms, warnings, SlotsOfJobs(), explain)
+        lambda: attention.findings(state, now_ms, warnings, SlotsOfJobs(), explain, whole)
     )
     return attention.shown(found, lost)
 

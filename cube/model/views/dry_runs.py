@@ -124,7 +124,7 @@ class PreparedJob(msgspec.Struct, frozen=True, kw_only=True):
     job: JobView | None = None
     # evidence that the submitted job only happens to have the same name
     signs_of_other_job: tuple[str, ...] = ()
-    # the edits and data that submitting would discard
+    # the edits, data and protection that submitting would discard
     losses: tuple[str, ...] = ()
     # maps each site that the job may not have to the reason
     refused_sites: dict[str, str] = {}
@@ -163,3 +163,5 @@ class NodePlanView(msgspec.Struct, frozen=True, kw_only=True):
     volumes: tuple[VolumeSetView, ...] = ()
     forecast: HostForecastView | None = None
     warnings: tuple[str, ...] = ()
+    # the protection that a drain would suspend, and so the reasons to ask the user first
+    losses: tuple[str, ...] = ()

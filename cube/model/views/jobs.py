@@ -117,7 +117,7 @@ class JobVersionView(msgspec.Struct, frozen=True):
     `uses` maps each `secret/NAME` and `config/NAME` to the version used, where 0 means the newest
     at the time of use. If the version was created automatically, `reason` explains why. `by` is the
     description of the submitter's token. `exposes` describes what a rollback to the version would
-    make public, and `reverts` the changes to secrets and logins that it would undo. `rollback_target`
+    make public, and `reverts` the secrets, logins and protection that it would undo. `rollback_target`
     marks the version that a rollback restores by default.
     """
 

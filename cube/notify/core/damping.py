@@ -56,6 +56,7 @@ DELAYS_MS = {
     FindingCode.TASKS_UNHEALTHY: 60_000,
     FindingCode.TASKS_WAITING: 60_000,
     FindingCode.FILES_ABANDONED: 0,
+    FindingCode.UNPROTECTED: 300_000,
     FindingCode.STANDBY_BEHIND: 60_000,
     # Long enough for a few slow rounds, and for the faster rounds that clear the finding.
     FindingCode.MAX_LOSS_UNMET: 600_000,

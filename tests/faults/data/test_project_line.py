@@ -80,7 +80,8 @@ def test_running_project_gains_and_loses_the_line_without_losing_data(tmp_path: 
                 "all data has left the dead host",
                 lambda: all(one["node_name"] != home.name for one in volumes().values()),
             )
-            deploy("")
+            assert "would no longer fail over" in deploy("", code=2)
+            deploy("", "--yes")
             bank.wait(
                 "no standby is left", lambda: not any(one["standby"] for one in volumes().values())
             )

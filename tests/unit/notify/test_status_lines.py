@@ -57,6 +57,7 @@ from tests.support.volume_operations import start
 from tests.unit.api.test_metrics import sample_key, scrape
 from tests.unit.cli.test_cli_failover import copy_to_n1, fail_over, mark, shop
 from tests.unit.cli.test_cli_salvage import abandon_files
+from tests.unit.data.test_memory_stores import with_stock_redis
 from tests.unit.notify.test_outages import CHECKED
 from tests.unit.volumes.test_freeze_budget import too_busy
 
@@ -275,6 +276,7 @@ CASES: dict[FindingCode, tuple[Callable[[], Machine], str, str]] = {
     CODE.OUT_OF_MEMORY: (
         lambda: reported("running", oom_kills=3), "web", "web.g.0 ran out of memory: 3 processes",
     ),
+    CODE.UNPROTECTED: (with_stock_redis, "shop", "shop is not protected: queue may keep"),
     CODE.STANDBY_BEHIND: (shop, "shop", "the standby of volume data has a problem"),
     CODE.MAX_LOSS_UNMET: (too_busy, "db", "db cannot keep its max_loss: each copy freezes"),
     CODE.BACKUP_FAILED: (

@@ -473,7 +473,7 @@ async def restart_job(call: Call) -> Reply[JobChanged]:
 async def roll_back_job(call: Call) -> Reply[JobChanged]:
     """Roll a job back by deploying an older version as a new version.
 
-    The job's versions show beforehand what a rollback `exposes` and which secrets it `reverts`.
+    The job's versions show beforehand what a rollback `exposes` and what it `reverts`.
     """
     name = call.path("job")
     expected = call.expected_version()
@@ -484,7 +484,7 @@ async def roll_back_job(call: Call) -> Reply[JobChanged]:
     reverts: tuple[str, ...] = ()
     if job := call.state.job_named(name):
         target = job.entry_of(body.version) if body.version else job.rollback_target
-        reverts = render.reverted_logins(call.state, job, target) if target else ()
+        reverts = render.rollback_losses(call.state, job, target) if target else ()
     proposed = await call.propose(commands.RollBackJob(name, body.version, expected), data)
     return _changed(call, name, proposed, _newly_public(call.state, name, proposed) + reverts)
 

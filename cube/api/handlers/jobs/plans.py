@@ -52,6 +52,7 @@ from cube.model.views.dry_runs import (
     PreparedJob,
 )
 from cube.model.views.volumes import TakeoverView
+from cube.scheduler import weakenings
 from cube.scheduler.project_plans import is_newly_protected, needed_moves
 from cube.statemachine.handlers.apps import free_names, not_granted, not_owned
 
@@ -152,7 +153,7 @@ def _replacement(
     state = _with_stored(call.state, call.query.get("stored", ""))
     accounts = () if call.is_viewer else tuple(account_changes(state, spec, {}))
     if job is None:
-        return PreparedJob(losses=accounts)
+        return PreparedJob(losses=(*accounts, *weakenings.of_deploy(state, spec, spelling)))
     view = render.job_view(call.state, job, call.api.slots.summary(call.state, job))
     records = [one for one in all_volumes(call.state) if one.job == job.name]
     copies = [call.state.storage.data_of(one.node_id, one.name) for one in records]
@@ -172,7 +173,7 @@ def _replacement(
         inputs_changed=inputs_changed,
         unchanged=unchanged,
     )
-    losses = prepared.losses + accounts
+    losses = (*prepared.losses, *accounts, *weakenings.of_deploy(state, spec, spelling))
     # A viewer's specs look alike even if their values differ.
     if checkout and (spec != job.spec or inputs_changed or call.is_viewer):
         losses += tuple(emptied_variables(job.spec, job.versions[-1].checkout, spec, checkout))
@@ -321,7 +322,8 @@ async def plan_node(call: Call) -> Reply[NodePlanView]:
         plan = _node_plan(state, node, body.action, found.jobs, found.cut)
         volumes = drained_volumes(state, node)
         warnings = drain_warnings(state, node, found.jobs)
-        return msgspec.structs.replace(plan, volumes=volumes, warnings=warnings)
+        losses = tuple(weakenings.of_drain(state, node))
+        return msgspec.structs.replace(plan, volumes=volumes, warnings=warnings, losses=losses)
 
     return await _dry_run_reply(call, state, commands.SetDrain(node.id, deadline_ms), view)
 

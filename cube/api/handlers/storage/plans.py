@@ -26,6 +26,7 @@ from cube.data.data_names import data_label
 from cube.data.explain.failures import describe_failure, volumes_named
 from cube.data.explain.standbys import describe_copy, describe_fault, describe_rescue
 from cube.data.failovers import is_gone, is_stranded, usable_copy
+from cube.data.migrations import describe_rerun, migrations_of, migrations_since
 from cube.data.project_backups import is_project, project_sets
 from cube.data.volume_claims import node_name, unassigned_copies
 from cube.data.volume_options import archives_wal, options_of_set
@@ -241,6 +242,7 @@ async def plan_restore(
         warnings += tuple(wal_warnings(state, volume_set, newest.wal))
     if not choice.as_name:
         warnings += tuple(project_warnings(state, volume_set, "restore"))
+        warnings += tuple(migration_warnings(state, request, until_ms or snapshot.at_ms))
     if relocates:
         warnings += bind_mount_warnings(state, volume_set, target)
         check_fit(state, volume_set, target, f"cube volume restore {choice.reference} --node")
@@ -258,6 +260,17 @@ async def plan_restore(
         warnings=warnings,
         until=rfc3339(until_ms) if until_ms else None,
     )
+
+
+def migration_warnings(
+    state: ClusterState, request: StartVolumeOperation, at_ms: int
+) -> Iterator[str]:
+    """Yield a warning for each migration that runs again if the volumes go back to `at_ms`."""
+    volume_set = set_or_alone(state, request.source, request.names[0])
+    volumes = [record for record in volume_set.records if record.name in request.names]
+    for job in jobs_of_set(state, volume_set):
+        undone = migrations_since(state, job.name, at_ms) & migrations_of(job.spec, volumes)
+        yield from (describe_rerun(job.name, name) for name in sorted(undone))
 
 
 def project_warnings(state: ClusterState, volume_set: VolumeSet, verb: str) -> Iterator[str]:

@@ -18,7 +18,7 @@ from cube.api.render import rfc3339
 from cube.api.render_volumes import operation_view, set_aside_view
 from cube.data.explain.failures import describe_failure
 from cube.data.failovers import is_gone, is_stranded
-from cube.data.migrations import migrations_since
+from cube.data.migrations import describe_rerun, migrations_since
 from cube.data.project_backups import project_records, project_sets
 from cube.data.volume_claims import all_volumes, node_name, volume_reference
 from cube.data.volume_options import archives_wal
@@ -318,10 +318,7 @@ def side_effects(
     for name in sorted(names):
         yield f"{name} is not included, and stays as it is now"
     for name in sorted(migrations_since(state, project, at_ms)):
-        yield (
-            f"{project}/{name} has run since then, and will run again; if you want to undo its "
-            "changes, deploy the earlier version first"
-        )
+        yield describe_rerun(project, name)
 
 
 def _data_warnings(

@@ -10,7 +10,12 @@ from cube.api.errors import Problem
 from cube.api.handlers.storage import projects
 from cube.api.handlers.storage.lookup import find_any_volume, find_set_aside
 from cube.api.handlers.storage.operations import Start, new_operation_id, start_operation
-from cube.api.handlers.storage.plans import project_warnings, replace_plan, status_of
+from cube.api.handlers.storage.plans import (
+    migration_warnings,
+    project_warnings,
+    replace_plan,
+    status_of,
+)
 from cube.data.major_upgrades import version_for
 from cube.data.project_backups import is_project, project_records
 from cube.data.volume_claims import records_named
@@ -52,7 +57,10 @@ def _plan(state: ClusterState, id_: str, reference: str) -> tuple[Start, Replace
     volume_set = set_or_alone(state, request.source, request.names[0])
     jobs = {record.job for record in volume_set.records}
     restored = {copy.engine_name for job in jobs for copy in _last_restored(state, job)}
-    warnings = project_warnings(state, volume_set, "undo") if request.set_aside in restored else ()
+    copy = state.storage.set_aside_with(request.target, request.set_aside)[request.names[0]]
+    warnings = list(migration_warnings(state, request, copy.at_ms))
+    if request.set_aside in restored:
+        warnings += project_warnings(state, volume_set, "undo")
     lines = (*plan.consequences, *(f"warning: {warning}" for warning in warnings))
     return request, replace(plan, consequences=lines)
 

@@ -17,6 +17,7 @@ function Plan({ plan }) {
   const [carried, left] = [(plan.volumes ?? []).filter((set) => set.target), (plan.volumes ?? []).filter((set) => !set.target)];
   const alone = moving.filter(({ job, group }) => jobs.value.find((one) => one.name === job)?.groups[group]?.count === 1);
   return html`<div class="bones">
+    ${(plan.losses ?? []).map((line) => html`<p class="bad">${line}</p>`)}
     ${stuck.length > 0 && html`<p class="state warn"><${Mark} look="warn" /><b>${plural(stuck.length, "task")} cannot move, and will be stopped after 5 minutes: ${list(stuck.map((move) => move.task))}.</b></p>`}
     <p>${moving.length ? html`<b>${plural(moving.length, "task")}</b> will move to other nodes.` : "No tasks will move."}</p>
     ${carried.length > 0 && html`<p>Volumes that will move too: ${list(carried.flatMap((set) => set.volumes))}.</p>`}

@@ -251,7 +251,7 @@ def _print_node_plan(settings: Settings, found: NodePlanView) -> None:
         print_explanations([item for job in jobs_with_unplaced for item in job.explanations], out)
     elif found.jobs and not (found.forecast and _stays_down(found.forecast)):
         out("all affected tasks fit on other nodes")
-    for warning in found.warnings:
+    for warning in (*found.warnings, *found.losses):
         out(f"warning: {clean(warning)}")
     if found.cut:
         out(f"note: {found.cut}")

@@ -191,13 +191,16 @@ def node_drain(settings: Settings, name: str, deadline: str, yes: bool, detach: 
     for warning in plan.warnings:
         note(f"warning: {clean(warning)}")
     unplaced = displaced(plan)
+    action = f"drain {name}"
+    lines = [clean(loss) for loss in plan.losses]
     if unplaced:
-        those = "that task" if len(unplaced) == 1 else "those tasks"
-        hint = f"cube plan drain {name}\ncube node drain --yes {name}"
+        action += " and stop that task" if len(unplaced) == 1 else " and stop those tasks"
         found = (one for job in plan.jobs for one in job.explanations if one.kind == "unplaced")
-        lines = [unplaced_message(unplaced)]
+        lines.append(unplaced_message(unplaced))
         lines += [f"{one.job}/{one.group}: {clean(one.summary)}" for one in found][:NAMED_MAX]
-        confirm(f"drain {name} and stop {those}", lines, yes=yes, hint=hint)
+    if lines:
+        hint = f"cube plan drain {name}\ncube node drain --yes {name}"
+        confirm(action, lines, yes=yes, hint=hint)
         if yes:
             note("\n".join(lines))
     node = plan.node

@@ -1,0 +1,123 @@
+"""Tests that a set keeps its protection when further volumes or jobs join it."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from cube.data.leases import needing_project_lease
+from cube.data.volume_options import options_of_set
+from cube.data.volume_sets import VolumeSet, set_or_alone
+from cube.model import commands as c
+from cube.model.commands.storage import ReportVolumes, WrittenVolume
+from cube.model.outcome import Done
+from cube.scheduler.standbys import next_change
+from tests.support.compose_cluster import LINE, ComposeCluster, Tree, service
+from tests.support.volume_operations import complete, record_round
+from tests.unit.manager.test_project_verdicts import POSTGRES
+
+WEB = service("web", "uploads:/uploads")
+DAY_MS = 86_400_000
+
+
+def protected(nodes: str = "abc") -> ComposeCluster:
+    cluster = ComposeCluster(nodes)
+    cluster.deploy({"web": WEB, "db": POSTGRES}, **LINE)
+    cluster.fill_standbys()
+    for name in "shop_uploads", "shop_tables":
+        cluster.see(name, cluster.hosts()[0], is_unchanged=False)
+    return cluster
+
+
+def set_with(cluster: ComposeCluster, name: str = "shop_uploads") -> VolumeSet:
+    return set_or_alone(cluster.state, cluster.tasks_of()[0].node_id, name)
+
+
+def just_joined(mount: str) -> ComposeCluster:
+    """Return a project whose two sets have become one, which has had no round yet."""
+    cluster = protected()
+    database = POSTGRES | {"volumes": [*POSTGRES["volumes"], mount]}
+    cluster.deploy({"web": WEB, "db": database}, volumes={"dumps": {}}, **LINE)
+    node_id = set_with(cluster).node_id
+    while change := next_change(cluster.state, node_id, cluster.now_ms, f"{cluster.state.index}"):
+        assert cluster.do(change) == Done()
+    return cluster
+
+
+@pytest.mark.parametrize("mount", ["dumps:/dumps", "uploads:/import", "./app.conf:/app.conf"])
+def test_both_copies_stay_until_the_first_joint_round(mount: str) -> None:
+    cluster = just_joined(mount)
+    [standby] = cluster.state.storage.standbys
+    [kept] = cluster.state.storage.set_aside
+    assert standby.copy and {kept.name, *standby.copy.names} == {"shop_tables", "shop_uploads"}
+    assert kept.engine_name not in {copy.engine_name for copy in cluster.state.storage.discarded}
+    record_round(cluster, standby.id)
+    assert not cluster.state.storage.set_aside
+    assert kept.engine_name in {copy.engine_name for copy in cluster.state.storage.discarded}
+
+
+def test_kept_copy_is_not_deleted_after_a_restore_of_older_data() -> None:
+    cluster = just_joined("dumps:/dumps")
+    [kept] = cluster.state.storage.set_aside
+    [primary] = cluster.hosts()
+    complete(cluster, "restore", primary, primary, set_with(cluster).names)
+    cluster.fill_standbys()
+    assert kept.engine_name in {copy.engine_name for copy in cluster.state.storage.set_aside}
+
+
+@pytest.mark.parametrize("own", [{"backup": "off"}, {"backup": "7d"}, {"keep": {"daily": 1}}])
+def test_anonymous_database_keeps_its_backups_beside_a_volume_with_fewer(own: Tree) -> None:
+    cluster = ComposeCluster()
+    services = {"web": WEB, "db": service("mariadb")}
+    cluster.deploy(services, volumes={"uploads": {"x-cube": own}}, **LINE)
+    [task] = cluster.tasks_of("db")
+    cluster.do(ReportVolumes(task.node_id, (WrittenVolume(task.id, "/var/lib/mysql", "a" * 64),)))
+    options = options_of_set(cluster.state, set_with(cluster, "shop_db-var-lib-mysql"))
+    assert (options.backup_ms, options.keep_daily) == (DAY_MS, 7)
+
+
+def guest(volume: str = "shop_uploads", **own: object) -> Tree:
+    """Return the top level of a project whose volume `uploads` belongs to the shop."""
+    borrowed = {"external": True, "name": volume, "x-cube": own}
+    return {"name": "report", "volumes": {"uploads": borrowed}}
+
+
+@pytest.mark.parametrize(
+    ("mounts", "top"),
+    [
+        ([], guest()),
+        (["tables:/own"], guest()),
+        ([], guest(standby="off", backup="off", pause_max="1ms", move=False)),
+        ([], guest() | {"x-cube": {"max_loss": "1h"}}),
+    ],
+)
+def test_guest_accepts_the_rules_of_a_protected_set(mounts: list[str], top: Tree) -> None:
+    cluster = protected()
+    before = options_of_set(cluster.state, set_with(cluster))
+    cluster.deploy({"reader": service("reader", "uploads:/in", *mounts)}, **top)
+    [task] = cluster.live("report", "reader").values()
+    assert task.has_project_lease
+    assert options_of_set(cluster.state, set_with(cluster)) == before
+    cluster.fill_standbys()
+    assert {view.job: view.is_protected for view in cluster.forecast().projects}["shop"]
+
+
+def test_guest_cannot_make_the_owner_accept_a_loss() -> None:
+    cluster = protected()
+    cluster.deploy({"web": WEB})
+    cluster.deploy({"reader": WEB}, **guest(), **LINE)
+    assert not options_of_set(cluster.state, set_with(cluster)).is_automatic
+    assert not needing_project_lease(cluster.state, cluster.tasks_of())
+
+
+def test_guests_report_of_its_lease_is_outdated_once_the_owner_has_changed() -> None:
+    cluster = protected()
+    cluster.deploy({"web": WEB})
+    cluster.deploy({"reader": WEB}, **guest())
+    [task] = cluster.live("report", "reader").values()
+    cluster.deploy({"web": WEB}, **LINE)
+    late = c.ReportTasks(task.node_id, (), {task.id: True}, cluster.state.index)
+    cluster.deploy({"web": WEB})  # the node may end the guard, and see nothing after this
+    cluster.deploy({"web": WEB}, **LINE)
+    assert cluster.do(late) == Done(changed=False)
+    assert cluster.do(replace(late, seen_index=cluster.state.index)) == Done()

@@ -1,0 +1,74 @@
+"""Tests that Redis and Valkey count as protected only if they save their writes in time."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from cube.data.memory_stores import unsaved_groups
+from tests.fakes.served import served
+from tests.support.command_line import cube
+from tests.support.compose_cluster import LINE, ComposeCluster, Tree, service
+from tests.unit.api.test_api_forecast import three
+from tests.unit.manager.test_project_verdicts import write
+
+
+def with_queue(image: str, **keys: object) -> ComposeCluster:
+    cluster = ComposeCluster()
+    cluster.deploy({"queue": service(image, "tables:/data", **keys)}, **LINE)
+    cluster.fill_standbys()
+    return cluster
+
+
+def with_stock_redis() -> ComposeCluster:
+    return with_queue("redis:7")
+
+
+@pytest.mark.parametrize(
+    ("image", "keys", "is_protected"),
+    [
+        ("redis:7-alpine", {}, False),
+        ("docker.io/valkey/valkey:8", {}, False),
+        ("own", {"command": "/usr/bin/redis-server --port 1"}, False),
+        ("redis", {"command": "--requirepass x"}, False),
+        ("redis", {"command": "--appendonly yes"}, True),
+        ("redis", {"command": "--appendonly yes --appendonly no"}, False),
+        ("redis", {"command": ["sh", "-c", "exec redis-server --appendonly 'yes'"]}, True),
+        ("redis", {"command": "redis-server --save 20 1 --loglevel warning"}, True),
+        ("redis", {"command": ["--save", "900 1 20 1"]}, True),
+        ("redis", {"command": "redis-server --save 60 1"}, False),
+        ("redis", {"command": "redis-server --save 20 1000"}, False),
+        ("redis", {"command": ["--save", "20 1", "--save", ""]}, False),
+        ("redis", {"command": "redis-server /in/the/image.conf"}, False),
+        ("redis", {"command": "redis-server /s.conf --sentinel"}, True),
+        ("redis", {"command": "redis-cli monitor"}, True),
+        ("redis/redis-stack", {"environment": {"REDIS_ARGS": "--appendonly yes"}}, True),
+        ("bitnami/redis", {}, True),
+        ("bitnami/redis", {"environment": {"REDIS_AOF_ENABLED": "no"}}, False),
+        ("oliver006/redis_exporter", {}, True),
+    ],
+)
+def test_verdict_depends_on_the_servers_options(image: str, keys: Tree, is_protected: bool) -> None:
+    [project] = with_queue(image, **keys).forecast().projects
+    assert project.is_protected == is_protected
+    assert ("appendonly" in project.fix) != is_protected
+
+
+@pytest.mark.parametrize(
+    ("text", "unsaved"),
+    [("port 1\nappendonly yes", []), ("save 10 1", []), ("# appendonly yes", ["queue"])],
+)
+def test_configuration_file_is_read(text: str, unsaved: list[str]) -> None:
+    cluster = ComposeCluster()
+    queue = service("redis", command="/r.conf", configs=[{"source": "r", "target": "/r.conf"}])
+    cluster.deploy({"queue": queue}, configs={"r": {"content": text}}, **LINE)
+    assert unsaved_groups(cluster.state, cluster.shop.spec) == unsaved
+
+
+@pytest.mark.parametrize("is_disposable", [False, True])
+async def test_plan_warns_unless_the_server_is_a_cache(is_disposable: bool, tmp_path: Path) -> None:
+    file = write(tmp_path, {"image": "redis", "x-cube": {"disposable": is_disposable}}, LINE)
+    async with served(three()) as api:
+        result = await cube(api, "plan", file)
+    assert ("appendonly" in result.out + result.err) != is_disposable

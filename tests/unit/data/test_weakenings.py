@@ -1,0 +1,135 @@
+"""Tests that Cube asks before a change takes protection away, and only then."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from cube.model import commands as c
+from cube.model.outcome import Done
+from cube.model.storage.operations import VolumeSettings
+from cube.scheduler import weakenings
+from tests.fakes.served import served
+from tests.support.command_line import cube
+from tests.support.compose_cluster import LINE, ComposeCluster, Tree, service
+from tests.unit.api.test_api_forecast import three
+from tests.unit.data.test_joined_sets import WEB, guest, protected
+from tests.unit.manager.test_project_verdicts import MARIADB, POSTGRES, write
+
+PINNED: Tree = {"deploy": {"placement": {"constraints": ["node.hostname == a"]}}}
+NO_BACKUPS: Tree = {"volumes": {"uploads": {"x-cube": {"backup": "off"}}}}
+
+
+def question(
+    cluster: ComposeCluster, services: Tree, top: Tree, *, is_rollback: bool = False
+) -> str:
+    spec = cluster.command(services, **top).spec
+    volumes = VolumeSettings(repository="/backups")
+    state = replace(cluster.state, settings=replace(cluster.state.settings, volumes=volumes))
+    spelling = spec.spelling("compose")
+    return "\n".join(weakenings.of_deploy(state, spec, spelling, is_rollback=is_rollback))
+
+
+@pytest.mark.parametrize(
+    ("edits", "top", "words"),
+    [
+        ({}, {}, ["tables, uploads would no longer fail over", 'keep x-cube.max_loss: "1m"']),
+        ({}, {"x-cube": {"max_loss": "1h"}}, ["uploads could lose 1h of writes, instead of 1m"]),
+        ({}, LINE | {"volumes": {"uploads": {"x-cube": {"standby": "off"}}}}, ["standby"]),
+        ({"web": WEB | {"x-cube": {"disposable": True}}}, LINE, ["remove services.web.x-cube"]),
+        ({"web": WEB | PINNED}, LINE, ["fewer than two hosts"]),
+        ({"db": POSTGRES | {"command": "-c fsync=off"}}, LINE, ["instead of none", "fsync=off"]),
+        ({"dump": service("dump", "tables:/in")}, LINE, ["tables could lose 1m of commits"]),
+        ({"queue": service("redis")}, LINE, ["appendonly"]),
+    ],
+)
+def test_edit_that_weakens_protection_is_asked_about_once(
+    edits: Tree, top: Tree, words: list[str]
+) -> None:
+    cluster = protected()
+    services = {"web": WEB, "db": POSTGRES} | edits
+    text = question(cluster, services, top)
+    assert all(word in text for word in words), text
+    cluster.deploy(services, **top)
+    assert not question(cluster, services | {"mail": service("mail")}, top)
+
+
+@pytest.mark.parametrize(
+    ("services", "top"),
+    [
+        ({"web": WEB | {"image": "web:2", "scale": 2}, "db": POSTGRES}, LINE),
+        ({"site": WEB, "sql": POSTGRES}, LINE),
+        ({"web": service("web", "uploads:/uploads", "./photos:/p"), "db": POSTGRES}, LINE),
+        ({"web": WEB, "db": POSTGRES}, {"x-cube": {"max_loss": "30s"}}),
+        ({"web": WEB, "db": POSTGRES}, LINE | NO_BACKUPS),
+    ],
+)
+def test_ordinary_edit_raises_no_question(services: Tree, top: Tree) -> None:
+    assert not question(protected(), services, top)
+
+
+def test_rollback_to_a_version_without_backups_is_asked_about() -> None:
+    text = question(protected(), {"web": WEB, "db": POSTGRES}, LINE | NO_BACKUPS, is_rollback=True)
+    assert text.startswith("uploads would no longer be backed up")
+
+
+@pytest.mark.parametrize(
+    ("reader", "volume", "cause"),
+    [
+        (WEB, "shop_uploads", ""),
+        (WEB | PINNED, "shop_uploads", "fewer than two hosts"),
+        (WEB | {"deploy": {"mode": "global"}}, "shop_uploads", "every node"),
+        (service("tar", "uploads:/in", "/srv/out:/out"), "shop_uploads", "/srv/out"),
+        (service("tar", "uploads:/in", "tables:/out"), "shop_tables", "report_tables"),
+    ],
+)
+def test_guest_is_asked_about_only_if_it_cannot_follow_a_failover(
+    reader: Tree, volume: str, cause: str
+) -> None:
+    text = question(protected(), {"reader": reader}, guest(volume))
+    assert cause in text if cause else not text
+
+
+def test_project_is_reported_while_a_guest_ties_it_to_its_host() -> None:
+    cluster = protected()
+    assert not weakenings.lasting_gap(cluster.state, cluster.shop)
+    cluster.deploy({"reader": service("tar", "uploads:/in", "/srv/out:/out")}, **guest())
+    assert "uploads would not fail over" in weakenings.lasting_gap(cluster.state, cluster.shop)
+
+
+def test_project_is_reported_once_too_few_nodes_remain() -> None:
+    cluster = protected()
+    cluster.down("c")
+    assert cluster.do(c.RemoveNode(cluster.node("c"))) == Done()
+    assert "needs 3 nodes" in weakenings.lasting_gap(cluster.state, cluster.shop)
+
+
+@pytest.mark.parametrize(
+    ("database", "cordons", "code"), [(MARIADB, False, 0), (MARIADB, True, 2), (POSTGRES, False, 2)]
+)
+async def test_drain_asks_unless_another_host_gets_the_standby_at_once(
+    database: Tree, cordons: bool, code: int
+) -> None:
+    cluster = ComposeCluster()
+    cluster.deploy({"db": database}, **LINE)
+    cluster.fill_standbys()
+    [standby] = cluster.state.storage.standbys
+    [third] = set(cluster.state.nodes) - {standby.source, standby.target}
+    cluster.do(c.SetEligibility(third, not cordons))
+    async with served(cluster, "a") as api:
+        name = cluster.state.name_of_node(standby.target)
+        result = await cube(api, f"node drain --detach {name}")
+    assert (result.code, "could not fail over" in result.err) == (code, bool(code))
+
+
+async def test_run_and_rollback_refuse_to_drop_the_line_without_a_terminal(tmp_path: Path) -> None:
+    async with served(three()) as api:
+        await cube(api, "run", "--detach", write(tmp_path, WEB, {}))
+        api.world.assign("shop", "web", [0], "n1")
+        await cube(api, "run", "--detach", write(tmp_path, WEB, LINE))
+        for command in f"run {write(tmp_path, WEB, {})}", "rollback shop 1":
+            refused = await cube(api, f"{command} --detach")
+            assert refused.code == 2 and "uploads would no longer fail over" in refused.err
+        assert (await cube(api, "rollback shop 1 --detach --yes")).code == 0
