@@ -368,7 +368,9 @@ class Toolbox:
                 if image is None:
                     image = await asyncio.to_thread(plan_image, key)
                 roots = store_roots(await self.engine.facts())
-            await self.call(partial(ensure_image, image=image, roots=roots), IMPORT_TIMEOUT_MS)
+                socket_path = self.engine.socket_path
+            ensure = partial(ensure_image, image=image, roots=roots, socket_path=socket_path)
+            await self.call(ensure, IMPORT_TIMEOUT_MS)
             self._images[key] = image
         return image.name
 

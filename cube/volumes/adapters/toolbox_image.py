@@ -7,6 +7,7 @@ new image. All functions block.
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import hashlib
 import io
 import os
@@ -19,12 +20,13 @@ import sys
 import tarfile
 import tempfile
 import time
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
 import docker.errors
 
+from cube.drivers.docker import image_store
 from cube.drivers.docker.arrivals import flush_store
 from cube.drivers.docker.engine.engine import Client
 from cube.model.errors import VolumeFailed
@@ -37,6 +39,8 @@ UTILITIES = (
     *("ln", "ls", "mkdir", "mkfifo", "mv", "rm", "sleep", "sort", "stat", "sync", "timeout"),
     *("touch", "tr", "wc", "xargs", "comm", "cut", "sed", "uniq", "sha256sum"),
 )
+TURN_WAIT_S = 30.0
+TURN_POLL_S = 0.05
 SYSTEM_PATH = "/usr/local/bin:/usr/bin:/bin"
 CERTIFICATES = "etc/ssl/certs/ca-certificates.crt"
 HOST_CERTIFICATES = (f"/{CERTIFICATES}", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem")
@@ -116,14 +120,46 @@ def _libraries(programs: list[Path]) -> dict[str, Path]:
     return files
 
 
-def ensure_image(client: Client, image: ToolsImage, roots: Collection[str]) -> None:
+def ensure_image(
+    client: Client, image: ToolsImage, roots: Collection[str], socket_path: str
+) -> None:
     """Import the image unless the engine has it, and remove its unused earlier versions.
 
     `roots` are the directories in which the engine keeps its images.
     """
-    with contextlib.suppress(docker.errors.NotFound):
-        client.inspect_image(image.name)  # type: ignore[no-untyped-call]
+    if image_store.inspect(client, image.name):
         return
+    with _turn_to_import(socket_path):
+        if not image_store.inspect(client, image.name):
+            _import_image(client, image, roots)
+
+
+@contextlib.contextmanager
+def _turn_to_import(socket_path: str) -> Iterator[None]:
+    """Wait for the imports of other agents that share the engine, for at most TURN_WAIT_S.
+
+    containerd's store moves a tag by deleting it first, so a second import could take the image away
+    from an agent that is about to use it.
+    """
+    deadline_s = time.monotonic() + TURN_WAIT_S
+    with contextlib.ExitStack() as stack:
+        with contextlib.suppress(OSError):  # a lone agent needs no lock
+            directory = os.open(os.path.dirname(socket_path), os.O_RDONLY | os.O_DIRECTORY)
+            stack.callback(os.close, directory)
+            while not _try_lock(directory) and time.monotonic() < deadline_s:
+                time.sleep(TURN_POLL_S)
+        yield
+
+
+def _try_lock(descriptor: int) -> bool:
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
+def _import_image(client: Client, image: ToolsImage, roots: Collection[str]) -> None:
     # The image gets its real tag only once a power cut can no longer tear it.
     temporary_tag = f"unflushed-{secrets.token_hex(4)}"
     with tempfile.TemporaryFile() as archive:

@@ -255,8 +255,8 @@ async def test_helper_image_survives_power_cuts_during_and_after_its_import(host
     roots = [str(host.hosts.engine_data(1))]
     cut_short = mock.patch.object(toolbox_image, "flush_store", side_effect=InterruptedError)
     with cut_short, pytest.raises(InterruptedError):
-        toolbox_image.ensure_image(host.client, image, roots)
+        toolbox_image.ensure_image(host.client, image, roots, socket_path="")
     await host.reboot()
-    toolbox_image.ensure_image(host.client, image, roots)
+    toolbox_image.ensure_image(host.client, image, roots, socket_path="")
     await host.reboot()
     assert "No such file" in await host.version_of(image.name)  # which only a working `cat` says

@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -21,6 +22,7 @@ from cube.drivers.docker.engine.settings import DockerSettings
 from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId
 from cube.model.storage.operations import FailureCode, VolumeFailure
+from cube.volumes.adapters import toolbox_image
 from cube.volumes.adapters.toolbox import LABEL_TOOL, Tool, Toolbox, ToolMount, ToolResult
 from cube.volumes.adapters.toolbox_disk import EngineVolumeDisk
 from cube.volumes.core.tools import Purpose
@@ -254,6 +256,16 @@ async def test_deleted_image_is_imported_again_and_replaces_earlier_versions(
     rig.client.remove_image(name)
     assert await toolbox.image() == name
     assert [image["RepoTags"] for image in rig.client.images("cube-tools")] == [[name]]
+
+
+async def test_agents_that_share_an_engine_import_the_image_once(
+    rig: DockerRig, toolbox: Toolbox
+) -> None:
+    rig.client.remove_image(await toolbox.image())
+    agents = [Toolbox(toolbox.engine, rig.cluster_id, NodeId(name)) for name in "abc"]
+    with mock.patch.object(toolbox_image, "flush_store") as flush:
+        await asyncio.gather(*(agent.image() for agent in agents))
+    assert flush.call_count == 1
 
 
 async def test_disk_creates_measures_and_removes_a_volume(rig: DockerRig, toolbox: Toolbox) -> None:
