@@ -121,6 +121,8 @@ def _saves_in_time(directives: Iterable[Directive], max_loss_ms: int) -> bool:
                 has_prompt_snapshots = False
             case ["save", *points]:
                 has_prompt_snapshots |= _is_prompt(points, max_loss_ms)
+            case _:
+                pass
     return is_logged or has_prompt_snapshots
 
 

@@ -130,6 +130,8 @@ def _remedy(job: Job, spec: JobSpec, record: Volume, spelling: Spelling) -> str:
                 f"{name} would count as a member of a quorum; if it is not, give it a volume that "
                 "has a max_loss of its own"
             )
+        case Exemption.OWN_OPTIONS | None:
+            pass
     problem = database_problem(spec, part.declared, record.name, partial(written_name, spelling))
     if problem and streamed_volume(job, record.group):
         return f"a streaming standby {problem[0]}; to avoid that, {problem[1]}"

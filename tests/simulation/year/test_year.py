@@ -35,14 +35,24 @@ class KnownFault(Exception):
     """The year has shown the fault that the test was looking for, and no unknown one."""
 
 
-def expected_to_fail(fault: str) -> object:
-    mark = pytest.mark.xfail(fault in KNOWN, reason=fault, raises=KnownFault, strict=True)
-    return pytest.param(fault, marks=mark)
+def cases_of(fault: str) -> list[object]:
+    """Return the fault's test cases. Once it is fixed, all seeds but the first are variations."""
+    seeds = FOUND_BY[fault]
+    if fault in KNOWN:
+        mark = pytest.mark.xfail(reason=fault, raises=KnownFault, strict=True)
+        return [pytest.param(fault, seeds, marks=mark, id=fault)]
+    variations = (
+        pytest.param(fault, (seed,), marks=pytest.mark.variation, id=f"{fault}-{seed}")
+        for seed in seeds[1:]
+    )
+    return [pytest.param(fault, seeds[:1], id=fault), *variations]
 
 
-@pytest.mark.parametrize("fault", [expected_to_fail(fault) for fault in FOUND_BY | KNOWN])
-def test_month_that_found_a_fault_no_longer_shows_it(fault: str) -> None:
-    for seed in FOUND_BY[fault]:
+@pytest.mark.parametrize(
+    ("fault", "seeds"), [case for fault in FOUND_BY | KNOWN for case in cases_of(fault)]
+)
+def test_month_that_found_a_fault_no_longer_shows_it(fault: str, seeds: tuple[int, ...]) -> None:
+    for seed in seeds:
         code, summary, report = simulate("--year", "--months", 1, "--find", fault, "--seed", seed)
         if [name_of_known(failure) for failure in summary["failures"]] == [fault]:
             raise KnownFault(summary["failures"][0])
