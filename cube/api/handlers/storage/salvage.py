@@ -49,7 +49,7 @@ async def plan_salvage(call: Call) -> Reply[SalvageView]:
 
 
 async def salvage_files(call: Call) -> Reply[SalvageView]:
-    """Add the files that only an abandoned copy has to its volume, and complete half-written ones.
+    """Add the files that only an abandoned copy has, and complete half-written ones.
 
     Once this has succeeded, repeating it does nothing.
     """
