@@ -28,6 +28,7 @@ from cube.model.job import GroupSpec
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.outcome import Done, Outcome
 from cube.model.previews import is_preview
+from cube.model.reasons import StopReason
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
     Contents,
@@ -43,6 +44,7 @@ from cube.scheduler.failovers import failover_outlook, next_step
 from cube.scheduler.liveness import BRAKE_WINDOW_MS, NODE_GRACE_MS, is_mass_failure
 from cube.scheduler.move_targets import slots_in_use
 from cube.scheduler.reconcile import reconcile
+from cube.scheduler.restart import completed_by_itself
 from cube.scheduler.standbys import next_change
 from cube.scheduler.work import WaitCause
 
@@ -162,6 +164,14 @@ class HostLoss(Simulation):
             self.now_ms = down_at_ms
             self.do(c.SetNodeStatus(self.state.term, node_id, NodeStatus.DOWN, "lost"))
             self.run(jobs)
+            repeating = [job_id for job_id in sorted(jobs) if self._repeats_migration(job_id)]
+            while not self.cut and self._complete_one_shots(repeating):
+                self.run(jobs)
+
+    def _repeats_migration(self, job_id: JobId) -> bool:
+        tasks = self.state.tasks_of_job(job_id)
+        rewound = (task for task in tasks if task.stop_reason is StopReason.VOLUME_RESTORED)
+        return any(map(completed_by_itself, rewound))
 
     def _down_at_ms(self) -> int | None:
         """Return when the leader would mark the node as down, or None if the brake forbids that."""

@@ -113,3 +113,8 @@ def test_migration_is_not_repeated_if_only_uploads_go_back() -> None:
     shop = Shop(MARIADB)
     shop.restore("shop_uploads")
     assert shop.live_groups() == SERVICES
+
+
+def test_forecast_expects_the_repeated_migration_to_complete() -> None:
+    [project] = Shop(MARIADB).forecast().projects
+    assert project.is_protected, project.verdict
