@@ -95,6 +95,7 @@ class Agent:
         ]
         # keep a reference so that the watchdog can monitor the Raft thread
         self._raft: PySyncObjLog | None = None
+        self.is_guarding: Callable[[], bool] = lambda: False  # see announce_restart
         self.listens = asyncio.Event()
         self.cluster = base.cluster
         self.advertise = base.advertise
@@ -248,6 +249,7 @@ class Agent:
         )
         node.gossip.subscribe(places.on_change)
         base.cluster.enter(node)
+        self.is_guarding = node.enforces_project_leases
         self._config_listeners += [node.adopt, functools.partial(permit, drivers)]
 
         def ready(name: str) -> None:

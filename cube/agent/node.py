@@ -155,6 +155,9 @@ class Node:
         """
         await self._worker_loop.wait_until_held(operation_id)
 
+    def enforces_project_leases(self) -> bool:
+        return self._worker_loop.enforces_project_leases
+
     def hold(self, name: str) -> contextlib.AbstractContextManager[None]:
         """Keep the tasks that mount the volume stopped. See WorkerLoop.hold."""
         return self._worker_loop.hold(name)

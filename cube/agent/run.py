@@ -289,7 +289,9 @@ async def _stop_on_sigterm(
             manager.notify(EXTEND_TIMEOUT_USEC=f"{(SHUTDOWN_S_MAX + EXIT_S_MAX) * 10**6}")
             await agent.prepare_for_host_shutdown()
         else:
-            await announce_restart(agent.cluster, config.cluster.restart_grace_ms)
+            await announce_restart(
+                agent.cluster, config.cluster.restart_grace_ms, agent.is_guarding
+            )
     finally:
         stop.set()
 

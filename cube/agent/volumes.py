@@ -14,7 +14,7 @@ from cube.agent.node import Loops, Node
 from cube.agent.volume_backups import NodeBackups
 from cube.cluster.state_feed import until
 from cube.config import Switch
-from cube.data.volume_options import options_of_set
+from cube.data.volume_options import backup_options
 from cube.data.volume_sets import set_or_alone, tasks_of_set
 from cube.drivers.docker.engine.settings import DockerSettings
 from cube.drivers.docker.labels import LABEL_APP, LABEL_CLUSTER
@@ -198,7 +198,7 @@ class NodeVolumes:
         volume_set = set_or_alone(state, node_id, name)
         is_current = state.storage.data_of(node_id, name).engine_name == engine_name
         tasks = [task.id for task in tasks_of_set(state, volume_set) if is_current]
-        pause_max_ms = options_of_set(state, volume_set).pause_max_ms
+        pause_max_ms = backup_options(state, volume_set).pause_max_ms
         async with self.backups.staging.copy({name: engine_name}, tasks, pause_max_ms) as copy:
             if not is_current or state.storage.data_of(node_id, name).is_replicated:
                 await self.databases.detach(copy.volumes[name])

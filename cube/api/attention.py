@@ -248,6 +248,11 @@ def _of_nodes(
             is_benign = (
                 is_new or is_restarting(node, now_ms) or node.status_reason == NodeReason.ANSWERING
             )
+            if node.has_waived_leases and not is_restarting(node, now_ms):
+                why = (
+                    "its agent was stopped, so its data would not fail over; start the agent again"
+                )
+                is_benign = False
             yield NodeSilent(node.name, detail=why, is_expected=is_benign)
         if dead := _dead_drivers(state, node):
             tasks = state.tasks_of_node(node.id)
@@ -428,7 +433,7 @@ def _of_standbys(state: ClusterState, now_ms: int) -> Iterator[Finding]:
             yield MaxLossUnmet(
                 watched.reference(state),
                 watched.volume_set.records[0].job,
-                detail=describe_long_freezes(state, watched),
+                detail=describe_long_freezes(watched),
                 is_hidden=not watched.awaits_budget(now_ms),
             )
         if watched.awaits_budget(now_ms):

@@ -200,8 +200,9 @@ def standby_view(
 ) -> StandbyView:
     standby = watched.standby
     copy = watched.copy
-    options = watched.options
-    stream = watched.stream
+    protection = watched.protection
+    has_rounds = bool(protection.copied) and not watched.is_streamed
+    stream = watched.stream if watched.is_streamed else None
     since = None
     reason = describe_unsuitable(state, watched.volume_set)
     if standby is not None and stream is not None and watched.is_unprotected:
@@ -211,7 +212,7 @@ def standby_view(
     return StandbyView(
         status=watched.status.value,
         node="" if standby is None else state.name_of_node(standby.target),
-        interval=0.0 if options.is_postgres else (options.standby_ms or 0) / 1000,
+        interval=protection.interval_ms / 1000 if has_rounds else 0.0,
         copy_node="" if copy is None else state.name_of_node(copy.node_id),
         good_until=None if copy is None else whole_second(copy.complete_until_ms(now_ms)),
         size_bytes=0 if copy is None else copy.size_bytes,
@@ -220,14 +221,14 @@ def standby_view(
         automatic=is_automatic,
         keeps_quorum=keeps_quorum,
         in_sync=watched.in_sync,
-        streaming=options.is_postgres,
+        streaming=watched.is_streamed,
         checked=checked,
         refused=checked and stream is not None and stream.refusal is not None,
         unprotected_since=since,
         reason=reason,
         lag_bytes=0 if stream is None else stream.lag_bytes,
-        max_loss=options.max_loss_ms / 1000,
-        failover_after=options.failover_after_ms / 1000,
+        max_loss=protection.max_loss_ms / 1000 if has_rounds else 0.0,
+        failover_after=protection.failover_after_ms / 1000,
         problem=standby_problem(state, watched, now_ms),
         outlook=describe_outlook(state, watched, now_ms, has_quorum=has_quorum),
     )

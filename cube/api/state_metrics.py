@@ -407,9 +407,7 @@ def _standby_samples(
     state: ClusterState, now_ms: int
 ) -> dict[str, Mapping[tuple[str, ...], float]]:
     sets: dict[tuple[str, ...], WatchedSet] = {
-        (name, one.home): one
-        for one in watched_sets(state, now_ms)
-        for name in one.volume_set.named_volumes
+        (name, one.home): one for one in watched_sets(state, now_ms) for name in one.names
     }
     copies = {key: one.copy for key, one in sets.items() if one.copy}
     return {
@@ -430,7 +428,7 @@ def _standby_samples(
             key: one.standby.failures for key, one in sets.items() if one.standby
         },
         "cube_volume_standby_in_sync": {
-            key: one.in_sync for key, one in sets.items() if one.options.is_postgres
+            key: one.in_sync for key, one in sets.items() if one.is_streamed
         },
         "cube_volume_standby_replay_lag_bytes": {
             key: one.stream.lag_bytes for key, one in sets.items() if one.stream

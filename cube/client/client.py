@@ -571,6 +571,11 @@ class Client(DnsClient, NotificationClient, VolumeClient):
         data = msgspec.json.encode({"action": action, "deadline": deadline})
         return self._plan(_node(node, "/plan"), NodePlanView, data, JSON)
 
+    def losses_of(self, node: str, action: str, **fields: object) -> tuple[str, ...]:
+        """Return the protection that data would lose. `action` is "cordon", "label" or "remove"."""
+        data = msgspec.json.encode({"action": action, **fields})
+        return self._plan(_node(node, "/plan"), NodePlanView, data, JSON).losses
+
     def drain(self, node: str, deadline: str | float) -> NodeChanged:
         return self._write_json("PUT", _node(node, "/drain"), NodeChanged, {"deadline": deadline})
 

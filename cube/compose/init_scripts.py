@@ -10,7 +10,7 @@ import posixpath
 from cube.compose.hostpaths import is_nested, path_name
 from cube.compose.mounts import listed_mounts
 from cube.compose.section import Reading
-from cube.data.standby_rules import HOME
+from cube.data.databases import HOME
 from cube.model.storage.anonymous import clean_path, is_within
 from cube.model.storage.copies import FILE_VOLUME_SUFFIX
 

@@ -583,8 +583,7 @@ SECTIONS: dict[str, dict[str, Key]] = {
         "labels": _noted(_NO_LABELS),
         "name": _honoured("the volume's name, without the project prefix"),
         "x-cube": _honoured(
-            "backup, keep, pause_max, before, move, standby, max_loss and failover_after, as in a "
-            "job file's volumes"
+            "backup, keep, pause_max, before, move and max_loss, as in a job file's volumes"
         ),
     },
     "secret": {key: rule for key, rule in _FILE_SOURCE.items() if key != "content"},

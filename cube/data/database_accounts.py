@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-from cube.data.standby_rules import is_database_path
+from cube.data.databases import is_database_path
 from cube.data.volume_claims import records_named
 from cube.model.cluster import ClusterState
 from cube.model.job import GroupSpec, JobSpec, SecretRef

@@ -15,7 +15,7 @@ from collections.abc import Container, Iterable
 
 from msgspec.structs import replace
 
-from cube.data.projects import asks_for_stream, streamed_volume
+from cube.data.plan import asks_for_stream, streamed_volume
 from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.job import GroupSpec
 from cube.model.lifecycle import NodeStatus
@@ -95,13 +95,10 @@ def _is_replaced(job: Job, record: Volume) -> bool:
     mounted = set(volumes_of(group)) if group else set[str]()
     if record.is_for_all or record.name in mounted:
         return False
-    is_database = bool(job.spec.max_loss_ms) and asks_for_stream(job, record.name)
-    if is_database or streamed_volume(job, record.group):
+    if asks_for_stream(job, record.name) or streamed_volume(job, record.group):
         return True  # the record would tie a project's database to other volumes
     if not mounted:
         return False
-    if any(asks_for_stream(job, name) for name in mounted):
-        return True  # a database can have a standby only if it is alone in its set
     # A rollback needs the volumes of its version on one node, so those keep moving together.
     earlier = filter(None, (entry.spec.groups.get(record.group) for entry in job.versions))
     return all(mounted.isdisjoint(one) for one in map(volumes_of, earlier) if record.name in one)

@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import msgspec
+from msgspec.structs import replace
 
 from cube.data.leases import wait_ms
+from cube.data.protection import protection_of
 from cube.data.volume_contents import mounted_by
 from cube.data.volume_sets import (
     VolumeSet,
@@ -20,7 +22,9 @@ from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage.operations import (
     ADOPTED,
+    OperationKind,
     StartVolumeOperation,
+    VolumeOperation,
 )
 from cube.model.storage.standbys import (
     OWNER_ACTIVE_FAILOVERS_MAX,
@@ -51,10 +55,11 @@ def leases_of_set(state: ClusterState, volume_set: VolumeSet) -> SetLeases:
         for task in tasks_of_set(state, volume_set)
         if not task.is_fenced
     ]
-    return SetLeases(
-        max((needed_ms or 0 for _, needed_ms in waits), default=0),
-        min((name for name, needed_ms in waits if needed_ms is None), default=""),
-    )
+    longest_ms = max((needed_ms or 0 for _, needed_ms in waits), default=0)
+    if copy is not None and is_last_copy(state, node_id, copy):
+        return SetLeases(longest_ms)  # the node keeps its tasks stopped, with or without a lease
+    unleased = (name for name, needed_ms in waits if needed_ms is None)
+    return SetLeases(longest_ms, min(unleased, default=""))
 
 
 def is_gone(state: ClusterState, node_id: NodeId) -> bool:
@@ -64,15 +69,14 @@ def is_gone(state: ClusterState, node_id: NodeId) -> bool:
 
 
 def _is_unusable(state: ClusterState, node_id: NodeId, names: Sequence[str]) -> bool:
-    return bool(state.storage.missing(node_id, names) or state.storage.fault_of(node_id, names[0]))
+    return bool(state.storage.missing(node_id, names) or state.storage.fault_of(node_id, names))
 
 
 def may_fail_over(
     state: ClusterState, node_id: NodeId, names: Sequence[str], *, is_automatic: bool
 ) -> bool:
     """Return True if the volumes are out of reach, or a user asks for a standby that is in sync."""
-    standby = state.storage.standby_of(node_id, names[0])
-    is_lossless = standby is not None and standby.in_sync
+    is_lossless = state.storage.in_sync(node_id, names) == tuple(names)
     return (is_lossless and not is_automatic) or is_out_of_reach(state, node_id, names)
 
 
@@ -125,17 +129,48 @@ def is_last_copy(state: ClusterState, node_id: NodeId, copy: StandbyCopy) -> boo
 
 
 def usable_copy(state: ClusterState, volume_set: VolumeSet) -> StandbyCopy | None:
-    """Return the standby's last good copy, if the set's tasks can be started with it.
+    """Return the last good copy of the set, if its tasks can be started with it.
 
-    It may lack volumes that did not exist at its instant. A failover starts those empty.
+    It may lack volumes that did not exist at its instant. A failover starts those empty. If the set
+    has several standbys, the result is as old as the oldest; see also copy_ids().
     """
-    standby = state.storage.standby_of_any(volume_set.node_id, volume_set.names)
-    if standby is None or standby.does_not_start or (copy := standby.copy) is None:
+    found = state.storage.standbys_of(volume_set.node_id, volume_set.names)
+    streams = [standby for standby in found if standby.stream]
+    standbys = found[: len(streams) + 1]  # other rounds would be of another instant
+    copies = [standby.copy for standby in standbys if standby.copy and not standby.does_not_start]
+    if len(copies) < len(standbys) or len({copy.node_id for copy in copies}) != 1:
         return None
-    lacking = set(volume_set.names) - set(copy.names)
-    if lacking and (standby.stream or not standby.has_own_copy):
+    last = copies[-1]
+    names = sorted(name for copy in copies for name in copy.names)
+    lacking = set(volume_set.names).difference(names)
+    if lacking and (standbys[-1].stream or not standbys[-1].has_own_copy):
         return None
-    return copy if all(_is_newer(state, volume_set, name, copy) for name in lacking) else None
+    if not all(_is_newer(state, volume_set, name, last) for name in lacking):
+        return None
+    oldest = min(copies, key=lambda copy: (copy.in_sync, copy.at_ms))
+    return replace(last, names=tuple(names), at_ms=oldest.at_ms, in_sync=oldest.in_sync)
+
+
+def copy_ids(state: ClusterState, volume_set: VolumeSet, usable: StandbyCopy) -> dict[str, str]:
+    """Return the suffix of each volume's Docker volume in the set's usable copy."""
+    ids = dict.fromkeys(volume_set.names, usable.copy_id)
+    for standby in state.storage.standbys_of(volume_set.node_id, volume_set.names):
+        if standby.stream and standby.copy:
+            ids[standby.names[0]] = standby.copy.copy_id
+    return ids
+
+
+def are_streams_in_sync(state: ClusterState, volume_set: VolumeSet) -> bool:
+    """Return True unless a streamed database has acknowledged commits without its standby."""
+    streamed = protection_of(state, volume_set).streamed
+    return state.storage.in_sync(volume_set.node_id, streamed) == streamed
+
+
+def lossless_volumes(state: ClusterState, operation: VolumeOperation) -> tuple[str, ...]:
+    """Return the volumes for which the operation promotes a standby that has every commit."""
+    request = operation.request
+    promotes = operation.is_lossless or request.kind is OperationKind.FAILOVER
+    return state.storage.in_sync(request.source, request.names) if promotes else ()
 
 
 def _is_newer(state: ClusterState, volume_set: VolumeSet, name: str, copy: StandbyCopy) -> bool:

@@ -10,31 +10,18 @@ from __future__ import annotations
 
 import statistics
 
-from cube.data.guests import protecting_jobs
-from cube.data.volume_options import DEFAULT_OPTIONS, options_of_set
-from cube.data.volume_sets import VolumeSet, jobs_of_set
+from cube.data.protection import protection_of
+from cube.data.volume_sets import VolumeSet
 from cube.model.cluster import ClusterState
 from cube.model.storage.standbys import Freezes, Standby, StandbyCopy
 
 BUDGET_PERCENT = 2
-FROZEN_PERCENT_MAX = 20  # applies instead if a user has chosen the interval
+FROZEN_PERCENT_MAX = 20  # limits the rounds that do not wait for the budget
 DEBT_MS_MAX = 36_000  # the budget of half an hour, which is more than the default pause_max
 RECENT_FREEZES_MAX = 5
 
 
-def has_budget(state: ClusterState, volume_set: VolumeSet) -> bool:
-    """Return True if Cube has chosen the interval of the set's rounds."""
-    jobs = protecting_jobs(state, volume_set) or jobs_of_set(state, volume_set)
-    specs = [job.spec for job in jobs]
-    own = (spec.volumes.get(name, DEFAULT_OPTIONS) for spec in specs for name in volume_set.names)
-    return (
-        all(spec.max_loss_ms for spec in specs)
-        and not any(options.standby_ms for options in own)
-        and bool(options_of_set(state, volume_set).max_loss_ms)
-    )
-
-
-def after_round(standby: Standby, copy: StandbyCopy, lag_ms: int, *, is_budgeted: bool) -> Freezes:
+def after_round(standby: Standby, copy: StandbyCopy, lag_ms: int) -> Freezes:
     """Return the standby's freezes once `copy` is recorded. The state machine uses this rule."""
     before = standby.freezes
     passed_ms = max(0, copy.at_ms - (standby.copy or copy).at_ms)
@@ -42,7 +29,7 @@ def after_round(standby: Standby, copy: StandbyCopy, lag_ms: int, *, is_budgeted
     return Freezes(
         recent_ms=(*before.recent_ms, copy.freeze_ms)[-RECENT_FREEZES_MAX:],
         # Requested rounds, such as a backup's, do not wait for the budget, so the debt is capped.
-        debt_ms=min(owed_ms, DEBT_MS_MAX) + copy.freeze_ms if is_budgeted else 0,
+        debt_ms=min(owed_ms, DEBT_MS_MAX) + copy.freeze_ms,
         lag_ms=lag_ms,
     )
 
@@ -55,17 +42,14 @@ def usual_freeze_ms(freezes: Freezes) -> int:
 
 def round_period_ms(state: ClusterState, volume_set: VolumeSet, standby: Standby) -> int:
     """Return the time from the start of the last successful round to that of the next."""
-    options = options_of_set(state, volume_set)
-    interval_ms = options.standby_ms or 0
+    protection = protection_of(state, volume_set)
     last_ms = 0 if standby.copy is None else standby.copy.freeze_ms
-    if not has_budget(state, volume_set):
-        return max(interval_ms, last_ms * 100 // FROZEN_PERCENT_MAX)
     debt_ms = standby.freezes.debt_ms
     # The larger the debt, the closer the copy's age may get to max_loss.
-    slack_ms = options.max_loss_ms * min(debt_ms, DEBT_MS_MAX) // DEBT_MS_MAX // 4
+    slack_ms = protection.max_loss_ms * min(debt_ms, DEBT_MS_MAX) // DEBT_MS_MAX // 4
     return max(
-        interval_ms,
-        min(_repaid_after_ms(debt_ms), options.max_loss_ms // 2 + slack_ms),
+        protection.interval_ms,
+        min(_repaid_after_ms(debt_ms), protection.max_loss_ms // 2 + slack_ms),
         _repaid_after_ms(min(last_ms, usual_freeze_ms(standby.freezes))),
         _repaid_after_ms(debt_ms - DEBT_MS_MAX),
     )
@@ -75,12 +59,10 @@ def forced_age_ms(state: ClusterState, volume_set: VolumeSet, standby: Standby) 
     """Return the age that the copy reaches if long freezes push it past `max_loss`, or else 0."""
     freezes = standby.freezes
     usual_ms = usual_freeze_ms(freezes)
-    period_ms = usual_ms * 100 // FROZEN_PERCENT_MAX
-    if has_budget(state, volume_set):
-        period_ms = _repaid_after_ms(max(usual_ms, freezes.debt_ms - DEBT_MS_MAX))
+    period_ms = _repaid_after_ms(max(usual_ms, freezes.debt_ms - DEBT_MS_MAX))
     age_ms = period_ms + freezes.lag_ms
     is_main_cause = period_ms > freezes.lag_ms
-    is_beyond = is_main_cause and 0 < options_of_set(state, volume_set).max_loss_ms < age_ms
+    is_beyond = is_main_cause and 0 < protection_of(state, volume_set).max_loss_ms < age_ms
     return age_ms if is_beyond else 0
 
 

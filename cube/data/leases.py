@@ -3,29 +3,19 @@
 See cube/scheduler/singleton.py. The state machine uses these constants too, so changing them
 requires a new feature level (levels.py).
 
-A lease comes from the task's group, or is a *project lease*, which a job's own `max_loss` gives to
-the tasks that use its joined data, including those of other jobs.
-
-A running task may gain or lose a project lease. The leader relies only on
-Task.has_project_lease, and the node enforces the lease whenever that flag may be set: it is set when
-the task is placed or after its guard has started, and the guard ends after it has been cleared.
+A lease comes from the task's group, or is a *project lease*; see cube.data.project_leases.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 
 from msgspec.structs import replace
 
-from cube.data.guests import is_protected_guest
-from cube.data.projects import parts_of, stores_joined_data
-from cube.data.volume_claims import records_named
-from cube.data.volume_sets import VolumeSet, jobs_of_set, set_or_alone, sets_of_task
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.cluster_warnings import WarningText
-from cube.model.ids import JobId, NodeId, TaskId
-from cube.model.job import GroupSpec, JobSpec, OnPartition
-from cube.model.storage.volumes import volumes_of
+from cube.model.ids import JobId, NodeId
+from cube.model.job import GroupSpec, OnPartition
 from cube.model.task import Task
 from cube.model.units import format_duration
 
@@ -35,7 +25,7 @@ CLOCK_DRIFT_PER_MILLE = 10
 # Allowance for the delay in killing a task: late timers on a busy node, the supervisor's 250 ms
 # poll interval, and several rounds of signals.
 LATENESS_MS = 2_000
-# A project lease is as long as it can be without delaying a failover (projects.FAILOVER_AFTER_MS).
+# A project lease is as long as it can be without delaying a failover (see FAILOVER_AFTER_MS).
 PROJECT_LOST_AFTER_MS = 22_000
 PROJECT_STOP_TIMEOUT_MS_MAX = 5_000
 
@@ -51,73 +41,6 @@ def with_project_lease(group: GroupSpec) -> GroupSpec:
         lost_after_ms=group.lost_after_ms if group.is_leased else PROJECT_LOST_AFTER_MS,
         stop_timeout_ms=min(group.stop_timeout_ms, PROJECT_STOP_TIMEOUT_MS_MAX),
     )
-
-
-def needing_project_lease(state: ClusterState, tasks: Sequence[Task]) -> frozenset[TaskId]:
-    """Return the ids of those tasks that should have a project lease."""
-    return frozenset(task.id for task in tasks if _needs_project_lease(state, task))
-
-
-def _needs_project_lease(state: ClusterState, task: Task) -> bool:
-    job = owner_of_volumes(state, task)
-    if job is None or task.released or task.is_standby:
-        return False
-    if stores_joined_data(state, job, task.group):
-        return True
-    sets = sets_of_task(state, task) if job.id in state.volumes else ()
-    return any(
-        _has_joined_slot(state, job, volume_set) or is_protected_guest(state, volume_set, job.id)
-        for volume_set in sets
-    )
-
-
-def starts_with_project_lease(state: ClusterState, job: Job, name: str, group: GroupSpec) -> bool:
-    """Return True if a new task of the group is likely to need a project lease.
-
-    Its node corrects a wrong guess, but a host that has just died cannot. A task without a lease
-    would then prevent the failover.
-    """
-    places = {
-        (record.node_id, volume)
-        for volume in volumes_of(group)
-        for record in records_named(state, volume)
-        if record.job_id != job.volumes_id
-    }
-    return stores_joined_data(state, job, name) or any(
-        is_protected_guest(state, set_or_alone(state, *place), job.volumes_id) for place in places
-    )
-
-
-def lease_rules_index(state: ClusterState, task: Task) -> int:
-    """Return the index of the last change to a job that decides whether the task needs a lease."""
-    jobs = [job for found in sets_of_task(state, task) for job in jobs_of_set(state, found)]
-    own = owner_of_volumes(state, task) or state.jobs[task.job_id]
-    return max(job.modified_index for job in (own, *jobs))
-
-
-def owner_of_volumes(state: ClusterState, task: Task) -> Job | None:
-    """Return the task's job, or the parent of a one-off or a cron run."""
-    job = state.jobs.get(task.job_id)
-    return job and state.jobs.get(job.volumes_id)
-
-
-def _has_joined_slot(state: ClusterState, job: Job, volume_set: VolumeSet) -> bool:
-    """Return True if the set has joined data, which tasks of an earlier version may also use."""
-    return any(
-        job_id == job.id and stores_joined_data(state, job, group)
-        for job_id, group, _ in volume_set.slots
-    )
-
-
-def project_loss_ms(spec: JobSpec) -> tuple[int, int]:
-    """Return the longest span of writes lost if a project's host dies, and if it is cut off.
-
-    A host that is cut off keeps accepting writes until its leases expire. The second value is
-    rounded up to a whole second, and covers every group that may turn out to have joined data.
-    """
-    groups = (spec.groups[name] for name, part in parts_of(spec).items() if not part.exemption)
-    lease_ms = max((stopped_within_ms(with_project_lease(group)) for group in groups), default=0)
-    return spec.max_loss_ms, -(-(spec.max_loss_ms + lease_ms) // 1000) * 1000
 
 
 def lost_after_ms(state: ClusterState, task: Task) -> int | None:

@@ -9,14 +9,13 @@ Each of the two images runs in a one-off task that mounts only the new copy.
 
 from __future__ import annotations
 
-import posixpath
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from cube.data.databases import is_database_path, postgres_major, server_options
 from cube.data.one_offs import one_off_spec
-from cube.data.projects import asks_for_stream
-from cube.data.standby_rules import is_database_path, postgres_major
+from cube.data.plan import asks_for_stream
 from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.ids import TaskId, TaskIds
 from cube.model.job import GroupSpec, JobSpec, JobType, MountSpec, MountType
@@ -80,14 +79,6 @@ def database_volumes(state: ClusterState, job: Job) -> list[Volume]:
     records.sort(key=lambda record: len(mounted_at(groups[record.group], record)))
     innermost = {(record.group, record.slot): record for record in records}
     return sorted(innermost.values(), key=lambda one: server_options(groups[one.group]) is None)
-
-
-def server_options(group: GroupSpec) -> tuple[str, ...] | None:
-    """Return the options that the group's command gives to postgres, or None for another command."""
-    words = group.command
-    if words and posixpath.basename(words[0]) == "postgres":
-        words = words[1:]
-    return words if not words or words[0].startswith("-") else None
 
 
 def _major_key(entry: JobVersion, group: str) -> object:

@@ -10,7 +10,7 @@ import posixpath
 import re
 from collections.abc import Iterable, Sequence
 
-from cube.data.projects import parts_of
+from cube.data.plan import parts_of
 from cube.model.cluster import ClusterState
 from cube.model.images.references import canonical, repository
 from cube.model.job import GroupSpec, JobSpec, MountType
@@ -28,11 +28,11 @@ Directive = list[str]  # a setting's name, followed by its arguments
 
 
 def unsaved_groups(state: ClusterState, spec: JobSpec) -> list[str]:
-    """Return the groups under the job's `max_loss` that are not known to save their writes in time."""
+    """Return the protected groups that are not known to save their writes in time."""
     return [
         name
         for name, part in sorted(parts_of(spec).items())
-        if not part.exemption and _is_unsaved(state, spec.groups[name], spec.max_loss_ms)
+        if part.max_loss_ms and _is_unsaved(state, spec.groups[name], part.max_loss_ms)
     ]
 
 

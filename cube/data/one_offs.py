@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import msgspec
 
-from cube.data.standby_rules import groups_needing_lease
 from cube.data.volume_contents import anonymous_volumes
 from cube.model.cluster import ClusterState, Job
 from cube.model.ids import NodeId
@@ -67,8 +66,7 @@ def one_off_spec(
         time_limit_ms=time_limit_ms or group.time_limit_ms,
         stop_timeout_ms=min(group.stop_timeout_ms, stop_timeout_ms_max),
         restart=RestartPolicy(RestartCondition.NEVER),
-        # An automatic failover must be able to rely on every writer having stopped.
-        on_partition=OnPartition.STOP if name in groups_needing_lease(spec) else OnPartition.KEEP,
+        on_partition=OnPartition.KEEP,
         at_most_one=False,
         one_shot=False,
         everywhere=False,

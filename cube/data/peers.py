@@ -26,6 +26,11 @@ from cube.model.storage.volumes import plain_path, shared_by, written_by
 QUORUM_MIN = 3  # fewer members cannot lose one and keep a majority
 REPLICAS_MAX = 64  # a larger group is not a quorum
 _WORD = re.compile(r"[\w-]+")
+_REPLICATION = re.compile(
+    r"cassandra|cluster|cockroach|consul|erlang.cookie|etcd|galera|keeper|patroni|quorum|\braft"
+    r"|replica.?set|replset|scylla|sentinel|wsrep|\{\d+\.\.\.\d+\}",  # the last is MinIO's range
+    re.IGNORECASE,
+)
 _NUMBERING = re.compile(r"(\d+|(?<=[\d_-])[a-z])$")
 
 # For each service, the storage that its tasks have to themselves.
@@ -141,6 +146,32 @@ def evident_quorums(spec: JobSpec, names: Iterable[str]) -> list[list[str]]:
         is_alike = len(numbered_alike(quorum)) == 1
         found += [quorum] if is_alike else _acquainted(spec, quorum)
     return [one for one in found if len(members_of(spec, one)) >= QUORUM_MIN]
+
+
+@once_per_object
+def replicating_groups(spec: JobSpec) -> frozenset[str]:
+    """Return the groups for which there is good evidence that they copy each other's data.
+
+    Names alone do not show that: db1, db2 and db3 may be unrelated servers.
+    """
+    candidates: list[list[str]] = []
+    for family in set(families_of(spec).values()):
+        candidates += evident_quorums(spec, sorted(family.declared))
+        # Groups that declare no storage may keep data in the image's VOLUME, but they could also be
+        # an application's workers. They count only if they form a numbered series.
+        alike = numbered_alike(sorted(set(family.names) - family.declared))
+        candidates += [series for series in alike if len(series) >= QUORUM_MIN]
+    members: set[str] = set()
+    for names in candidates:
+        is_configured = all(_mentions_replication(spec.groups[name]) for name in names)
+        if is_configured or len(_acquainted(spec, names)) == 1:
+            members.update(names)
+    return frozenset(members)
+
+
+def _mentions_replication(group: GroupSpec) -> bool:
+    program = repository(canonical(group.image)).rpartition("/")[2]
+    return any(map(_REPLICATION.search, (program, *group.entrypoint, *group.command, *group.env)))
 
 
 def _acquainted(spec: JobSpec, names: Sequence[str]) -> list[list[str]]:

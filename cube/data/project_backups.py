@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from cube.data.projects import Exemption, parts_of
+from cube.data.plan import Exemption, parts_of
 from cube.data.volume_claims import names_protected_project, records_named
-from cube.data.volume_options import archives_wal, options_of_set
+from cube.data.volume_options import archives_wal, backup_options
 from cube.data.volume_sets import VolumeSet, app_of, jobs_of_set, set_or_alone
 from cube.model.cluster import ClusterState
 from cube.model.job import JobSpec
@@ -43,7 +43,7 @@ def project_sets(state: ClusterState, project: str) -> list[VolumeSet]:
     records = project_records(state, project)
     found = {set_or_alone(state, record.node_id, record.name) for record in records}
     sets = sorted(found, key=lambda volume_set: (volume_set.names, volume_set.node_id))
-    return [found for found in sets if options_of_set(state, found).backup_ms] or sets
+    return [found for found in sets if backup_options(state, found).backup_ms] or sets
 
 
 def is_project(state: ClusterState, name: str) -> bool:
@@ -90,14 +90,14 @@ def scheduled_with(state: ClusterState, due: VolumeSet) -> tuple[str, list[Volum
     Return ("", []) if `due` is backed up alone. No set is backed up more often than its options
     specify, and peers are never frozen at the same time.
     """
-    interval_ms = options_of_set(state, due).backup_ms
+    interval_ms = backup_options(state, due).backup_ms
     for job in jobs_of_set(state, due):
         parts = parts_of(job.spec)
         peers = {name for name, part in parts.items() if part.exemption is Exemption.PEERS}
         sets = [
             found
-            for found in (project_sets(state, job.name) if parts else ())
-            if options_of_set(state, found).backup_ms <= interval_ms
+            for found in (project_sets(state, job.name) if job.spec.max_loss_ms else ())
+            if backup_options(state, found).backup_ms <= interval_ms
             and peers.isdisjoint(group for _, group, _ in found.slots)
         ]
         if due in sets and len(sets) > 1:

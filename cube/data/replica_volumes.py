@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from cube.data.standby_rules import is_database_path
+from cube.data.databases import is_database_path
 from cube.data.volume_claims import NAMES_SHOWN_MAX
 from cube.model.checkouts import Checkout
 from cube.model.cluster import ClusterState
@@ -64,10 +64,8 @@ def _conflict(spec: JobSpec, group: GroupSpec) -> str:
         return "each needs its host's ports"
     if group.partner:
         return f"each runs beside a replica of {group.partner}"
-    streamed = {name for name, options in spec.volumes.items() if options.is_postgres}
     for mount in group.mounts:
-        is_database = mount.is_sticky and is_database_path(group, clean_path(mount.target))
-        if is_database or mount.source in streamed:
+        if mount.is_sticky and is_database_path(group, clean_path(mount.target)):
             return "two PostgreSQL servers would corrupt one data directory"
     return ""
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from cube.data.volume_options import before_commands, options_of_set
+from cube.data.protection import protection_of
+from cube.data.volume_options import before_commands
 from cube.data.volume_sets import VolumeSet
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
@@ -21,7 +22,7 @@ def backup_node(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> Node
     if before_commands(state, volume_set):
         return volume_set.node_id
     node = state.nodes.get(standby.target)
-    late_ms = MISSED_ROUNDS_MAX * (options_of_set(state, volume_set).standby_ms or 0)
+    late_ms = MISSED_ROUNDS_MAX * protection_of(state, volume_set).interval_ms
     is_usable = (
         node is not None
         and node.status is NodeStatus.READY

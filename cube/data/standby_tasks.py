@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
 from cube.data.one_offs import one_off_spec
-from cube.data.projects import asks_for_stream
+from cube.data.plan import asks_for_stream, streamed_volume
 from cube.data.volume_contents import anonymous_volumes_of, mounted_by
-from cube.data.volume_sets import VolumeSet, set_of, tasks_of_set
+from cube.data.volume_sets import VolumeSet, jobs_of_set, set_of, tasks_of_set
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
-from cube.model.job import JobSpec, MountSpec, MountType
+from cube.model.job import GroupSpec, JobSpec, MountSpec, MountType
 from cube.model.lifecycle import TaskState
+from cube.model.storage.copies import volume_at
 from cube.model.storage.operations import ADOPTED, SetAsideCopy, VolumeData
 from cube.model.storage.standbys import Standby
 from cube.model.storage.state import Storage
@@ -31,8 +32,10 @@ _MAIN = f"""mkfifo {LOG_PIPE} && while IFS= read -r line; do
 done 0<>{LOG_PIPE}"""
 
 
-def standby_spec(spec: JobSpec, name: str, owner: str, anonymous: Iterable[Volume] = ()) -> JobSpec:
-    """Return the spec of the task that runs a standby of the group `name`, as `UID:GID`."""
+def standby_spec(
+    spec: JobSpec, name: str, volume: str, owner: str, anonymous: Iterable[Volume] = ()
+) -> JobSpec:
+    """Return the spec of the task that runs a standby of the group's `volume`, as `UID:GID`."""
     spec = one_off_spec(spec, name, (), ("sh", "-c", _MAIN))
     group = spec.groups[name]
     run = MountSpec(MountType.TMPFS, RUN_DIRECTORY, size_bytes=RUN_DIRECTORY_BYTES, mode=0o1777)
@@ -40,12 +43,22 @@ def standby_spec(spec: JobSpec, name: str, owner: str, anonymous: Iterable[Volum
     group = replace(
         group,
         user=owner,
-        mounts=(*group.mounts, *data, run),
+        mounts=(*_without_other_volumes(group, volume), *data, run),
         docker=replace(group.docker, init=True),
         stop_signal="SIGKILL",  # everything that the standby has confirmed is on its disk
         time_limit_ms=0,
     )
     return replace(spec, groups={name: group})
+
+
+def _without_other_volumes(group: GroupSpec, volume: str) -> Iterator[MountSpec]:
+    """Yield the group's mounts, with the project's own files in place of their writable copies."""
+    for mount in group.mounts:
+        holder = volume_at(mount.copy_to, group.mounts) if mount.copy_to else None
+        if holder and holder.source != volume:
+            yield replace(mount, copy_to="", read_only=True)
+        elif not mount.is_sticky or mount.source == volume:
+            yield mount
 
 
 def database_task(state: ClusterState, node_id: NodeId, name: str) -> Task | None:
@@ -58,17 +71,23 @@ def database_task(state: ClusterState, node_id: NodeId, name: str) -> Task | Non
         return None
     tasks = [task for task in tasks_of_set(state, volume_set) if not task.one_off]
     tasks = [task for task in tasks if name in mounted_by(state, task)]
-    own = [task for task in tasks if asks_for_stream(state.jobs.get(task.job_id), name)]
-    return next(filter(_is_running, own or tasks), None)
+    if any(asks_for_stream(job, name) for job in jobs_of_set(state, volume_set)):
+        tasks = [task for task in tasks if _is_server(state, task, name)]
+    return next(filter(_is_running, tasks), None)
 
 
-def newest_task(state: ClusterState, volume_set: VolumeSet) -> Task | None:
-    """Return the newest task of the set's database on its node, even if it has ended."""
+def _is_server(state: ClusterState, task: Task, name: str) -> bool:
+    job = state.jobs.get(task.job_id)
+    return job is not None and streamed_volume(job, task.group) == name
+
+
+def newest_task(state: ClusterState, volume_set: VolumeSet, name: str) -> Task | None:
+    """Return the newest task of the database in this volume of the set, even if it has ended."""
     tasks = [
         task
         for task in state.tasks_of_node(volume_set.node_id)
         if (task.job_id, task.group, task.slot) in volume_set.slots
-        if asks_for_stream(state.jobs.get(task.job_id), volume_set.names[0])
+        if _is_server(state, task, name)
     ]
     return max(tasks, key=lambda task: task.fence, default=None)
 

@@ -77,7 +77,7 @@ def release_hint(claim: str, name: str, node: str) -> str:
     """Return what ends a claim, so that the volume `name` on `node` can be removed."""
     if claim.startswith(_STANDBY_CLAIM):
         return (
-            'set standby to "off" for the volume to delete its copies\n'
+            'set max_loss to "off" for the volume to delete its copies\n'
             f"if cube status says that Cube did not create it: docker volume rm {name} on {node}"
         )
     if is_operation_claim(claim):

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 
 import msgspec
 
-from cube.data.projects import is_joined_volume
+from cube.data.plan import is_joined_volume
 from cube.data.volume_contents import mounted_by
 from cube.model.cluster import ClusterState, Job
 from cube.model.derived import once_per_change
@@ -26,7 +26,7 @@ class VolumeSet(msgspec.Struct, frozen=True, kw_only=True):
     """Volumes on one node that must be frozen, backed up and moved together.
 
     A volume set contains the volumes of one task slot and of all slots on the node that share a
-    volume or a network with that slot, or are joined to it (see cube.data.projects).
+    volume or a network with that slot, or are joined to it (see cube.data.plan).
 
     All fields are sorted. `names` includes host directories
     that count as volumes; their names begin with a slash. `records` includes the retired and
@@ -245,11 +245,11 @@ def standby_owner(state: ClusterState, standby: Standby) -> str:
     return "" if volume_set is None else min(owners_of_set(state, volume_set))
 
 
-def standby_limit(state: ClusterState, volume_set: VolumeSet) -> str:
-    """Describe the limit that a new standby for the volume set would exceed, or return ""."""
+def standby_limit(state: ClusterState, volume_set: VolumeSet, names: Collection[str]) -> str:
+    """Describe the limit that a new standby for these volumes of the set would exceed, or return ""."""
     storage = state.storage
-    found = (storage.standby_of(volume_set.node_id, name) for name in volume_set.names)
-    replaced = {one.id for one in found if one and set(one.names) <= set(volume_set.names)}
+    found = storage.standbys_of(volume_set.node_id, names)
+    replaced = {standby.id for standby in found if set(standby.names) <= set(names)}
     others = len(storage.standbys) - len(replaced)
     if others >= STANDBYS_MAX:
         return f"the cluster has {STANDBYS_MAX} standbys"

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 
-from cube.data.standby_rules import PROJECT_LOSS_MS_MIN
+from cube.data.plan import MAX_LOSS_MS_MIN
 from cube.jobfile.autoscale import AUTOSCALE
 from cube.jobfile.command_keys import ABSOLUTE_PATH, ARGV, POST_START, PRE_STOP, USER
 from cube.jobfile.docker_keys import DOCKER, ULIMITS
@@ -63,6 +63,7 @@ from cube.model.job import (
     CronSpec,
     DriverName,
     EndpointMode,
+    FailoverMode,
     GroupSpec,
     JobSpec,
     JobType,
@@ -252,9 +253,9 @@ GROUP = Section(
         "on_partition",
         type=Choice(OnPartition),
         help="What a node does with the task when it loses contact with the leader: `keep` it "
-        "running, or `stop` it after `lost_after`. The job's own `max_loss` always stops the tasks "
-        "whose data it copies in rounds.",
-        default_note="`keep`, or `stop` if `at_most_one` or a volume's `max_loss` is set",
+        "running, or `stop` it after `lost_after`. `max_loss` also stops the tasks whose data it "
+        "copies in rounds, while that data can fail over automatically.",
+        default_note="`keep`, or `stop` if `at_most_one` is set",
     ),
     Key(
         "lost_after",
@@ -262,7 +263,6 @@ GROUP = Section(
         type=Duration(LOST_AFTER_MS_MIN),
         help="How long the node waits for the leader before it stops the task.",
         example='"30s"',
-        default_note="`30s`; with `max_loss`, `failover_after` minus `stop_timeout`, from 10s to 30s",
         needs='on_partition = "stop"',
     ),
     Key(
@@ -473,7 +473,7 @@ JOB = Section(
     Key(
         "max_loss",
         field="max_loss_ms",
-        type=Duration(PROJECT_LOSS_MS_MIN),
+        type=Duration(MAX_LOSS_MS_MIN),
         after="meta",
         nullable=True,
         applies=lambda job: job.max_loss_ms,
@@ -481,6 +481,16 @@ JOB = Section(
         "commits. Everything else shares a host, and fails over to a copy of one instant that is at "
         "most this old. A volume's own options take precedence.",
         example='"1m"',
+    ),
+    Key(
+        "failover",
+        type=Choice(FailoverMode),
+        after="max_loss",
+        applies=lambda job: job.failover is FailoverMode.MANUAL,
+        help="With `manual`, the standbys wait for `cube volume failover`, and no task needs a "
+        "lease. Fewer than three nodes imply `manual`.",
+        example='"manual"',
+        needs='max_loss = "1m"',
     ),
     Key("cron", type=Subtable(CRON), applies=lambda job: job.cron is not None),
     Key("groups", type=NamedSubtables(GROUP, NAME, required=True), after="cron"),

@@ -6,26 +6,16 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from msgspec.structs import replace
-
-from cube.data.standby_rules import (
-    FAILOVER_AFTER_MS_MAX,
-    FAILOVER_AFTER_MS_MIN,
-    INTERVAL_MS_MAX,
-    MAX_LOSS_MS_MAX,
-    POSTGRES_FAILOVER_AFTER_MS,
-)
+from cube.data.plan import MAX_LOSS_MS_MAX, MAX_LOSS_MS_MIN
 from cube.jobfile.section import Key, Section
 from cube.jobfile.values import Boolean, Custom, Duration, Integer, Schema, Texts, nullable
 from cube.model.job import ARGV_BYTES_MAX, ARGV_MAX, GroupSpec, MountType, VolumeOptions
-from cube.model.parsing.tree_reader import Table, shown
-from cube.model.storage.standbys import INTERVAL_MS_MIN
+from cube.model.parsing.tree_reader import Table
 from cube.model.units import format_duration
 
 VOLUME_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{1,127}")
 VOLUMES_MAX = 256
 OFF = "off"
-POSTGRES = "postgres"
 # All jobs share the repository and their node's time for backups, so no job may use up either.
 BACKUP_MS_MIN = 15 * 60_000
 PAUSE_MS_MAX = 10 * 60_000
@@ -35,15 +25,10 @@ _SYNONYMS = {
     "interval": "backup",
     "retention": "keep",
     "command": "before",
-    "replica": "standby",
+    "replica": "max_loss",
     "rpo": "max_loss",
 }
-_LIMITS_MS = {
-    "pause_max": PAUSE_MS_MAX,
-    "standby": INTERVAL_MS_MAX,
-    "max_loss": MAX_LOSS_MS_MAX,
-    "failover_after": FAILOVER_AFTER_MS_MAX,
-}
+_LIMITS_MS = {"pause_max": PAUSE_MS_MAX, "max_loss": MAX_LOSS_MS_MAX}
 
 
 class _Interval(Duration):
@@ -69,32 +54,6 @@ class _Interval(Duration):
 
     def describe(self) -> str:
         return f"{super().describe()}, or `{OFF}`"
-
-
-class _Standby(_Interval):
-    """An interval or "postgres", which the model stores as `is_postgres` and the shortest interval."""
-
-    def read(self, table: Table, name: str, default: Any) -> Any:
-        value = table.raw(name)
-        if value == POSTGRES:
-            return INTERVAL_MS_MIN
-        if value is True or (isinstance(value, str) and value[:1].isalpha() and value != OFF):
-            hint = f'use "{POSTGRES}", "{OFF}", or an interval such as "1m"'
-            table.error(name, f"{shown(value)} is not accepted", hint)
-            return default
-        return super().read(table, name, default)
-
-    def render(self, value: Any) -> object:
-        if not isinstance(value, VolumeOptions):
-            return super().render(value)
-        return POSTGRES if value.is_postgres else super().render(value.standby_ms)
-
-    def schema(self) -> Schema:
-        schema = super().schema()
-        return schema | {"pattern": f"^{POSTGRES}$|{schema['pattern']}"}
-
-    def describe(self) -> str:
-        return f"{super().describe()}, or `{POSTGRES}`"
 
 
 def _keep_tree(options: VolumeOptions) -> dict[str, int]:
@@ -152,45 +111,20 @@ VOLUME = Section(
     Key("move", type=Boolean(), help="`false` leaves the volume on a node that is being drained."),
     Key("external", type=Boolean(), help="`true` keeps the volume when the job is purged."),
     Key(
-        "standby",
-        field="standby_ms",
-        inline=True,
-        type=_Standby(INTERVAL_MS_MIN),
-        help="The time between copies to another host, from which the volume can be failed over. "
-        f"At most {format_duration(INTERVAL_MS_MAX)}. With `postgres`, PostgreSQL replicates "
-        "every commit, and the volume fails over automatically without losing commits.",
-        example='"1m"',
-        default_note="the cluster's `volume_standby`",
-    ),
-    Key(
         "max_loss",
         field="max_loss_ms",
-        type=Duration(INTERVAL_MS_MIN),
-        nullable=True,
-        help="Fail over automatically if the standby's copy is at most this far behind. The "
-        "volume's tasks then stop when their node has no leader for `lost_after`. Must be between "
-        f"the standby's interval and {format_duration(MAX_LOSS_MS_MAX)}.",
-        example='"5m"',
-    ),
-    Key(
-        "failover_after",
-        field="failover_after_ms",
-        type=Duration(POSTGRES_FAILOVER_AFTER_MS),
-        applies=lambda options: options.is_automatic,
-        help="How long the volume's node must be unreachable before an automatic failover. At "
-        f"most {format_duration(FAILOVER_AFTER_MS_MAX)}, and with `max_loss` at least "
-        f"{format_duration(FAILOVER_AFTER_MS_MIN)}. For `postgres`, the default is "
-        f"{format_duration(POSTGRES_FAILOVER_AFTER_MS)}. The node must also be marked as down.",
-        needs='max_loss = "5m"',
-        needs_note="`max_loss` or a `postgres` standby",
+        type=_Interval(MAX_LOSS_MS_MIN),
+        help="Overrides the job's `max_loss`. With a larger value, the volume is copied and fails "
+        "over apart from the job's other data. With `off`, it has no standby. At most "
+        f"{format_duration(MAX_LOSS_MS_MAX)}.",
+        example='"1h"',
+        default_note="the job's `max_loss`",
     ),
     defaults=VolumeOptions(),
     intro="Options for the named volume `X`, which a group must mount. Changing them does not "
-    "restart a task, unless its `on_partition` or `lost_after` changes as a result. Volumes that "
-    "are copied together get the shortest intervals and the longest retention of any of them, so "
-    "their backups or their standby stop only if all of them are `off`. They also fail over "
-    "together, with the smallest `max_loss` and the longest `failover_after`, but only if every "
-    "job that uses them sets `max_loss`, or their owner sets it for the whole job.",
+    "restart a task. Volumes that are copied together get the shortest interval, the longest "
+    "retention and the smallest `max_loss` of any of them, so their backups or their standby stop "
+    "only if all of them are `off`.",
 )
 
 
@@ -226,24 +160,25 @@ def _options(table: Table) -> VolumeOptions:
     for key, limit_ms in _LIMITS_MS.items():
         if (VOLUME.keys[key].value_in(options) or 0) > limit_ms:
             table.error(key, f"must be at most {format_duration(limit_ms)}")
-    if table.raw("standby") == POSTGRES:
-        options = _for_postgres(table, options)
-    elif options.failover_after_ms < FAILOVER_AFTER_MS_MIN:
-        table.error("failover_after", f"must be at least {format_duration(FAILOVER_AFTER_MS_MIN)}")
-    elif table.has("failover_after") and not table.has("max_loss"):
-        hint = "without max_loss, Cube fails over only when you run cube volume failover"
-        table.error("failover_after", "requires max_loss", hint)
+    _reject_old_keys(table)
     if options.before and not options.before[0]:
         table.error("before", "must start with a program name")
     table.close(_SYNONYMS)
     return options
 
 
-def _for_postgres(table: Table, options: VolumeOptions) -> VolumeOptions:
-    if options.max_loss_ms:
-        standby = table.spelling.pair("standby", f'"{POSTGRES}"')
-        problem = f"conflicts with {standby}, which never loses commits"
-        table.error("max_loss", problem, "remove it")
-    is_set = table.has("failover_after")
-    after_ms = options.failover_after_ms if is_set else POSTGRES_FAILOVER_AFTER_MS
-    return replace(options, is_postgres=True, failover_after_ms=after_ms, max_loss_ms=0)
+def _reject_old_keys(table: Table) -> None:
+    spelling = table.spelling
+    if table.raw("failover_after") is not None:
+        table.error("failover_after", "is no longer an option", "remove it; Cube chooses the wait")
+    if (standby := table.raw("standby")) is None:
+        return
+    hint = "write " + spelling.pair("max_loss", '"off"' if standby in (OFF, False) else '"1m"')
+    if table.has("max_loss"):
+        hint = "remove it; Cube chooses the interval"
+    elif standby == "postgres":
+        hint += "; Cube recognises PostgreSQL, which loses no commit"
+    elif standby not in (OFF, False):
+        manual = spelling.pair(spelling.path("failover"), '"manual"')
+        hint += f"; to fail over only on request, also set {manual} at the top of the file"
+    table.error("standby", "has been replaced by max_loss", hint)

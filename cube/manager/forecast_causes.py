@@ -14,8 +14,8 @@ from cube.data.data_names import data_names
 from cube.data.explain.standbys import stream_cause
 from cube.data.failovers import usable_copy
 from cube.data.leases import lost_after_ms
+from cube.data.protection import protection_of
 from cube.data.volume_claims import NAMES_SHOWN_MAX, volume_reference
-from cube.data.volume_options import options_of_set
 from cube.data.volume_sets import VolumeSet, set_or_alone, standby_limit
 from cube.manager.host_loss import HostLoss, Lack, MissingPath
 from cube.model.cluster import Job
@@ -80,9 +80,7 @@ def _protection_fix(after: HostLoss, job: Job, group_name: str, volume: Volume) 
     if not is_named or peers_of(after.state, job, group_name):
         return ""
     # The project's max_loss does not cover the group, but a volume's own options do.
-    keys = (("standby", '"10s"'), ("max_loss", '"1m"'))
-    pairs = (spelling.pair(spelling.volume(volume.name, key), value) for key, value in keys)
-    return f"set {' and '.join(pairs)}"
+    return "set " + spelling.pair(spelling.volume(volume.name, "max_loss"), '"1m"')
 
 
 def already_down(job: Job, group_name: str) -> GroupForecastView:
@@ -278,7 +276,7 @@ def _of_volume(after: HostLoss, job: Job, group_name: str, volume: Volume) -> Ca
     state = after.state
     home = state.name_of_node(volume.node_id)
     volume_set = set_or_alone(state, volume.node_id, volume.name)
-    if options_of_set(state, volume_set).standby_ms:
+    if protection_of(state, volume_set).standbys:
         return _of_standby(after, job, group_name, volume, volume_set)
     if volume_set.names != volume_set.named_volumes:
         reason = f"it needs a host directory on {home}, which cannot have a standby"
@@ -298,9 +296,10 @@ def _of_standby(
     reference = volume_reference(state, volume.node_id, volume.name)
     silent_ms = after.now_ms - after.died_at_ms
     copy = usable_copy(state, volume_set)
-    standby = state.storage.standby_of(volume_set.node_id, volume.name)
+    standbys = state.storage.standbys_of(volume_set.node_id, volume_set.names)
+    standby = min(standbys, key=lambda standby: standby.in_sync, default=None)
     match failover_outlook(state, volume_set, after.now_ms, silent_ms).blocker:
-        case Blocker.NO_MAX_LOSS:
+        case Blocker.MANUAL:
             fix = _protection_fix(after, job, group_name, volume)
             return Cause(f"{subject} fails over only with cube volume failover {reference}", fix)
         case Blocker.NO_COPY if standby is None:
@@ -317,11 +316,11 @@ def _of_standby(
         case Blocker.TOO_OFTEN:
             reason = f"failovers of {subject} have lost writes too often in the last hour"
             return Cause(reason, f"cube volume ack {reference}")
-        case Blocker.NO_LEASE if job.spec.max_loss_ms:
-            return Cause(f"a task that uses {subject} has no lease yet", "wait a few seconds")
+        case Blocker.NO_LEASE if state.nodes[volume.node_id].has_waived_leases:
+            reason = f"{subject} does not fail over while its agent is stopped"
+            return Cause(reason, f"start the agent on {state.name_of_node(volume.node_id)}")
         case Blocker.NO_LEASE:
-            reason = f"a task that uses {subject} was started without a lease"
-            return Cause(reason, f"cube restart {job.name}")
+            return Cause(f"a task that uses {subject} has no lease yet", "wait a few seconds")
         case Blocker.TARGET_UNFIT if copy is not None:
             target = state.nodes[copy.node_id]
             code = move_obstacles(state, volume_set, target, after.now_ms)[0].code
@@ -339,8 +338,8 @@ def _of_no_standby(
     """Return why no node has been given the standby that the set asks for."""
     state = after.state
     problem = f"{subject} has no standby"
-    if limit := standby_limit(state, volume_set):
-        key = "x-cube.standby" if job.spelling.is_compose else "standby"
+    if limit := standby_limit(state, volume_set, volume_set.names):
+        key = job.spelling.path("max_loss")
         return Cause(
             f"{problem}: {limit}, which is the limit", f'set {key} to "off" for some volumes'
         )

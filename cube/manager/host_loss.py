@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import msgspec
 
 from cube.data.failovers import is_gone
-from cube.data.leases import needing_project_lease
+from cube.data.project_leases import needing_project_lease
 from cube.data.volume_claims import records_named
 from cube.data.volume_sets import VolumeSet, copies_in, set_of, set_or_alone, sets_on, tasks_of_set
 from cube.manager.project_verdicts import Adviser
@@ -101,7 +101,6 @@ class HostLoss(Simulation):
     def roll_out(self, job_id: JobId) -> None:
         """Finish the job's rollout, and give its volumes their standbys, each with a fresh copy."""
         self.run([job_id], to_completion=True)
-        self._report_leases(job_id)
         records = self.state.volumes.get(job_id, {}).values()
         for node_id in sorted({record.node_id for record in records}):
             while change := next_change(self.state, node_id, self.now_ms, f"{self.state.index}"):
@@ -125,6 +124,8 @@ class HostLoss(Simulation):
                     node_id=standby.target, copy_id=standby.spare_id, at_ms=self.now_ms
                 )
                 self.do(RecordStandbyRound(id=standby.id, round=standby.round + 1, copy=copy))
+        self._report_leases(job_id)  # the nodes ask for the leases
+        self._report_leases(job_id)  # and confirm them
 
     def _report_leases(self, job_id: JobId) -> None:
         """Make the nodes report that the running tasks have gained or lost their project leases."""
@@ -297,7 +298,8 @@ class HostLoss(Simulation):
         return step is not None and self.do(step) == Done()
 
     def _lacks_image(self, volume_set: VolumeSet, target: NodeId) -> bool:
-        standby = self.real.storage.standby_of(volume_set.node_id, volume_set.names[0])
+        standbys = self.real.storage.standbys_of(volume_set.node_id, volume_set.names)
+        standby = standbys[-1] if standbys else None  # rounds report a missing image
         if standby is None or not (standby.copy or standby.missing_image):
             return False  # its copy is only planned, and the images will come with it
         reported = standby.missing_image if standby.target == target else ""

@@ -12,13 +12,13 @@ import msgspec
 from msgspec.structs import replace
 
 from cube.data.data_names import data_names
-from cube.data.explain.standbys import describe_long_freezes, watched_set
+from cube.data.explain.standbys import describe_long_freezes, watched_members
 from cube.data.failovers import is_gone, usable_copy
 from cube.data.memory_stores import describe_unsaved, unsaved_groups
-from cube.data.projects import parts_of
+from cube.data.plan import parts_of
+from cube.data.protection import has_spare_node, protection_of
 from cube.data.replica_volumes import with_sharing
 from cube.data.volume_claims import NAMES_SHOWN_MAX
-from cube.data.volume_options import options_of_set
 from cube.data.volume_sets import VolumeSet, set_or_alone
 from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render
@@ -26,14 +26,13 @@ from cube.model.cluster import ClusterState, Job
 from cube.model.derived import once_per_object
 from cube.model.errors import BadConfig
 from cube.model.ids import JobId, NodeId
-from cube.model.job import JobSpec, JobType, VolumeOptions
+from cube.model.job import FailoverMode, JobSpec, JobType
 from cube.model.storage.volumes import volumes_of
 from cube.model.units import exact_duration, listed
 from cube.model.views.forecast import STAYS_DOWN, JobForecastView, ProjectView
 from cube.scheduler import project_plans
 
 ADVISED_LOSS_MS = 60_000
-_DEFAULTS = VolumeOptions()
 
 
 class Advice(msgspec.Struct, frozen=True):
@@ -76,22 +75,22 @@ def _advice(state: ClusterState, job: Job) -> Advice:
     covered = {volume for name in groups for volume in volumes_of(spec.groups[name])}
     if own := [one for one in covered if job.spec.volumes.get(one) != spec.volumes.get(one)]:
         names = data_names(state, job, own)
-        steps.append(f"remove any standby, max_loss and failover_after from {names}")
+        steps.append(f"remove max_loss from {names}")
+    if job.spec.failover is FailoverMode.MANUAL:
+        steps.append(f"remove {spelling.path('failover')}")
+    if not has_spare_node(state.nodes):
+        steps.append("add a third host with `cube host add`")
     return Advice(", and ".join(steps), groups)
 
 
 @once_per_object
 def _advised(spec: JobSpec) -> JobSpec:
-    """Return the spec with `max_loss`, and without the volumes' timers, which would override it."""
+    """Return the spec with `max_loss`, and without the volumes' values, which would override it."""
     volumes = {
-        name: replace(
-            options, standby_ms=None, max_loss_ms=0, failover_after_ms=_DEFAULTS.failover_after_ms
-        )
+        name: replace(options, max_loss_ms=None) if options.max_loss_ms else options
         for name, options in spec.volumes.items()
-        if options.standby_ms != 0 and not options.is_postgres
     }
-    max_loss_ms = spec.max_loss_ms or ADVISED_LOSS_MS
-    return replace(spec, max_loss_ms=max_loss_ms, volumes=spec.volumes | volumes)
+    return replace(spec, max_loss_ms=spec.max_loss_ms or ADVISED_LOSS_MS, volumes=volumes)
 
 
 def _obstacle(state: ClusterState, job: Job, spec: JobSpec) -> str:
@@ -131,7 +130,7 @@ def verdict(
     if len(state.nodes) < 2 or not (sets := _data_sets(state, job)):
         return None
     advice = adviser.of(job)
-    automatic = [one for one in sets if options_of_set(state, one).is_automatic]
+    automatic = [one for one in sets if protection_of(state, one).is_automatic]
     others = [one for one in sets if one not in automatic]
     if exposed := [one for one in others if advice.groups & _groups(job, one)]:
         fix = advice.fix or "set max_loss in every job that uses these volumes"
@@ -142,8 +141,9 @@ def verdict(
         text = f" now: it is waiting for {_places(state, job, away)}"
         return unprotected(text, f"cube why {job.name}")
     for one in automatic:
-        if (watched := watched_set(state, one, state.now_ms)) and watched.forced_age_ms:
-            return unprotected(f" all the time: {describe_long_freezes(state, watched)}", "")
+        for watched in watched_members(state, one, state.now_ms):
+            if watched.forced_age_ms:
+                return unprotected(f" all the time: {describe_long_freezes(watched)}", "")
     if any(state.name_of_node(one.node_id) not in fates for one in automatic):
         return None
     left_out = {name for one in others for name in _groups(job, one)}
@@ -168,12 +168,20 @@ def _losses(
     state: ClusterState, job: Job, advice: Advice, sets: Sequence[VolumeSet]
 ) -> tuple[str, str]:
     """Return a description of the data lost with a host, and a fix for any inconsistency."""
-    databases = [one for one in sets if options_of_set(state, one).is_postgres]
-    copied = [one for one in sets if one not in databases]
+    databases = []
+    copied = []
+    max_loss_ms = 0
+    for volume_set in sets:
+        protection = protection_of(state, volume_set)
+        if protection.streamed:
+            databases.append(replace(volume_set, names=protection.streamed))
+        files = replace(volume_set, names=protection.copied)
+        if _names(state, job, [files]):
+            copied.append(files)
+            max_loss_ms = max(max_loss_ms, protection.max_loss_ms)
     losses = [f"no commit in {_names(state, job, databases)}"] if databases else []
     if copied:
-        loss = exact_duration(max(options_of_set(state, one).max_loss_ms for one in copied))
-        losses.append(f"at most {loss} of {_names(state, job, copied)}")
+        losses.append(f"at most {exact_duration(max_loss_ms)} of {_names(state, job, copied)}")
     text = f"a dead host loses {', and '.join(losses)}"
     joinable = [one for one in copied if advice.groups & _groups(job, one)]
     if len(joinable) > 1:
@@ -204,8 +212,9 @@ def _data_sets(state: ClusterState, job: Job) -> list[VolumeSet]:
 
 
 def _has_copy(real: ClusterState, state: ClusterState, volume_set: VolumeSet) -> bool:
-    copy = usable_copy(real, volume_set)
-    return copy is not None and (copy.in_sync or not options_of_set(state, volume_set).is_postgres)
+    streamed = protection_of(state, volume_set).streamed
+    is_in_sync = real.storage.in_sync(volume_set.node_id, streamed) == streamed
+    return is_in_sync and usable_copy(real, volume_set) is not None
 
 
 def _groups(job: Job, volume_set: VolumeSet) -> set[str]:
@@ -213,7 +222,12 @@ def _groups(job: Job, volume_set: VolumeSet) -> set[str]:
 
 
 def _names(state: ClusterState, job: Job, sets: Iterable[VolumeSet]) -> str:
-    own = (record for one in sets for record in one.records if record.job_id == job.id)
+    own = (
+        record
+        for one in sets
+        for record in one.records
+        if record.job_id == job.id and record.name in one.names
+    )
     changed = (one for one in own if not state.storage.data_of(one.node_id, one.name).is_unchanged)
     return data_names(state, job, (record.name for record in changed))
 

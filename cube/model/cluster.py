@@ -181,6 +181,9 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
     # When the node's planned restart (AnnounceRestart) ends, or 0 if there is none. The node's
     # tasks are not moved until then. Set by apply().
     restarting_until_ms: int = 0
+    # True from an orderly stop of the agent until the node is ready again, if its tasks would
+    # otherwise have project leases. They keep running, and their data does not fail over by itself.
+    has_waived_leases: bool = False
     shutdown: Shutdown | None = None  # reported by the node
     # When the node's Docker Engine stopped responding, or 0 if it responds or never has. Set by
     # apply(); `facts.drivers` has the reason.

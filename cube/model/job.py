@@ -572,16 +572,12 @@ class VolumeOptions(msgspec.Struct, frozen=True, kw_only=True):
     before: tuple[str, ...] = ()  # a command that runs in the task before each backup
     move: bool = True  # if False, a drain leaves the volume on its node
     external: bool = False  # if True, a purge of the job keeps the volume
-    # The interval between the standby's rounds. 0 turns it off, and None uses the cluster's setting.
-    standby_ms: int | None = None
-    max_loss_ms: int = 0  # fail over automatically if at most this much is lost; 0 means never
-    failover_after_ms: int = 120_000  # how long the node must be silent for an automatic failover
-    is_postgres: bool = False  # PostgreSQL's own replication keeps the standby (see cube.postgres)
+    max_loss_ms: int | None = None  # 0 means no standby, and None the job's own value
 
-    @property
-    def is_automatic(self) -> bool:
-        """Return True if the volume may fail over without anybody's consent."""
-        return bool(self.max_loss_ms) or self.is_postgres
+
+class FailoverMode(enum.StrEnum):
+    AUTOMATIC = "automatic"
+    MANUAL = "manual"
 
 
 class JobSpec(msgspec.Struct, frozen=True, weakref=True):
@@ -599,12 +595,14 @@ class JobSpec(msgspec.Struct, frozen=True, weakref=True):
     volumes: dict[str, VolumeOptions] = {}  # by volume name; other volumes have the defaults
     external: tuple[str, ...] = ()  # the secrets and configs that a purge keeps, as KIND/NAME
     confidential: tuple[str, ...] = ()  # see cube.model.security.variables
-    max_loss_ms: int = 0  # protects all of the job's data; see cube.data.projects
+    max_loss_ms: int = 0  # protects all of the job's data; see cube.data.plan
+    failover: FailoverMode = FailoverMode.AUTOMATIC
 
     @property
-    def fails_over(self) -> bool:
-        """Return True if any of the job's data may fail over without anybody's consent."""
-        return bool(self.max_loss_ms) or any(one.is_automatic for one in self.volumes.values())
+    def has_max_loss(self) -> bool:
+        """Return True if the job, or any of its volumes, asks for a standby."""
+        volumes = self.volumes.values()
+        return bool(self.max_loss_ms) or any(options.max_loss_ms for options in volumes)
 
     def cron_of(self, group: str) -> CronSpec | None:
         """Return a group's schedule, or the job's own if `group` is empty."""

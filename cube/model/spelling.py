@@ -65,7 +65,7 @@ _X_CUBE_DOCKER_KEYS = frozenset({"docker.metadata", "docker.registry_secret"})
 # The parts of these keys have other names in a compose file, so a path ends at the key.
 _WHOLE_KEYS = frozenset({"checks", "mounts", "ports"})
 _TABLES = ("docker", "placement", "resources", "restart", "update")
-_X_CUBE_JOB_KEYS = frozenset({"cron", "max_loss", "meta", "priority", "type"})
+_X_CUBE_JOB_KEYS = frozenset({"cron", "failover", "max_loss", "meta", "priority", "type"})
 _KEEP_KEYS = frozenset({"daily", "weekly", "monthly"})  # `keep` is a volume's only table
 INVALID_NAME_CHARS = re.compile(r"[^a-z0-9-]+")  # in the name of a job or a group
 

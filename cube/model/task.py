@@ -144,7 +144,8 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     # Why the last attempt ended, if `message` also says what follows, such as a restart.
     cause: Prose = ""
     is_upgrade: bool = False  # set with `is_standby` for the tasks of cube.data.major_upgrades
-    has_project_lease: bool = False  # known to be enforced by its node; see cube.data.leases
+    has_project_lease: bool = False  # see cube.data.project_leases
+    lease_index: int = 0  # the log entry that gave the task its project lease, or 0
 
     @property
     def name(self) -> str:

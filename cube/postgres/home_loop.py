@@ -15,7 +15,7 @@ from cube.asyncutil.loop_supervisor import LoopSupervisor
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States
 from cube.data.failovers import is_gone
-from cube.data.projects import asks_for_stream, streamed_volume
+from cube.data.plan import asks_for_stream, streamed_volume
 from cube.data.standby_tasks import database_task, mount_point, standby_task
 from cube.model.cluster import ClusterState
 from cube.model.errors import VolumeFailed
@@ -276,10 +276,6 @@ class _Watch:
             self._refusal = VolumeFailure(FailureCode.OTHER_DATABASE)
             # After an upgrade in place, this ends the standby before a refusal causes a rollback.
             await self._loop.examine([self._name])
-        elif len(standby.names) > 1:
-            others = (name for name in standby.names if name != self._name)
-            where = mount_point(self._loop.states.state, self._task, next(others))
-            self._refusal = VolumeFailure(FailureCode.DATA_OUTSIDE, where)
         if self._refusal is not None:
             await self.report_refusal(self._refusal)
             return

@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 from cube.asyncutil.timeouts import within
 from cube.data.database_guests import has_had_guests
+from cube.data.databases import HOME
 from cube.data.major_upgrades import upgrade_tasks
-from cube.data.standby_rules import HOME
 from cube.data.standby_tasks import database_task
 from cube.data.volume_claims import records_named
 from cube.model.cluster import ClusterState

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from cube.data.projects import asks_for_stream
+from cube.data.plan import asks_for_stream
 from cube.data.volume_sets import jobs_of_set, set_or_alone
 from cube.model.cluster import ClusterState, Job
 from cube.model.errors import VolumeFailed

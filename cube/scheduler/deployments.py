@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from cube.data.dropped_volumes import is_being_given_up
 from cube.data.explain.standbys import stream_cause
-from cube.data.projects import asks_for_stream
+from cube.data.plan import asks_for_stream
 from cube.data.standby_tasks import database_task, is_checked
 from cube.data.volume_sets import set_or_alone
 from cube.model.cluster import ClusterState, Job

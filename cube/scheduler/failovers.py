@@ -11,8 +11,9 @@ from collections.abc import Iterator, Mapping
 
 import msgspec
 
-from cube.data.explain.standbys import failovers_of
+from cube.data.explain.standbys import describe_manual, failovers_of
 from cube.data.failovers import (
+    are_streams_in_sync,
     given_up_at_ms,
     is_gone,
     lacks_last_copy,
@@ -20,7 +21,8 @@ from cube.data.failovers import (
     unacknowledged_failovers,
     usable_copy,
 )
-from cube.data.volume_options import options_of_set
+from cube.data.protection import protection_of
+from cube.data.volume_options import backup_options
 from cube.data.volume_sets import VolumeSet, set_of, sets_on, tasks_of_set
 from cube.model.backoff import doubling_ms
 from cube.model.cluster import ClusterState
@@ -62,7 +64,7 @@ class Blocker(enum.StrEnum):
     """
 
     IN_PROGRESS = "in_progress"  # the id of the failover that has already started
-    NO_MAX_LOSS = "no_max_loss"
+    MANUAL = "manual"  # why the set is not Protection.is_automatic
     NO_COPY = "no_copy"  # no standby copy has all of the set's volumes
     NOT_IN_SYNC = "not_in_sync"  # the database has acknowledged commits without its standby
     NODE_REMOVED = "node_removed"  # nothing is known about its tasks any more
@@ -98,22 +100,21 @@ def failover_outlook(
     state, so that all nodes then report it.
     """
     storage = state.storage
-    options = options_of_set(state, volume_set)
+    protection = protection_of(state, volume_set)
     standby = storage.standby_of_any(volume_set.node_id, volume_set.names)
     if standby is not None and (running := storage.failover_of(standby)):
         return Outlook(Blocker.IN_PROGRESS, running.id)
-    if not options.is_automatic:
-        return Outlook(Blocker.NO_MAX_LOSS)
+    if not protection.is_automatic:
+        return Outlook(Blocker.MANUAL, describe_manual(state, volume_set))
     if standby is None or (copy := usable_copy(state, volume_set)) is None:
         return Outlook(Blocker.NO_COPY)
-    if options.is_postgres and not copy.in_sync:
+    if not are_streams_in_sync(state, volume_set):
         return Outlook(Blocker.NOT_IN_SYNC)
     if (node := state.nodes.get(volume_set.node_id)) is None:
         return Outlook(Blocker.NODE_REMOVED)
     if all(job.stopped for job, _, _ in slots_in_use(state, volume_set)):
         return Outlook(Blocker.NOT_NEEDED)
-    if (leases := leases_of_set(state, volume_set)).unleased:
-        return Outlook(Blocker.NO_LEASE, leases.unleased)
+    leases = leases_of_set(state, volume_set)
     if not copy.in_sync and (blocked := _after_earlier_losses(state, volume_set, now_ms)):
         return blocked
     if lacks_last_copy(state, node.id, copy):
@@ -121,7 +122,7 @@ def failover_outlook(
     is_down = is_gone(state, node.id)
     estimate_ms = node.status_at_ms - NODE_GRACE_MS if is_down else now_ms
     last_seen_ms = estimate_ms if silent_ms is None else now_ms - silent_ms
-    wait_ms = max(options.failover_after_ms, leases.wait_ms)
+    wait_ms = max(protection.failover_after_ms, leases.wait_ms)
     due_ms = last_seen_ms + wait_ms
     if (given_up_ms := given_up_at_ms(state, volume_set)) is not None:
         is_down = True
@@ -131,14 +132,17 @@ def failover_outlook(
         if not tasks_of_set(state, volume_set):  # otherwise the node has waited for its engine
             due_ms = max(due_ms, node.engine_down_at_ms + GIVE_UP_MS)
     is_complete = copy.in_sync or node.shutdown is not None
-    if not is_complete and min(estimate_ms, last_seen_ms) - copy.at_ms > options.max_loss_ms:
+    if not is_complete and min(estimate_ms, last_seen_ms) - copy.at_ms > protection.max_loss_ms:
         return Outlook(Blocker.TOO_OLD)
     if standby.failed_failovers >= FAILOVER_ATTEMPTS_MAX:
         return Outlook(Blocker.GAVE_UP)
     if reasons := move_obstacles(state, volume_set, state.nodes[copy.node_id], now_ms):
         return Outlook(Blocker.TARGET_UNFIT, reasons[0].message)
-    if standby.image_differs and standby.target == copy.node_id:
-        return Outlook(Blocker.IMAGE_DIFFERS, standby.missing_image)
+    for other in storage.standbys_of(node.id, volume_set.names):
+        if other.image_differs and other.target == copy.node_id:
+            return Outlook(Blocker.IMAGE_DIFFERS, other.missing_image)
+    if leases.unleased:  # this comes last, because several of the other blockers end the leases
+        return Outlook(Blocker.NO_LEASE, leases.unleased)
     if not is_down:
         if not (standby.stream and standby.fault and node.status is NodeStatus.READY):
             return Outlook(Blocker.NODE_UP)
@@ -147,7 +151,7 @@ def failover_outlook(
         if _is_recurring(state, standby, standby.stream.fault_since_ms):
             return Outlook(Blocker.RECURRING)
         if standby.fault is ServerFault.PAUSED:  # Cube itself may have frozen it, for an export
-            wait_ms += options.pause_max_ms
+            wait_ms += backup_options(state, volume_set).pause_max_ms
         due_ms = standby.stream.fault_since_ms + max(wait_ms, FAULT_WAIT_MS)
     if rejection := refusal(state, _request(volume_set, copy.node_id, seed="")):
         return Outlook(Blocker.REFUSED, rejection.message)
@@ -198,7 +202,7 @@ def next_step(
         for volume_set in sets_on(state, node_id):
             if (copy := usable_copy(state, volume_set)) is None:
                 continue
-            is_early = (node_silent_ms or 0) < options_of_set(state, volume_set).failover_after_ms
+            is_early = (node_silent_ms or 0) < protection_of(state, volume_set).failover_after_ms
             if is_early and node_id not in faulty and given_up_at_ms(state, volume_set) is None:
                 continue  # much cheaper than the outlook, and this runs many times a second
             outlook = failover_outlook(state, volume_set, now_ms, node_silent_ms)

@@ -10,7 +10,8 @@ down quickly, because declaring a node down restarts its tasks elsewhere.
   (its disk may be full). If a down node still follows the log, it reports its running tasks and
   becomes suspect again. While its tasks answer (see `signs_of_life`), a node stays suspect, but for
   no longer than agent_grace. Neither wait outlasts a project's lease, because the project has then
-  stopped, and can fail over only once its node is down.
+  stopped, and can fail over only once its node is down. A node that has waived its leases is not
+  bound by agent_grace, because declaring it down would only cut off its projects.
 - Ready: heartbeats arrive and gossip reports the node alive. Regardless of gossip, a node is also
   ready after GOSSIP_LAG_MS of uninterrupted heartbeats (a firewall may block UDP but not HTTP),
   unless gossip suspects it.
@@ -291,18 +292,15 @@ class Liveness:
         if last_ms is None and self._known_ms[node.id] == self._since_ms:
             # The node may be the previous leader, which was already silent during the election.
             grace_ms -= min(ELECTION_MS, self._node_grace_ms // 10)
-        sign = self._sign_of_life(node.id) if silent_ms < self._agent_grace_ms else None
+        is_awaited = silent_ms < self._agent_grace_ms or node.has_waived_leases
+        sign = self._sign_of_life(node.id) if is_awaited else None
         if silent_ms >= grace_ms and (sign is None or mono_ms - sign.at_ms >= self._grace_ms):
             return NodeStatus.DOWN, NodeReason.SILENT
         lease_ms = self._project_lease_ms(node.id)
         if lease_ms is not None and silent_ms >= max(lease_ms, self._grace_ms):
             return NodeStatus.DOWN, NodeReason.SILENT
         # The probes end when gossip hears the agent again, which can precede its next heartbeat.
-        is_back = (
-            is_alive
-            and node.status_reason == NodeReason.ANSWERING
-            and silent_ms < self._agent_grace_ms
-        )
+        is_back = is_alive and node.status_reason == NodeReason.ANSWERING and is_awaited
         if is_back or (sign is not None and sign.is_complete):
             return NodeStatus.SUSPECT, NodeReason.ANSWERING
         if gossip_status not in (GossipStatus.ALIVE, None):

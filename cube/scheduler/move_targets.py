@@ -14,8 +14,8 @@ import immutables
 import msgspec
 
 from cube.data.failovers import usable_copy
+from cube.data.protection import is_disposable_set
 from cube.data.volume_claims import records_named
-from cube.data.volume_options import is_disposable_set
 from cube.data.volume_sets import VolumeSet, jobs_of_set, set_of, tasks_of_set
 from cube.model.cluster import ClusterState, Job, Node, without_ports
 from cube.model.diagnostics.explain import Obstacle, Reason
@@ -96,7 +96,7 @@ def best_target(
     """
     slots = list(slots_in_use(state, volume_set))
     copy = usable_copy(state, volume_set)
-    standby = state.storage.standby_of(volume_set.node_id, volume_set.names[0])
+    standby = state.storage.standby_of_any(volume_set.node_id, volume_set.names)
     has_data = standby.target if standby and standby.stream else copy and copy.node_id
     crowds = [one for job, name, _ in slots for one in peers.crowding(state, job, name)]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from cube.data.projects import stores_joined_data
+from cube.data.plan import stores_joined_data
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.ids import NodeId
 from cube.model.images.platforms import mismatch

@@ -1,31 +1,39 @@
-"""Say what a job's own `max_loss` needs, and what it leaves out. See cube.data.projects."""
+"""Say what a job's `max_loss` needs, and what it leaves out. See cube.data.plan."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
-from functools import partial
 
 import immutables
 from msgspec.structs import replace
 
 from cube.data.data_names import data_names
-from cube.data.guests import protecting_jobs
-from cube.data.leases import project_loss_ms, with_project_lease
+from cube.data.databases import stream_obstacle
+from cube.data.leases import stopped_within_ms, with_project_lease
 from cube.data.memory_stores import describe_unsaved, unsaved_groups
-from cube.data.projects import (
+from cube.data.plan import (
     Exemption,
     Part,
-    distinct_parts,
-    is_joined,
+    database_of,
+    is_copied,
+    own_max_loss_ms,
     parts_of,
+    plan,
     streamed_volume,
 )
-from cube.data.standby_rules import FAILOVER_NODES_MIN, database_problem, has_two_hosts
-from cube.data.volume_claims import NAMES_SHOWN_MAX, volume_reference
-from cube.data.volume_sets import jobs_of_set, tasks_of_set
+from cube.data.protection import (
+    FAILOVER_NODES_MIN,
+    borrowed_volumes,
+    has_spare_node,
+    has_two_hosts,
+    protecting_jobs,
+)
+from cube.data.volume_claims import NAMES_SHOWN_MAX, records_named, volume_reference
+from cube.data.volume_sets import jobs_of_set, set_or_alone, tasks_of_set
 from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.ids import JobId
-from cube.model.job import JobSpec
+from cube.model.job import FailoverMode, JobSpec
 from cube.model.lifecycle import NodeStatus
 from cube.model.spelling import Spelling
 from cube.model.storage.copies import copied_volumes
@@ -36,12 +44,17 @@ from cube.scheduler.projects import best_host, can_run, joined_sets, storing_gro
 
 
 def is_newly_protected(state: ClusterState, spec: JobSpec) -> bool:
-    """Return True if the spec adds `max_loss` to its job.
-
-    Only such a deploy can be blocked by the requirements of `max_loss`.
-    """
+    """Return True if the spec adds `max_loss` to its job."""
     known = state.job_named(spec.name)
     return bool(spec.max_loss_ms) and not (known and known.spec.max_loss_ms)
+
+
+def must_gather(state: ClusterState, spec: JobSpec) -> bool:
+    """Return True if the spec adds `max_loss`, or lets a service mount data on different hosts."""
+    sets = joined_sets(state, _as_submitted(state, spec))
+    nodes = {name: volume_set.node_id for volume_set in sets for name in volume_set.names}
+    by_part = ({nodes[name] for name in part.volumes if name in nodes} for part in plan(spec))
+    return is_newly_protected(state, spec) or any(len(found) > 1 for found in by_part)
 
 
 def _as_submitted(state: ClusterState, spec: JobSpec) -> Job:
@@ -58,22 +71,33 @@ def with_spec(state: ClusterState, spec: JobSpec) -> ClusterState:
 
 def obstacle(state: ClusterState, spec: JobSpec, spelling: Spelling) -> tuple[str, str] | None:
     """Return why the cluster cannot begin to protect the project, with a hint."""
-    return lack_of_hosts(state, spec, spelling) if is_newly_protected(state, spec) else None
+    known = state.job_named(spec.name)
+    is_first = spec.has_max_loss and not (known and known.spec.has_max_loss)
+    if is_first or is_newly_protected(state, spec):
+        return lack_of_hosts(state, spec, spelling)
+    return None
+
+
+def _key(spec: JobSpec, spelling: Spelling) -> str:
+    """Return the path of the job's own `max_loss`, or else that of a volume."""
+    if spec.max_loss_ms:
+        return spelling.path("max_loss")
+    volume = min(name for name, options in spec.volumes.items() if options.max_loss_ms)
+    return spelling.volume(volume, "max_loss")
 
 
 def lack_of_hosts(state: ClusterState, spec: JobSpec, spelling: Spelling) -> tuple[str, str] | None:
     """Return why no other host could take over the project's data, with a hint."""
-    path = spelling.path("max_loss")
+    path = _key(spec, spelling)
     # Only lasting conditions count, so assume that every node is up and empty.
     nodes = [
         replace(node, status=NodeStatus.READY, eligible=True, drain_deadline_ms=None)
         for node in state.nodes.values()
         if node.status is not NodeStatus.LEFT
     ]
-    if len(nodes) < FAILOVER_NODES_MIN:
+    if not has_two_hosts(nodes):
         return (
-            f"{path}: needs {FAILOVER_NODES_MIN} nodes, so that a quorum survives the loss of one, "
-            f"but the cluster has {len(nodes)}",
+            f"{path}: needs a second host that runs Docker",
             "add hosts with `cube host add`, or remove max_loss",
         )
     job = _as_submitted(state, spec)
@@ -84,7 +108,8 @@ def lack_of_hosts(state: ClusterState, spec: JobSpec, spelling: Spelling) -> tup
         return has_two_hosts(node for node in nodes if can_run(empty, unplaced, groups, node))
 
     joined = storing_groups(state, job)
-    for name in (*joined, *(name for name in spec.groups if streamed_volume(job, name))):
+    named = [name for name, part in parts_of(spec).items() if part.max_loss_ms and part.volumes]
+    for name in (*joined, *named):
         if not has_room([name]):
             return (
                 f"{path}: cannot protect {name}, because fewer than two hosts can run it",
@@ -103,12 +128,12 @@ def lack_of_hosts(state: ClusterState, spec: JobSpec, spelling: Spelling) -> tup
 
 
 def _opt_out(spec: JobSpec, group: str, spelling: Spelling) -> str:
-    declared = parts_of(spec)[group].declared
-    named = [name for name in declared.volumes if not is_project_path(spelling, name)]
-    if named and len(named) == len(declared.volumes):
-        keys = [spelling.pair(spelling.volume(name, "standby"), '"off"') for name in named]
+    part = parts_of(spec)[group]
+    named = [name for name in part.volumes if not is_project_path(spelling, name)]
+    if named and len(named) == len(part.volumes):
+        keys = [spelling.pair(spelling.volume(name, "max_loss"), '"off"') for name in named]
     else:  # a project's paths and anonymous volumes have no options
-        keys = [spelling.setting("disposable", "true", name) for name in declared.groups]
+        keys = [spelling.setting("disposable", "true", name) for name in part.groups]
         return f"if {group} needs none of its data, set {listed(keys, NAMES_SHOWN_MAX)}"
     return f"leave {group} unprotected with {listed(keys, NAMES_SHOWN_MAX)}"
 
@@ -145,75 +170,106 @@ def gathering_fix(state: ClusterState, spec: JobSpec) -> str:
 
 def warnings(state: ClusterState, spec: JobSpec, spelling: Spelling) -> list[str]:
     """Return `path: message` warnings about the limits of `max_loss`, and its cost if changed."""
-    if not spec.max_loss_ms:
+    if not spec.has_max_loss:
         return []
     job = _as_submitted(state, spec)
-    parts = distinct_parts(spec)
-    lines = [line for part in parts for line in _about_part(state, job, part, spelling)]
+    lines = [line for part in plan(spec) for line in _about_part(state, job, part, spelling)]
     unsaved = unsaved_groups(state, spec)
     lines += ["; ".join(describe_unsaved(spec, name, spelling)) for name in unsaved]
     known = state.job_named(spec.name)
-    if known is None or known.spec.max_loss_ms != spec.max_loss_ms:
-        lines += _about_leases(job)
+    if spec.failover is FailoverMode.AUTOMATIC:
+        if not has_spare_node(state.nodes):
+            lines.append(describe_few_nodes(spelling))
+        elif known is None or _promise(known.spec) != _promise(spec):
+            lines += _about_leases(job)
+        lines += _about_other_jobs(state, spec)
+    return [f"{_key(spec, spelling)}: {line}" for line in lines]
+
+
+def _promise(spec: JobSpec) -> tuple[FailoverMode, int]:
+    return spec.failover, max(part.max_loss_ms for part in plan(spec))
+
+
+def describe_few_nodes(spelling: Spelling) -> str:
+    manual = spelling.pair(spelling.path("failover"), '"manual"')
+    return (
+        f"an automatic failover needs {FAILOVER_NODES_MIN} nodes; add a host with `cube host add`, "
+        f"or set {manual}"
+    )
+
+
+def _about_other_jobs(state: ClusterState, spec: JobSpec) -> Iterator[str]:
+    names = [name for part in plan(spec) if part.max_loss_ms for name in part.volumes]
+    for name in borrowed_volumes(state, spec.name, names):
+        yield f"volume {name} belongs to another application, which controls its standby"
     after = with_spec(state, spec)
-    sets = [found for found in joined_sets(state, job) if not protecting_jobs(after, found)]
-    others = {other.name: other for found in sets for other in jobs_of_set(state, found)}
-    lines += [
-        f"job {name} shares a volume but has no max_loss, so the project needs a manual failover"
-        for name, other in sorted(others.items())
-        if name != spec.name and not other.spec.fails_over
-    ]
-    return [f"{spelling.path('max_loss')}: {line}" for line in lines]
+    records = (record for name in names for record in records_named(state, name))
+    sets = {set_or_alone(after, record.node_id, record.name) for record in records}
+    others = {
+        other.name
+        for volume_set in sets
+        if not protecting_jobs(after, volume_set)
+        for other in jobs_of_set(after, volume_set)
+        if not other.spec.has_max_loss
+    }
+    for name in sorted(others):
+        yield f"job {name} shares a volume but has no max_loss, so the project needs a manual failover"
 
 
 def _about_leases(job: Job) -> Iterator[str]:
-    groups = [group for name, group in job.spec.groups.items() if is_joined(job, name)]
-    if not groups:
+    parts = [part for part in plan(job.spec) if is_copied(job, part)]
+    leased = {name for part in parts for name in part.groups}
+    if not leased:
         return
-    lease = exact_duration(min(with_project_lease(group).lost_after_ms for group in groups))
-    dead, cut_off = map(exact_duration, project_loss_ms(job.spec))
-    but = " other than PostgreSQL" * any(streamed_volume(job, name) for name in job.spec.groups)
+    groups = [with_project_lease(job.spec.groups[name]) for name in leased]
+    lease = exact_duration(min(group.lost_after_ms for group in groups))
+    dead_ms = max(part.max_loss_ms for part in parts)
+    # A host that is cut off keeps accepting writes until its leases expire.
+    cut_off_s = math.ceil((dead_ms + max(map(stopped_within_ms, groups))) / 1000)
+    others = job.spec.groups.keys() - leased
+    but = " other than PostgreSQL" if any(streamed_volume(job, name) for name in others) else ""
     yield (
         f"to rule out two writers, services with data{but} stop after {lease} without a leader; they "
-        f"lose at most {dead} if their host dies, and {cut_off} if it is cut off but still has visitors"
+        f"lose at most {exact_duration(dead_ms)} if their host dies, and "
+        f"{exact_duration(cut_off_s * 1000)} if it is cut off but still has visitors"
     )
 
 
 def _about_part(state: ClusterState, job: Job, part: Part, spelling: Spelling) -> Iterator[str]:
     spec = job.spec
-    declared = part.declared
-    groups = listed(declared.groups, NAMES_SHOWN_MAX)
-    copied = {name for group in declared.groups for name in copied_volumes(spec.groups[group])}
-    if part.exemption is Exemption.OWN_OPTIONS and declared.requested and not declared.databases:
-        path = spelling.volume(declared.requested[0], "").rstrip(".")
-        yield (
-            f"{groups} keeps its own options, so it is not copied with the rest of the project; to "
-            f"include it, remove standby and max_loss from {path}"
-        )
-    has_data = bool(declared.volumes.keys() - copied) or any(
-        record.target and record.group in declared.groups
+    if not part.max_loss_ms:
+        if spec.max_loss_ms and part.exemption is Exemption.PEERS:
+            yield from _about_peers(state, job, part, spelling)
+        return
+    groups = listed(part.groups, NAMES_SHOWN_MAX)
+    if spec.max_loss_ms and part.exemption is Exemption.OWN_OPTIONS and is_copied(job, part):
+        yield f"{groups} has its own max_loss, so it is not copied with the rest of the project"
+    for name in part.volumes:
+        if own_max_loss_ms(spec, name) == 0:
+            volume = written_name(spelling, name)
+            yield f"also copies {volume}, because all volumes of {groups} are copied together"
+    for name in part.groups:
+        if (volume := database_of(job, name)) and (problem := stream_obstacle(spec, name, volume)):
+            yield (
+                "PostgreSQL may lose commits like the project's other data, because a streaming "
+                f"standby {'; '.join(problem)}"
+            )
+            break
+
+
+def _about_peers(state: ClusterState, job: Job, part: Part, spelling: Spelling) -> Iterator[str]:
+    spec = job.spec
+    copied = {name for group in part.groups for name in copied_volumes(spec.groups[group])}
+    has_data = bool(set(part.volumes) - copied) or any(
+        record.target and record.group in part.groups
         for record in state.volumes.get(job.id, {}).values()
     )
-    if part.exemption is Exemption.PEERS and has_data and not declared.requested:
-        is_single = not any(spec.groups[name].is_replicated for name in declared.groups)
+    if has_data:
+        is_single = not any(spec.groups[name].is_replicated for name in part.groups)
         why = "it seems to be a member of a quorum" if is_single else "its replicas share no volume"
-        named = [name for name in declared.volumes if not is_project_path(spelling, name)]
+        named = [name for name in part.volumes if not is_project_path(spelling, name)]
         if is_single and named:
             loss = f'"{exact_duration(spec.max_loss_ms)}"'
             keys = [spelling.pair(spelling.volume(name, "max_loss"), loss) for name in named]
             why += f"; if it is not, set {listed(keys, NAMES_SHOWN_MAX)}"
-        yield f"does not cover {groups}, because {why}"
-    if part.exemption:
-        return
-    if off := [name for name, options in declared.volumes.items() if options.standby_ms == 0]:
-        name = written_name(spelling, off[0])
-        yield f"also copies {name}, because all volumes of {groups} are copied together"
-    found = (job.databases[name].volume for name in declared.groups if name in job.databases)
-    database = next(found, part.database)
-    problem = database_problem(spec, declared, database, partial(written_name, spelling))
-    if database and problem and not declared.requested:
-        why, remedy = problem
-        yield (
-            "PostgreSQL may lose commits like the project's other data, because a streaming standby "
-            f"{why}; {remedy}"
-        )
+        yield f"does not cover {listed(part.groups, NAMES_SHOWN_MAX)}, because {why}"

@@ -1,4 +1,4 @@
-"""Keep the data of a project with `max_loss` on one host. See cube.data.projects.
+"""Keep the data of a project with `max_loss` on one host. See cube.data.plan.
 
 Services without a volume start there too, unless they have replicas, because their images may turn
 out to keep data. All of this is a preference: a task that does not fit runs elsewhere, and its data
@@ -13,7 +13,7 @@ from collections.abc import Collection, Sequence
 from msgspec.structs import replace
 
 from cube.data.failovers import is_gone, usable_copy
-from cube.data.projects import is_joined, is_joined_volume, parts_of, stores_joined_data
+from cube.data.plan import is_joined, is_joined_volume, parts_of, stores_joined_data
 from cube.data.volume_claims import unassigned_copies
 from cube.data.volume_sets import VolumeSet, set_or_alone
 from cube.model.cluster import ClusterState, Job, Node
@@ -37,8 +37,10 @@ def joined_sets(state: ClusterState, job: Job) -> list[VolumeSet]:
     """
     groups = storing_groups(state, job)
     names = {name for group in groups for name in volumes_of(job.spec.groups[group])}
-    records = state.volumes.get(job.id) or state.volumes.get(retired_id(job.name))
-    recorded = records.values() if records else ()
+    recorded = [*state.volumes.get(job.id, {}).values()]
+    retired = state.volumes.get(retired_id(job.name), {}).values()
+    present = {record.name for record in recorded}
+    recorded += [record for record in retired if record.name not in present]
     own = (one for one in recorded if is_joined_volume(job, one) and not one.is_dropped)
     places = [(one.node_id, one.name) for one in own]
     if new := names - {name for _, name in places}:
@@ -108,7 +110,7 @@ def _is_free(draft: WorkDraft, request: PlacementRequest) -> bool:
     part = parts_of(draft.job.spec).get(request.group)
     if part is None or part.exemption or request.replaces or group.partner or group.everywhere:
         return False
-    if not (part.declared.volumes and is_joined(draft.job, request.group)):
+    if not (part.volumes and is_joined(draft.job, request.group)):
         return not (request.only_on or group.placement.affinities)
     return not any(
         local_volumes(draft.state, draft.job, request.group, group, slot) for slot in request.slots

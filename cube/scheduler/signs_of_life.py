@@ -49,9 +49,10 @@ class SignOfLife(NamedTuple):
 def probes_of(state: ClusterState, own: Node, node: Node) -> list[Probe]:
     """Return the probes that the node `own` sends to `node`, most important first.
 
-    A node that is restarting or shutting down gets none, because it has said what to expect.
+    A node that is restarting or shutting down gets none, because it has said what to expect. One
+    that has waived its leases does, because nothing could take over from its tasks.
     """
-    if node.restarting_until_ms or node.shutdown is not None:
+    if (node.restarting_until_ms and not node.has_waived_leases) or node.shutdown is not None:
         return []
     network = state.settings.network
     is_linked = _are_linked(state, own, node)

@@ -14,7 +14,7 @@ import immutables
 import msgspec
 
 from cube.data.failovers import is_gone, usable_copy
-from cube.data.volume_options import options_of_set
+from cube.data.protection import protection_of
 from cube.data.volume_sets import VolumeSet, jobs_of_set, set_of, tasks_of_set
 from cube.model.cluster import ClusterState, Job
 from cube.model.derived import once_per_change
@@ -63,7 +63,7 @@ class Room:
             self._firm[is_new, priority] = _by_node(
                 one
                 for one in claims
-                if options_of_set(self._state, one.volume_set).is_automatic
+                if protection_of(self._state, one.volume_set).is_automatic
                 and any(
                     job.spec.priority >= priority
                     for job in jobs_of_set(self._state, one.volume_set)
@@ -100,12 +100,13 @@ def _claims(
     jobs: immutables.Map[JobId, Job],
 ) -> list[Claim]:
     state = ClusterState(volumes=volumes, jobs=jobs)
-    return [
+    claims = [
         Claim(volume_set, one.target, need)
         for one in standbys
         if (volume_set := set_of(state, one.source, one.names[0])) is not None
         and not (need := needed_by(state, volume_set)).fits_in(NOTHING)
     ]
+    return list(dict.fromkeys(claims))  # a set may have several standbys
 
 
 def _waiting(state: ClusterState) -> Iterator[Claim]:

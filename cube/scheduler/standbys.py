@@ -12,9 +12,10 @@ from collections.abc import Iterator
 
 from cube.data.dropped_volumes import is_being_given_up
 from cube.data.failovers import is_gone
+from cube.data.protection import protection_of
 from cube.data.standby_tasks import reusable_copies
 from cube.data.volume_claims import everywhere_claims
-from cube.data.volume_options import has_options, options_of_set
+from cube.data.volume_options import has_options
 from cube.data.volume_sets import VolumeSet, sets_on, standby_limit, tasks_of_set
 from cube.model.cluster import ClusterState, Node
 from cube.model.diagnostics.explain import Obstacle, Reason
@@ -64,31 +65,38 @@ def next_change(
 def _changes(
     state: ClusterState, node_id: NodeId, now_ms: int, seed: str
 ) -> Iterator[AssignStandby | EndStandby]:
-    unwanted = []
-    wanted = set()
+    unwanted: list[str] = []
+    wanted: list[str] = []
     for volume_set in sets_on(state, node_id):
-        standby = state.storage.standby_of_any(volume_set.node_id, volume_set.names)
-        if not options_of_set(state, volume_set).standby_ms:
+        ids = [standby.id for standby in state.storage.standbys_of(node_id, volume_set.names)]
+        protection = protection_of(state, volume_set)
+        if not protection.standbys:
             # A volume that no job mounts any more keeps its copy until the volume is removed.
-            if standby is not None and has_options(state, volume_set):
-                unwanted.append(standby.id)
+            if ids and has_options(state, volume_set):
+                unwanted += ids
             continue
-        if standby is not None:
-            wanted.add(standby.id)
+        wanted += ids
         target = standby_target(state, volume_set, now_ms)
         if target is None or _is_being_replaced(state, volume_set):
             continue
-        is_postgres = options_of_set(state, volume_set).is_postgres
-        if is_postgres and any(is_being_given_up(state, one) for one in volume_set.records):
-            continue  # a standby of both the old and the new volume would be refused
-        is_assigned = standby and (standby.target, standby.names) == (target.id, volume_set.names)
-        if standby and bool(standby.stream) != is_postgres:
-            is_assigned = False
-        if not is_assigned and not standby_limit(state, volume_set):
-            yield AssignStandby(
-                id=id_from_seed(seed), source=node_id, target=target.id, names=volume_set.names
-            )
+        if _is_database_being_given_up(state, volume_set):
+            continue  # a rollback would need its stream
+        for names in protection.standbys:
+            standby = state.storage.standby_of(node_id, names[0])
+            present = standby and (standby.target, standby.names, bool(standby.stream))
+            planned = target.id, names, names != protection.copied
+            if present != planned and not standby_limit(state, volume_set, names):
+                id_ = id_from_seed(seed)
+                yield AssignStandby(id=id_, source=node_id, target=target.id, names=names)
     yield from (EndStandby(id_) for id_ in unwanted if id_ not in wanted)
+
+
+def _is_database_being_given_up(state: ClusterState, volume_set: VolumeSet) -> bool:
+    return any(
+        is_being_given_up(state, record)
+        for record in volume_set.records
+        if state.storage.data_of(record.node_id, record.name).is_replicated
+    )
 
 
 def standby_target(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> Node | None:
@@ -96,12 +104,18 @@ def standby_target(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> N
 
     A poor target is kept if there is no better one.
     """
-    standby = state.storage.standby_of_any(volume_set.node_id, volume_set.names)
+    standbys = state.storage.standbys_of(volume_set.node_id, volume_set.names)
+    standby = standbys[0] if standbys else None  # the others follow it
     present = None if standby is None else state.nodes.get(standby.target)
     if old_home := _rewindable(state, volume_set, standby, now_ms):
         return old_home
     worse: set[NodeId] = set()
-    if standby is not None and present and _is_good(state, volume_set, standby, present, now_ms):
+    is_good = present is not None and all(
+        _is_good(state, volume_set, other, present, now_ms)
+        for other in standbys
+        if other.target == present.id
+    )
+    if standby and present and is_good:
         if standby.stream is not None and standby.has_own_copy:
             return present  # its database would be unprotected until another one had been filled
         # Peers may have arrived on the node since it was chosen.
@@ -123,7 +137,7 @@ def standby_target(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> N
         for copy in state.storage.set_aside
         if copy.name in volume_set.names and not copy.is_reusable
     ]
-    avoid = left[-1:] if options_of_set(state, volume_set).is_postgres else []
+    avoid = left[-1:] if protection_of(state, volume_set).streamed else []
     return best_target(state, volume_set, now_ms, avoid, excluded) or present
 
 
@@ -131,14 +145,15 @@ def _rewindable(
     state: ClusterState, volume_set: VolumeSet, standby: Standby | None, now_ms: int
 ) -> Node | None:
     """Return an earlier home whose copy can be rewound, unless the standby is further along."""
-    if not options_of_set(state, volume_set).is_postgres:
+    if not protection_of(state, volume_set).is_lone_database:
         return None
     data = state.storage.data_of(volume_set.node_id, volume_set.names[0])
     copies = reusable_copies(state.storage, data)
     if standby is not None and (stream := standby.stream) is not None:
-        is_reused = not stream.copy_id.startswith(standby.id)
         will_reuse = stream.database is None and standby.target in copies
-        if (standby.has_own_copy or is_reused or will_reuse) and not is_gone(state, standby.target):
+        if (standby.has_own_copy or stream.is_reused or will_reuse) and not is_gone(
+            state, standby.target
+        ):
             return None
     nodes = map(state.nodes.get, copies)
     usable = (one for one in nodes if one and not move_obstacles(state, volume_set, one, now_ms))
@@ -177,7 +192,7 @@ def _is_good(
     source = state.nodes.get(volume_set.node_id)
     failure = None if source is not None and source.engine_down_at_ms else standby.failure
     if failure and failure.code not in _SOURCE_FAULTS and standby.failures >= MISSED_ROUNDS_MAX:
-        interval_ms = options_of_set(state, volume_set).standby_ms or 0
+        interval_ms = protection_of(state, volume_set).interval_ms
         due_ms = 0 if standby.copy is None else standby.copy.complete_until_ms(now_ms) + interval_ms
         if now_ms - max(due_ms, standby.assigned_at_ms) >= REPLACE_AFTER_MS:
             return False
@@ -189,7 +204,7 @@ def _absence_ms_max(state: ClusterState, volume_set: VolumeSet, standby: Standby
 
     A set cannot keep its `max_loss` meanwhile, so it waits only as long as a new copy would take.
     """
-    if not (is_gone(state, standby.target) and options_of_set(state, volume_set).is_automatic):
+    if not (is_gone(state, standby.target) and protection_of(state, volume_set).is_automatic):
         return REPLACE_AFTER_MS
     if standby.copy is None or not standby.has_own_copy:
         return 0

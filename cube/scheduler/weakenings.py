@@ -6,34 +6,49 @@ Each sentence names what is lost, and how to avoid that.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from functools import partial
+from typing import NamedTuple
+
+import immutables
+from msgspec.structs import replace
 
 from cube.data.data_names import data_names
+from cube.data.databases import servers_of, stream_obstacle
 from cube.data.explain.standbys import describe_data
 from cube.data.memory_stores import describe_unsaved, unsaved_groups
-from cube.data.projects import Exemption, is_joined_volume, parts_of, streamed_volume
-from cube.data.standby_rules import (
-    FAILOVER_NODES_MIN,
-    DeclaredSet,
-    database_problem,
-    declared_sets,
-    has_two_hosts,
+from cube.data.plan import (
+    Exemption,
+    Part,
+    asks_for_stream,
+    is_joined_volume,
+    own_max_loss_ms,
+    plan,
 )
-from cube.data.volume_claims import records_named
-from cube.data.volume_options import DEFAULT_OPTIONS, options_of_set
-from cube.data.volume_sets import VolumeSet, jobs_of_set, set_or_alone
+from cube.data.protection import Protection, has_spare_node, has_two_hosts, protection_of
+from cube.data.volume_claims import NAMES_SHOWN_MAX, records_named
+from cube.data.volume_options import DEFAULT_OPTIONS, archives_wal, backup_options
+from cube.data.volume_sets import VolumeSet, jobs_of_set, set_or_alone, sets_on
 from cube.model.cluster import ClusterState, Job, Node
-from cube.model.job import JobSpec, VolumeOptions
+from cube.model.ids import NodeId
+from cube.model.job import FailoverMode, JobSpec
 from cube.model.lifecycle import NodeStatus
 from cube.model.spelling import Spelling
 from cube.model.storage.anonymous import keeps_volume_at
+from cube.model.storage.standbys import Standby
 from cube.model.storage.streams import STREAM_REPLACE_AFTER_MS
 from cube.model.storage.volumes import Volume, volumes_of
-from cube.model.storage.written_names import written_name
-from cube.model.units import exact_duration
+from cube.model.units import exact_duration, listed
 from cube.scheduler.filters import is_suitable_for
-from cube.scheduler.move_targets import move_obstacles
-from cube.scheduler.project_plans import lack_of_hosts, with_spec
+from cube.scheduler.move_targets import best_target
+from cube.scheduler.project_plans import describe_few_nodes, lack_of_hosts, with_spec
+
+_ADD_HOST = "to avoid that, first add a host that can run its services"
+_NO_REPLAY = "could then be restored only to the times of its backups, instead of to any second"
+
+
+class _Safeguards(NamedTuple):
+    protection: Protection
+    is_backed_up: bool
+    archives_wal: bool
 
 
 def of_deploy(
@@ -47,7 +62,7 @@ def of_deploy(
     losses = [loss for loss in _of_other_jobs(state, spec) if loss not in accepted]
     if job is not None:
         losses += _of_volumes(state, job, spec, spelling, is_rollback=is_rollback)
-    if job is not None and job.spec.max_loss_ms and spec.max_loss_ms:
+    if job is not None and job.spec.has_max_loss and spec.has_max_loss:
         losses += _of_groups(state, job, spec, spelling)
     return list(dict.fromkeys(losses))
 
@@ -55,25 +70,29 @@ def of_deploy(
 def _of_volumes(
     state: ClusterState, job: Job, spec: JobSpec, spelling: Spelling, *, is_rollback: bool
 ) -> Iterator[str]:
-    """Compare the options of the volumes that both versions mount."""
+    """Compare the protection of the volumes that both versions mount."""
     records = [
         record
         for _, record in sorted(state.volumes.get(job.id, {}).items())
         if not record.is_for_all and _user(job.spec, record) and _user(spec, record)
     ]
-    before = _options_of(state, records)
-    after = _options_of(with_spec(state, spec), records)
+    before = _safeguards(state, records)
+    after = _safeguards(_as_deployed(state, job, spec), records)
     names_by_loss: dict[str, list[str]] = {}
     for record, old, new in zip(records, before, after, strict=True):
         losses = []
-        if job.spec.max_loss_ms and (effect := _effect_on_failover(old, new)):
+        if effect := _effect_on_failover(record.name, old.protection, new.protection):
             losses.append(f"{effect}; {_remedy(job, spec, record, spelling)}")
         # A file that turns off a volume's own backups has answered the question.
         is_answered = not (is_rollback or spec.volumes.get(record.name, DEFAULT_OPTIONS).backup_ms)
-        is_backed_up = old.backup_ms and state.settings.volumes.repository
-        if is_backed_up and not (new.backup_ms or is_answered):
+        if old.is_backed_up and not (new.is_backed_up or is_answered):
             off = spelling.pair("backup", '"off"')
             losses.append(f"would no longer be backed up; to avoid that, deploy without {off}")
+        if old.archives_wal and new.is_backed_up and not (new.archives_wal or losses):
+            losses.append(
+                f"{_NO_REPLAY}; to avoid that, let its services mount no other volume, and the "
+                "project's files only read-only (:ro)"
+            )
         for loss in losses:
             names_by_loss.setdefault(loss, []).append(record.name)
     for loss, names in names_by_loss.items():
@@ -89,23 +108,45 @@ def _user(spec: JobSpec, record: Volume) -> str:
     return next(users, "")
 
 
-def _options_of(state: ClusterState, records: Sequence[Volume]) -> list[VolumeOptions]:
-    """Return the options of each record's set."""
-    known: dict[tuple[str, str], VolumeOptions] = {}
+def _as_deployed(state: ClusterState, job: Job, spec: JobSpec) -> ClusterState:
+    """Return the state with the new spec, and with the volumes that it adds to existing slots."""
+    records = state.volumes.get(job.id, immutables.Map())
+    for record in list(records.values()):
+        group = spec.groups.get(record.group)
+        if group is None or not (record.target or record.name in volumes_of(group)):
+            continue
+        for name in volumes_of(group):
+            added = replace(record, name=name, target="", created_at_ms=state.now_ms)
+            records = records.set(added.key, records.get(added.key, added))
+    return replace(with_spec(state, spec), volumes=state.volumes.set(job.id, records))
+
+
+def _safeguards(state: ClusterState, records: Sequence[Volume]) -> list[_Safeguards]:
+    """Return the safeguards of each record's set."""
+    has_repository = bool(state.settings.volumes.repository)
+    known: dict[tuple[str, str], _Safeguards] = {}
     for record in records:
         if (record.node_id, record.name) not in known:
             volume_set = set_or_alone(state, record.node_id, record.name)
-            options = options_of_set(state, volume_set)
-            known |= {(record.node_id, name): options for name in volume_set.names}
+            found = _Safeguards(
+                protection_of(state, volume_set),
+                has_repository and bool(backup_options(state, volume_set).backup_ms),
+                has_repository and archives_wal(state, volume_set),
+            )
+            known |= {(record.node_id, name): found for name in volume_set.names}
     return [known[record.node_id, record.name] for record in records]
 
 
-def _effect_on_failover(old: VolumeOptions, new: VolumeOptions) -> str:
-    if not old.is_automatic or new.is_postgres:
+def _effect_on_failover(volume: str, old: Protection, new: Protection) -> str:
+    if not old.standbys:
         return ""
-    if not new.is_automatic:
+    if not new.standbys:
         return "would no longer fail over if a host died"
-    if old.is_postgres:
+    if old.is_automatic and not new.is_automatic:
+        return "would no longer fail over without a command"
+    if volume in new.streamed:
+        return ""
+    if volume in old.streamed:
         return f"could lose {exact_duration(new.max_loss_ms)} of commits, instead of none"
     if new.max_loss_ms > old.max_loss_ms:
         limit = exact_duration(old.max_loss_ms)
@@ -115,11 +156,15 @@ def _effect_on_failover(old: VolumeOptions, new: VolumeOptions) -> str:
 
 def _remedy(job: Job, spec: JobSpec, record: Volume, spelling: Spelling) -> str:
     """Name the edit that would keep the volume's protection."""
-    if not 0 < spec.max_loss_ms <= job.spec.max_loss_ms:
+    if job.spec.max_loss_ms and not 0 < spec.max_loss_ms <= job.spec.max_loss_ms:
         limit = f'"{exact_duration(job.spec.max_loss_ms)}"'
         return f"to avoid that, keep {spelling.pair(spelling.path('max_loss'), limit)}"
+    if spec.failover is FailoverMode.MANUAL and job.spec.failover is FailoverMode.AUTOMATIC:
+        return f"to avoid that, remove {spelling.path('failover')}"
+    if own_max_loss_ms(spec, record.name) != own_max_loss_ms(job.spec, record.name):
+        return f"to avoid that, undo the change of {spelling.volume(record.name, 'max_loss')}"
     name = _user(spec, record)
-    part = parts_of(spec)[name]
+    part = next(part for part in plan(spec) if name in part.groups)
     match part.exemption:
         case Exemption.DISPOSABLE:
             return f"to avoid that, remove {spelling.group(name, 'disposable')}"
@@ -132,10 +177,11 @@ def _remedy(job: Job, spec: JobSpec, record: Volume, spelling: Spelling) -> str:
             )
         case Exemption.OWN_OPTIONS | None:
             pass
-    problem = database_problem(spec, part.declared, record.name, partial(written_name, spelling))
-    if problem and streamed_volume(job, record.group):
+    server = min(servers_of(spec, record.name), default=name)
+    problem = stream_obstacle(spec, server, record.name)
+    if problem and asks_for_stream(job, record.name):
         return f"a streaming standby {problem[0]}; to avoid that, {problem[1]}"
-    return "to avoid that, keep the volumes' mount points, standby and max_loss as they are"
+    return "to avoid that, keep the volumes' mount points and max_loss as they are"
 
 
 def _of_groups(state: ClusterState, job: Job, spec: JobSpec, spelling: Spelling) -> Iterator[str]:
@@ -151,38 +197,38 @@ def _of_groups(state: ClusterState, job: Job, spec: JobSpec, spelling: Spelling)
 
 def _of_other_jobs(state: ClusterState, spec: JobSpec) -> Iterator[str]:
     """Describe the groups that mount another project's volume, but could not follow its failover."""
-    for declared in declared_sets(spec):
+    for part in plan(spec):
         sets = {
             record.name: set_or_alone(state, record.node_id, record.name)
-            for name in declared.volumes
+            for name in part.volumes
             for record in records_named(state, name)
             if record.job != spec.name and not record.is_retired
         }
         for name, volume_set in sets.items():
             others = (job for job in jobs_of_set(state, volume_set) if job.name != spec.name)
-            if not any(job.spec.max_loss_ms for job in others):
+            if not any(job.spec.has_max_loss for job in others):
                 continue
-            if why := _hindrance(state, spec, declared, volume_set):
+            if why := _hindrance(state, spec, part, volume_set):
                 yield f"volume {name} would no longer fail over, because {why}"
+            is_archived = state.settings.volumes.repository and archives_wal(state, volume_set)
+            if is_archived and len(part.volumes) > 1:
+                yield f"volume {name} {_NO_REPLAY}; mount no other volume in {part.groups[0]}"
 
 
-def _hindrance(
-    state: ClusterState, spec: JobSpec, declared: DeclaredSet, volume_set: VolumeSet
-) -> str:
+def _hindrance(state: ClusterState, spec: JobSpec, part: Part, volume_set: VolumeSet) -> str:
     """Say why these groups would end the set's automatic failover, and what to change."""
-    options = options_of_set(state, volume_set)
-    if not options.is_automatic:
+    if not protection_of(state, volume_set).standbys:
         return ""
-    guest = declared.groups[0]
-    for name in sorted(declared.volumes.keys() - set(volume_set.names)):
+    guest = part.groups[0]
+    for name in sorted(set(part.volumes) - set(volume_set.names)):
         has_unprotected_owner = any(
-            record.job != spec.name and not state.jobs[record.job_id].spec.max_loss_ms
+            record.job != spec.name and not state.jobs[record.job_id].spec.has_max_loss
             for record in records_named(state, name)
             if record.job_id in state.jobs
         )
-        if options.is_postgres or name.startswith("/") or has_unprotected_owner:
+        if name.startswith("/") or has_unprotected_owner:
             return f"{guest} would tie it to {name}; mount the two in different services"
-    groups = [spec.groups[name] for name in declared.groups]
+    groups = [spec.groups[name] for name in part.groups]
     if any(map(spec.is_everywhere, groups)):
         return f"{guest} would run on every node; give it a volume of its own"
     suitable = (
@@ -196,47 +242,87 @@ def _hindrance(
 
 
 def of_drain(state: ClusterState, node: Node) -> Iterator[str]:
-    """Describe the projects' data that could not fail over while the node is drained."""
+    """Describe the data that could not fail over while the node is drained."""
     if node.drain_deadline_ms is not None or node.status is not NodeStatus.READY:
         return
-    undrain = f"until you run cube node undrain {node.name}"
-    for standby in state.storage.standbys:
+    for standby, volume_set in _protected_sets(state):
         if node.id not in (standby.source, standby.target):
             continue
-        volume_set = set_or_alone(state, standby.source, standby.names[0])
-        has_line = any(job.spec.max_loss_ms for job in jobs_of_set(state, volume_set))
-        if not (has_line and options_of_set(state, volume_set).is_automatic):
-            continue
-        has_third_host = any(
-            not move_obstacles(state, volume_set, other, state.now_ms)
-            for other in state.nodes.values()
-            if other.id not in (standby.source, standby.target)
-        )
-        loss = f"{describe_data(state, volume_set.names)} could not fail over {undrain}"
-        if not has_third_host:
-            yield f"{loss}; to avoid that, first add a host that can run its services"
+        data = describe_data(state, volume_set.names)
+        loss = f"{data} could not fail over until you run cube node undrain {node.name}"
+        if not _has_target(state, volume_set, standby.target):
+            yield f"{loss}; {_ADD_HOST}"
         elif standby.stream:
             wait = exact_duration(STREAM_REPLACE_AFTER_MS)
             yield f"{loss}, or until another host has a standby, which Cube begins after {wait}"
+
+
+def of_node_change(state: ClusterState, changed: Node) -> Iterator[str]:
+    """Describe the data that no host could take over after a cordon, or a change of labels."""
+    after = replace(state, nodes=state.nodes.set(changed.id, changed))
+    for _, volume_set in _protected_sets(state):
+        if _has_target(state, volume_set) and not _has_target(after, volume_set):
+            yield f"{describe_data(state, volume_set.names)} could not fail over; {_ADD_HOST}"
+
+
+def of_removal(state: ClusterState, node: Node) -> Iterator[str]:
+    """Describe the data on other nodes that would be less protected without this one."""
+    after = replace(state, nodes=state.nodes.delete(node.id))
+    for standby, volume_set in _protected_sets(state):
+        if standby.source == node.id:
+            continue
+        data = describe_data(state, volume_set.names)
+        if standby.target == node.id and not _has_target(after, volume_set):
+            yield f"{data} would have no standby; {_ADD_HOST}"
+        elif protection_of(state, volume_set).is_automatic and not has_spare_node(after.nodes):
+            yield f"{data} would no longer fail over without a command; {_ADD_HOST}"
+
+
+def of_settings(state: ClusterState) -> dict[str, str]:
+    """Map each setting that protects data now to what would be lost if it were turned off."""
+    sets = [volume_set for _, volume_set in _protected_sets(state)]
+    streamed = [standby.names[0] for standby in state.storage.standbys if standby.stream]
+    backed_up = [
+        name for found in sets if backup_options(state, found).backup_ms for name in found.names
+    ]
+    losses = {}
+    if streamed and state.settings.network.enabled:
+        names = listed(sorted(streamed), NAMES_SHOWN_MAX)
+        losses["network"] = f"{names} could no longer be streamed, and would not fail over"
+    if backed_up and state.settings.volumes.makes_backups:
+        loss = f"{listed(sorted(backed_up), NAMES_SHOWN_MAX)} would no longer be backed up"
+        losses |= {"volume_repository": loss, "volume_backups": loss}
+    return losses
+
+
+def _protected_sets(state: ClusterState) -> Iterator[tuple[Standby, VolumeSet]]:
+    """Yield each set that has a standby and still needs it, with its first standby."""
+    for node_id in sorted({standby.source for standby in state.storage.standbys}):
+        for volume_set in sets_on(state, node_id):
+            standbys = state.storage.standbys_of(node_id, volume_set.names)
+            if standbys and protection_of(state, volume_set).standbys:
+                yield standbys[0], volume_set
+
+
+def _has_target(state: ClusterState, volume_set: VolumeSet, *excluded: NodeId) -> bool:
+    return best_target(state, volume_set, state.now_ms, excluded=excluded) is not None
 
 
 def lasting_gap(state: ClusterState, job: Job) -> str:
     """Say why a job with `max_loss` is unprotected although no standby has a fault, or return ""."""
     if unsaved := unsaved_groups(state, job.spec):
         return "; ".join(describe_unsaved(job.spec, unsaved[0], job.spelling))
-    count = sum(node.status is not NodeStatus.LEFT for node in state.nodes.values())
-    if count < FAILOVER_NODES_MIN:
-        return (
-            f"a failover needs {FAILOVER_NODES_MIN} nodes, but the cluster has {count}; add a host "
-            "with `cube host add`"
-        )
+    if job.spec.failover is FailoverMode.MANUAL:
+        return ""
+    if not has_spare_node(state.nodes):
+        return describe_few_nodes(job.spelling)
     records = [
         record
         for _, record in sorted(state.volumes.get(job.id, {}).items())
         if is_joined_volume(job, record)
     ]
-    options = zip(records, _options_of(state, records), strict=True)
-    if names := [record.name for record, found in options if not found.is_automatic]:
+    pairs = zip(records, _safeguards(state, records), strict=True)
+    if names := [record.name for record, found in pairs if not found.protection.is_automatic]:
         return (
             f"{data_names(state, job, names)} would not fail over, because a service also mounts "
             "a host directory, or a volume of a job without max_loss; cube volume ls lists the users"

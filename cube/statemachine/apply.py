@@ -75,7 +75,6 @@ from cube.statemachine.handlers import (
     rotation,
     runs,
     sites,
-    standby_options,
     standbys,
     stored,
     streams,
@@ -353,8 +352,6 @@ def _change_settings(draft: Draft, body: c.ChangeSettings) -> Outcome:
     known = draft.settings.network.range
     if known and settings.network.range != known:
         return Rejected(RejectReason.REFUSED, f"the network range is {known} and cannot be changed")
-    if refusal := standby_options.setting_refusal(draft.base, settings.volumes.standby_ms):
-        return refusal
     if refusal := sites.dashboard_refusal(draft, settings.ingress.dashboard_site):
         return refusal
     has_new_dns = settings.ingress.dns != draft.settings.ingress.dns

@@ -10,7 +10,8 @@ from functools import partial
 import msgspec
 
 from cube.data.project_backups import are_all_copied, is_replayable, may_copy
-from cube.data.volume_options import before_commands, options_of_set
+from cube.data.protection import protection_of
+from cube.data.volume_options import backup_options, before_commands
 from cube.data.volume_sets import VolumeSet, set_of, set_or_alone, tasks_of_set
 from cube.model.cluster import ClusterState
 from cube.model.errors import DriverFailed, VolumeFailed
@@ -63,11 +64,11 @@ async def back_up(
     state = operation.state
     volume_set = _set_of(operation)
     tasks = [task.id for task in tasks_of_set(state, volume_set)]
-    options = options_of_set(state, volume_set)
+    options = backup_options(state, volume_set)
     volumes = _current_copies(state, volume_set)
     async with contextlib.AsyncExitStack() as stack:
         copy = None
-        if base_backup is not None and options.is_postgres and len(volumes) == 1:
+        if base_backup is not None and protection_of(state, volume_set).is_lone_database:
             copy = await stack.enter_async_context(base_backup(volume_set.named_volumes[0]))
         is_base = copy is not None and is_replayable(state, volume_set)
         if copy is None:
@@ -107,7 +108,7 @@ async def back_up_standby(
             if good is None or good.names != volume_set.names:
                 raise missing
             volumes = {name: engine_name(name, good.copy_id) for name in good.names}
-            pause_max_ms = options_of_set(state, volume_set).pause_max_ms
+            pause_max_ms = backup_options(state, volume_set).pause_max_ms
             staged = await stack.enter_async_context(staging.copy(volumes, [], pause_max_ms))
         copy = msgspec.structs.replace(staged, at_ms=good.at_ms, freeze_ms=good.freeze_ms)
         return await _upload(state, volume_set, copy, repository, operation.report)
@@ -129,7 +130,7 @@ async def _upload(
 ) -> BackupRecord:
     tags = volume_tags(series_of(state, volume_set)) + size_tags(copy.sizes)
     tags += app_tags({name: backup_owner(state, name) for name in volume_set.named_volumes})
-    tags.append(retention_tag(retention_of(options_of_set(state, volume_set))))
+    tags.append(retention_tag(retention_of(backup_options(state, volume_set))))
     snapshot = await repository.back_up(copy.volumes, [*tags, *copy.tags], copy.at_ms, on_progress)
     return BackupRecord(
         snapshot=snapshot,

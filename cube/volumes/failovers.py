@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from cube.data.failovers import usable_copy
+from cube.data.failovers import copy_ids, usable_copy
 from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import FailureCode, engine_name
 from cube.model.storage.standbys import StandbyCopy
@@ -44,10 +44,10 @@ class FailoverRunner:
             if name not in copy.names:
                 app = app_of_volume(operation.state, name)
                 await self._disk().create(engine_name(name, copy.copy_id), app)
-        standby = operation.state.storage.standby_of(request.source, request.names[0])
-        # A copy from before the last assignment may be that of a streaming standby.
-        if self._promoter and standby and (standby.stream or not standby.has_own_copy):
-            await self._promoter().promote(standby)
+        for standby in operation.state.storage.standbys_of(request.source, request.names):
+            # A copy from before the last assignment may be that of a streaming standby.
+            if self._promoter and standby.copy and (standby.stream or not standby.has_own_copy):
+                await self._promoter().promote(standby)
 
     async def _check(self, operation: RunningOperation) -> StandbyCopy:
         present = await self._disk().names()
@@ -56,8 +56,8 @@ class FailoverRunner:
         volume_set = find_set(state, request)
         if (copy := usable_copy(state, volume_set)) is None:
             raise VolumeFailed(FailureCode.JOB_CHANGED)  # NO_DATA would forget an intact copy
-        for name in request.names:
-            if name in copy.names and engine_name(name, copy.copy_id) not in present:
+        for name, copy_id in copy_ids(state, volume_set, copy).items():
+            if name in copy.names and engine_name(name, copy_id) not in present:
                 raise VolumeFailed(FailureCode.NO_DATA, name)
         check_target(state, volume_set, request)
         return copy

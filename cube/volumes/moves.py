@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 
 from cube.asyncutil.timeouts import within
 from cube.cluster.state_feed import States
-from cube.data.failovers import is_out_of_reach, usable_copy
+from cube.data.failovers import is_out_of_reach
 from cube.data.standby_tasks import database_task
 from cube.data.volume_sets import VolumeSet, have_stopped, set_of, tasks_of_set
 from cube.model.cluster import ClusterState
@@ -75,7 +75,8 @@ class MoveRunner:
             RUN_TIMEOUT_S, operation.wait_until(lambda state: not _has_run(state, request))
         )
         volume_set = _checked_set(operation.state, request)
-        if self._promoter is not None and await self._swap(operation, self._promoter):
+        is_alone = len(request.names) == 1
+        if is_alone and self._promoter and await self._swap(operation, self._promoter):
             return
         disk = self._disk()
         transfer = self._transfer(request)
@@ -85,7 +86,8 @@ class MoveRunner:
         for name in request.names:
             app = moves.app_of_volume(operation.state, name)
             await disk.create(engine_name(name, request.id), app)
-        await _seed(disk, usable_copy(operation.state, volume_set), request)
+        for standby in operation.state.storage.standbys_of(request.source, request.names):
+            await _seed(disk, standby.copy, request)
         changed_bytes: list[int] = []
         while moves.needs_another_pass(changed_bytes):
             changed_bytes.append(await transfer.copy_live(operation.report))

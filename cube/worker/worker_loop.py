@@ -14,7 +14,7 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from cube.cluster.state_feed import States
-from cube.data.projects import asks_for_stream
+from cube.data.plan import streamed_volume
 from cube.data.volume_contents import launch_copies, preceded_by, resumed_by
 from cube.data.volume_sets import has_rounds, may_freeze
 from cube.model.cluster import ClusterState
@@ -29,7 +29,6 @@ from cube.model.restarts import SHUTDOWN_HOLD
 from cube.model.security.apps import NameKind, owner_of
 from cube.model.storage.operations import OperationStep
 from cube.model.storage.state import Storage
-from cube.model.storage.volumes import volumes_of
 from cube.model.task import Task
 from cube.ports.clock import Clock
 from cube.ports.driver import Driver
@@ -349,6 +348,10 @@ class WorkerLoop:
         if may_report and (leases := lease_changes(self._worker.tasks.values(), self._is_enforced)):
             body = ReportTasks(self._node_id, (), leases, self._seen_index)
             self._lease_report = self._spawn(self._report_leases(body))
+
+    @property
+    def enforces_project_leases(self) -> bool:
+        return any(local.has_project_lease for local in self._worker.tasks.values())
 
     def _is_enforced(self, local: LocalTask, attempt: LeasedAttempt) -> bool:
         driver = self._enforcers.get(local.driver)
@@ -743,7 +746,7 @@ def _assigned_task(state: ClusterState, task: Task) -> i.AssignedTask:
     is_starting = task.live and not task.serving
     may_wait = is_starting and group is not None and may_await_ports(group, job_type)
     waits = may_wait and bool(awaited_ports(state, task))
-    is_database = group is not None and any(asks_for_stream(job, one) for one in volumes_of(group))
+    is_database = job is not None and bool(streamed_volume(job, task.group))
     is_updating = job is not None and job.awaits_first_health(task)
     address = "" if group is None else site_address(state, task, group, job_type)
     return i.AssignedTask(

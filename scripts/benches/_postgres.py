@@ -1,4 +1,4 @@
-"""Measure `standby: postgres` under pgbench. See `scripts/bench volumes --help`."""
+"""Measure a streaming standby under pgbench. See `scripts/bench volumes --help`."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def measure(bank: Bank, size_mb: int, pairs: int) -> dict[str, Any]:
         bank.deploy("off")
         bank.wait("no standby is left", lambda: bank.sql("select to_regrole('cube_standby')") == "")
         alone, by_hand = _commits_per_s(bank), _by_hand(bank)
-        bank.deploy("postgres")
+        bank.deploy("1m")
         bank.wait_until_in_sync()
         rates.append({"alone": alone, "by_hand": by_hand, "cube": _commits_per_s(bank)})
     freezes = _freezes(bank, began)  # an engine forgets its events when its host dies

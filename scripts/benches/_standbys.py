@@ -18,7 +18,7 @@ from tests.faults.data.databases import DATABASES, VOLUME, Server, connect, serv
 from tests.faults.networked import Networked
 
 MB = 1_000_000
-HOSTS = (1, 2)
+HOSTS = (1, 2)  # on two hosts, even PostgreSQL is copied in rounds
 TIMEOUT_S = 600
 INTERVAL_S = 10
 SAMPLE_INTERVAL_S = 0.5
@@ -57,9 +57,8 @@ class StandbyBench:
         compose = json.loads(database.compose_file())
         compose["services"]["db"]["command"] = _COMMAND
         compose["volumes"]["data"] = {"x-cube": {"backup": "off", "pause_max": "5m"}}
-        file = cluster.directory / "compose.yaml"
-        file.write_text(json.dumps(compose))
-        cluster.cube("run", str(file))
+        self._compose = compose
+        self.set_max_loss("off")
         self.server: Server = wait_for(
             "the database runs",
             lambda: [server for host in HOSTS for server in servers_on(cluster.network, host)],
@@ -71,8 +70,11 @@ class StandbyBench:
         """Run a script in the database's container, again if that is frozen or not ready."""
         return wait_for(script, lambda: self.server.run(f"{script} && echo"), TIMEOUT_S) or ""
 
-    def set_interval(self, interval: str) -> None:
-        self.cluster.cube("cluster", "settings", f"volume_standby={interval}")
+    def set_max_loss(self, max_loss: str) -> None:
+        self._compose["volumes"]["data"]["x-cube"]["max_loss"] = max_loss
+        file = self.cluster.directory / "compose.yaml"
+        file.write_text(json.dumps(self._compose))
+        self.cluster.cube("run", "--yes", str(file))
 
     def standby(self) -> dict[str, Any]:
         volumes = self.cluster.agents[0].get("/v1/volumes")["items"]
@@ -86,7 +88,7 @@ class StandbyBench:
         """Wait for the end of a round, which is the best moment to prevent the next one."""
         before = self.good_until_s(self.standby())
         wait_for("a round ends", lambda: self.good_until_s(self.standby()) > before, TIMEOUT_S)
-        self.set_interval("1d")
+        self.set_max_loss("1d")
         wait_for("no round runs", lambda: not self.is_copying(), TIMEOUT_S)
 
     def is_copying(self) -> bool:
@@ -113,7 +115,7 @@ class StandbyBench:
     ) -> Any:
         """Run the load, and note each round that ends and the copy's age after the first one."""
         first_s, cpu_s = self.good_until_s(self.standby()), tools_cpu_s(self.cluster, HOSTS)
-        self.set_interval(f"{INTERVAL_S}s")
+        self.set_max_loss("1m")
         with concurrent.futures.ThreadPoolExecutor(1) as pool:
             load = pool.submit(self.load, seconds)
             while not concurrent.futures.wait([load], SAMPLE_INTERVAL_S).done:
@@ -127,7 +129,7 @@ class StandbyBench:
 
     def measure(self, size_mb: int, pairs: int) -> dict[str, Any]:
         self.run(f"{_PGBENCH} -iq --scale {max(1, round(size_mb / MB_PER_SCALE))} bank 2>&1")
-        self.set_interval(f"{INTERVAL_S}s")
+        self.set_max_loss("1m")
         now_s = time.time()
         wait_for("a copy is filled", lambda: self.good_until_s(self.standby()) > now_s, TIMEOUT_S)
         self.suspend_after_round()  # which fills the other copy

@@ -3,11 +3,11 @@
 The task keeps changing one page of its large file, so the last pass always has to read all of it.
 All times come from the engines' events. `added_s` is a move's downtime minus that of `cube restart`.
 
-The standby part runs PostgreSQL under pgbench, alternately without rounds and with `standby = "10s"`.
+The standby part runs PostgreSQL under pgbench, alternately without rounds and with `max_loss: 1m`.
 Its lag is the age of the good copy, whose time is rounded down to the second. The standby's host
 competes with the database for the processors, so the cost in commit rate is an upper bound.
 
-`--only postgres` measures `standby: postgres`: its commit rate beside that of no standby and of
+`--only postgres` measures a streaming standby: its commit rate beside that of no standby and of
 synchronous replication set up by hand, and the longest gaps between commits in swaps and failovers.
 
 `--only project` measures what `x-cube: {max_loss: 1m}` costs MediaWiki with MariaDB, by default with

@@ -33,7 +33,7 @@ services:
     volumes: [db:/var/lib/postgresql/data]
 volumes:
   db:
-    x-cube: {standby: postgres, backup: 6h, keep: {daily: 14}}
+    x-cube: {max_loss: 1m, backup: 6h, keep: {daily: 14}}
 """,
     ),
     Part(

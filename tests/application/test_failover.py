@@ -27,6 +27,10 @@ from tests.support.servers.receivers import webhook
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark.timeout(1200)]
 
 VOLUME = "notes_pgdata"
+UNSTREAMED = """
+services: {db: {command: -c wal_level=minimal -c max_wal_senders=0}}
+volumes: {pgdata: {x-cube: {max_loss: 90s}}}
+"""
 RESCUE = f"""
 name: rescue
 services:
@@ -46,8 +50,10 @@ def team(tmp_path: Path) -> Iterator[Team]:
 
 
 def test_site_accepts_writes_again_by_itself_after_the_databases_host_dies(team: Team) -> None:
+    with (team.checkout / "compose.failover.yaml").open("a") as file:
+        file.write(UNSTREAMED)
     output = team.cube("run", "--build", "-f", "compose.yaml", "-f", "compose.failover.yaml")
-    assert f"failover of {VOLUME} loses at most 63s of writes" in output
+    assert "PostgreSQL may lose commits" in output
     [home] = [one for one in team.cluster.agents if one.name == volume(team)["node_name"]]
     team.command_host = team.request_host = home.number % len(team.cluster.agents) + 1
     with contextlib.ExitStack() as stack:
@@ -97,9 +103,6 @@ def test_streaming_standby_keeps_every_note_through_an_upgrade_a_lost_host_and_a
 
     (repository := team.checkout.parent / "backups").mkdir()
     team.cube("cluster", "settings", f"volume_repository={repository}")
-    failover = (team.checkout / "compose.failover.yaml").read_text()
-    streaming = failover.replace("pgdata: *failover", "pgdata: {x-cube: {standby: postgres}}")
-    (team.checkout / "compose.failover.yaml").write_text(streaming)
     team.cube("run", "--build", "-f", "compose.yaml", "-f", "compose.failover.yaml")
     upgraded = upgrade_under_load(team)
     assert sql("show server_version").startswith("18.")

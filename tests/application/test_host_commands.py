@@ -80,7 +80,7 @@ services:
     volumes: ["db:/var/lib/postgresql/data"]
     x-cube: {{update: {{min_healthy: 1s}}}}
 volumes:
-  db: {{x-cube: {{standby: postgres}}}}
+  db: {{x-cube: {{max_loss: 1m}}}}
 """
 # The README's variant for one host and no domain.
 ALONE = f"""

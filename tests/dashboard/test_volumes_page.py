@@ -27,7 +27,8 @@ from tests.dashboard import sample
 from tests.dashboard.test_dashboard import MARKUP, node_for, open_dashboard
 from tests.fakes.local_volumes import FakeLocalVolumes
 from tests.support.builders import job_spec
-from tests.support.shown_databases import POSTGRES, join, seed
+from tests.support.failovers import PROTECTED
+from tests.support.shown_databases import join, seed
 from tests.support.volume_operations import assign_standby, finish_failover, record_round
 
 pytestmark = [pytest.mark.root]
@@ -139,9 +140,10 @@ async def test_page_shows_a_database_unprotected_until_its_standby_is_in_sync(
     world = sample.Sample({"office": 3})
     db = {"driver": "docker", "image": "db", "ports": {}}
     spec = job_spec(
-        "shop", db=db | {"mounts": [{"type": "volume", "source": "data", "target": "/d"}]}
+        "shop",
+        db=db | {"mounts": [{"type": "volume", "source": "data", "target": "/var/lib/postgresql"}]},
     )
-    world.running(replace(spec, volumes={"data": POSTGRES}), "off-2")
+    world.running(replace(spec, volumes={"data": PROTECTED}), "off-2")
     assign_standby(world, "off-2", "off-1")
     seed(world)
     async with open_dashboard(world, tmp_path) as (api, browser):

@@ -50,8 +50,8 @@ _ENVIRONMENT = {
 }
 _VOLUME_OPTIONS: dict[str, Json] = {
     "volume": {},
-    "standby": {"standby": "20s"},
-    "automatic": {"standby": "10s", "max_loss": "60s", "failover_after": "15s"},
+    "standby": {"max_loss": "2m"},
+    "automatic": {"max_loss": "1m"},
 }
 _SERVICE_KEYS: dict[str, Json] = {
     "single": {},
@@ -85,6 +85,8 @@ def compose_file(name: str, kind: str, port: int, node: str, version: int = 1) -
     if kind in _VOLUME_OPTIONS:
         service["volumes"] = ["data:/data"]
         project["volumes"] = {"data": {"x-cube": _VOLUME_OPTIONS[kind]}}
+    if kind == "standby":
+        project["x-cube"] = {"failover": "manual"}
     return json.dumps(project)
 
 

@@ -9,7 +9,7 @@ from tests.e2e.harness import ROOT
 
 # Each bug is a file, a text that occurs once in it, and the replacement.
 BUGS = {
-    # The leader fails over as soon as failover_after has passed.
+    # The leader fails over as soon as its usual wait has passed.
     "leader-does-not-wait": (
         "cube/data/failovers.py",
         "max((needed_ms or 0 for _, needed_ms in waits), default=0)",

@@ -39,7 +39,7 @@ services:
     deploy: {{placement: {{constraints: [node.hostname == HOME]}}}}
 volumes:
   data:
-    x-cube: {{standby: 10s, max_loss: 10m, failover_after: 30s}}
+    x-cube: {{max_loss: 2m}}
 """
 
 

@@ -31,7 +31,7 @@ DISTURBANCES = st.one_of(
 @settings(max_examples=examples(150), deadline=None)
 @given(st.data())
 def test_cleanup_never_deletes_data_that_is_needed(data: st.DataObject) -> None:
-    cluster = StandbyCluster(database(options=MANUAL), target="")
+    cluster = StandbyCluster(database(failover=MANUAL), target="")
     filled: set[tuple[NodeId, str]] = set()  # the Docker volumes that rounds have filled
     for _ in range(25):
         before, body = cluster.state, None
@@ -41,7 +41,7 @@ def test_cleanup_never_deletes_data_that_is_needed(data: st.DataObject) -> None:
             case "operation":
                 body = likely_operation(data.draw, before)
             case "job":
-                cluster.submit(database(*data.draw(NAMES), options=MANUAL))
+                cluster.submit(database(*data.draw(NAMES), failover=MANUAL))
                 cluster.settle()
             case _:
                 body = data.draw(DISTURBANCES)

@@ -17,7 +17,7 @@ that follows the contract of cube.ports.log.
 - scenario: the run for one seed, as used by scripts/campaigns/simulate
 - volumes, volume_scenario: simulated data in volumes, and the run that moves and restores it
 - failover_oracle, failover_faults, failover_scenario: the run with standbys and failovers
-- postgres_servers, postgres_oracle, postgres_scenario: the run with `standby = "postgres"`
+- postgres_servers, postgres_oracle, postgres_scenario: the run with a streaming standby
 - outage_jobs, outage_faults, outage_scenario: the run that judges forecasts and alarms from outside
 - year: a year of one realistic project, driven through the command line
 - planted: old bugs, reintroduced to check that the simulation finds them

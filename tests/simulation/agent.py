@@ -224,7 +224,7 @@ class Agent:
     async def end(self) -> None:
         """Shut down as if SIGTERM had been received: announce the restart and hand over leadership."""
         if self.view.joined() is None:
-            await announce_restart(self.view, RESTART_GRACE_MS)
+            await announce_restart(self.view, RESTART_GRACE_MS, self.node.enforces_project_leases)
             await self.node.log.stop()
 
     def new_id(self) -> str:

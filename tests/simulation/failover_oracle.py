@@ -32,7 +32,7 @@ Times = tuple[float, ...]
 class Promise:
     """The terms that a volume's owner was given. `bound_s` is None without max_loss."""
 
-    is_leased: bool
+    is_leased: bool  # even while no automatic failover is possible
     bound_s: float | None
 
 
@@ -156,9 +156,10 @@ class Oracle(Volumes):
             kept = self._check_copy(volume, failover.target, new, failover.good_until_ms)
             if not is_manual:
                 self._check_bound(volume, history[len(kept) :])
-            if promise.is_leased and old in self._writers(volume):
+            is_fenced = promise.is_leased or not is_manual or bool(failover.stopped_by_ms)
+            if is_fenced and old in self._writers(volume):
                 self.cluster.fail(f"{volume} fails over while its task runs on {old[0]}")
-            may_grow = not promise.is_leased and not failover.stopped_by_ms
+            may_grow = not is_fenced
             self._check_span(volume, failover, kept, history[len(kept) :])
             self._diverged[old] = Diverged(history, may_grow)
             self.histories[volume] = kept

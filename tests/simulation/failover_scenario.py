@@ -12,11 +12,10 @@ import random
 import re
 from collections.abc import Callable, Iterable, Iterator
 
-import msgspec
-
 from cube.jobfile.render import render
 from cube.model.job import (
     DriverName,
+    FailoverMode,
     GroupSpec,
     JobSpec,
     MountSpec,
@@ -39,7 +38,6 @@ from tests.simulation.volume_scenario import Drainer, Owner
 from tests.support.builders import group, job
 
 HOSTS_MAX = 5  # further hosts would only slow the run down
-STANDBY_MS = 10_000
 POLL_S = 1.0
 # Time for an election, the steps of a failover and the start of its tasks.
 FAILOVER_SLACK_S = 15.0
@@ -60,12 +58,12 @@ class DatabaseOwner(Owner):
         for spec in (
             self._with_standby("auto", [("data",)], AMPLE_LOSS_MS),
             self._project("ample", 2 * AMPLE_LOSS_MS),
-            self._with_standby("pair", [("data", "log"), ("data",)], choose((15_000, 60_000))),
-            self._with_standby("tight", [("data", "log")], choose((10_000, 20_000))),
+            self._with_standby("pair", [("data", "log"), ("data",)], choose((30_000, 60_000))),
+            self._with_standby("logged", [("data", "log")], AMPLE_LOSS_MS),
             self._with_standby("asks", [("data",)], 0),
             self._with_standby("unleased", [("data",)], 0, is_leased=False),
         ):
-            is_leased = spec.groups["g"].is_leased or bool(spec.max_loss_ms)
+            is_leased = spec.groups["g"].is_leased
             promise = Promise(is_leased, await self._printed_bound_s(spec))
             self._oracle.promises |= dict.fromkeys(spec.volumes, promise)
             await self.submit(spec)
@@ -73,26 +71,24 @@ class DatabaseOwner(Owner):
     def _with_standby(
         self, name: str, mounts: list[tuple[str, ...]], max_loss_ms: int, *, is_leased: bool = True
     ) -> JobSpec:
-        """Return a job that has a group for each item of `mounts`."""
-        options = VolumeOptions(standby_ms=STANDBY_MS, max_loss_ms=max_loss_ms)
-        if max_loss_ms:
-            after_ms = self.rng.choice((10_000, 10_000, 30_000))
-            options = msgspec.structs.replace(options, failover_after_ms=after_ms)
+        """Return a job that has a group for each item of `mounts`. With a loss of 0, it is manual."""
+        options = VolumeOptions(max_loss_ms=max_loss_ms or 2 * AMPLE_LOSS_MS)
+        failover = FailoverMode.AUTOMATIC if max_loss_ms else FailoverMode.MANUAL
         volumes = [[f"{name}-{one}" for one in names] for names in mounts]
         groups = {key: self._group(one, is_leased) for key, one in zip("gh", volumes, strict=False)}
-        return job(name, groups, volumes=dict.fromkeys(volumes[0], options))
+        return job(name, groups, volumes=dict.fromkeys(volumes[0], options), failover=failover)
 
     def _project(self, name: str, max_loss_ms: int) -> JobSpec:
         """Return a job that gets its standby and its lease from its own `max_loss`."""
         volume = f"{name}-data"
         groups = {"g": self._group([volume], is_leased=False)}
-        options = {volume: VolumeOptions(standby_ms=STANDBY_MS)}
+        options = {volume: VolumeOptions(max_loss_ms=max_loss_ms)}
         return job(name, groups, volumes=options, max_loss_ms=max_loss_ms)
 
     def _group(self, volumes: list[str], is_leased: bool) -> GroupSpec:
         lease = {
             "on_partition": OnPartition.STOP,
-            "lost_after_ms": self.rng.choice((5_000, 15_000, 30_000)),
+            "lost_after_ms": self.rng.choice((5_000, 15_000, 45_000)),
         }
         return group(
             driver=DriverName.DOCKER,
@@ -114,7 +110,7 @@ class DatabaseOwner(Owner):
             lambda agent: agent.served.ask("POST", "/v1/jobs/plan", render(spec), spec.name),
             REQUEST_TIMEOUT_S,
         )
-        found = re.search(r"(\w+) (?:of writes|if it is cut off)", body.decode())
+        found = re.search(r"(\w+) if it is cut off", body.decode())
         return None if found is None else parse_duration_ms(found[1]) / 1000
 
     async def act(self) -> None:
@@ -189,12 +185,12 @@ async def _drill(
     home = rng.choice(sorted(set(oracle.homes.values())))
     due_s, manual = {}, []
     for spec in owner.specs.values():
-        volume, options = next(iter(spec.volumes.items()))
+        volume = next(iter(spec.volumes))
         leases_ms = [one.lost_after_ms + one.stop_timeout_ms for one in spec.groups.values()]
         if oracle.homes[volume] == home and spec.max_loss_ms:
             due_s[volume] = PROJECT_FAILOVER_S + FAILOVER_SLACK_S
-        elif oracle.homes[volume] == home and options.max_loss_ms >= AMPLE_LOSS_MS:
-            due_s[volume] = max(options.failover_after_ms, *leases_ms) / 1000 + FAILOVER_SLACK_S
+        elif oracle.homes[volume] == home and spec.failover is FailoverMode.AUTOMATIC:
+            due_s[volume] = max(PROJECT_FAILOVER_S * 1000, *leases_ms) / 1000 + FAILOVER_SLACK_S
         elif oracle.homes[volume] == home:
             manual.append(volume)
 

@@ -5,14 +5,15 @@ from __future__ import annotations
 import asyncio
 import math
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
 
 from cube.drivers.process.lease import LeaseWatch
 from cube.model.diagnostics.refusals import IMAGE_ABSENT
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.job import Protocol
-from cube.model.launch import Launch, LaunchLease, RunState
+from cube.model.launch import Launch, LaunchLease, LeasedAttempt, RunState
 from cube.ports.host_ports import PortUser
 from cube.ports.notify import Sender
 from cube.ports.prober import Probed
@@ -65,6 +66,7 @@ class Host:
         self.raft = Stored()
         self.tasks = FakeHost()
         self.lease_ms: int | None = None
+        self.guards: dict[TaskId, Guard] = {}  # of the attempts that have had a lease
         self.join = join
         self.full_since_s = math.inf
         self.has_space_since_s = 0.0
@@ -133,6 +135,13 @@ class Host:
         return Probed(is_there, "" if is_there else "refused")
 
 
+class Guard(NamedTuple):
+    """The process that stops a container when its lease ends, if there is one."""
+
+    watch: LeaseWatch | None
+    terms: LeasedAttempt | None  # if they were set after the start
+
+
 class Driver(FakeDriver):
     """A fake driver whose tasks keep running without the agent.
 
@@ -148,6 +157,7 @@ class Driver(FakeDriver):
     def _run(self, launch: Launch) -> FakeAttempt:
         self._on_event("started", launch)
         attempt = super()._run(launch)
+        self._this_host.guards.pop(launch.task_id, None)
         if launch.lease is not None:
             self._watch_lease(attempt, lease_watch(launch.lease))
         if not self._this_host.has_memory:
@@ -165,6 +175,9 @@ class Driver(FakeDriver):
     def _watch_lease(self, attempt: FakeAttempt, watch: LeaseWatch) -> None:
         """Stop the task when its lease expires, as its supervisor or guard does without the agent."""
         now_ms, launch = self._clock.monotonic_ms(), attempt.launch
+        guard = self._this_host.guards.setdefault(launch.task_id, Guard(watch, None))
+        if guard.watch is not watch or attempt.seen.state is not RunState.RUNNING:
+            return
         if not watch.is_stopping:
             watch.from_ms = max(watch.from_ms, self._this_host.lease_ms or 0)
         match watch.due_action(now_ms):
@@ -175,6 +188,22 @@ class Driver(FakeDriver):
             case _:
                 wait_ms = max(watch.due_ms(now_ms), watch.end_ms - now_ms)
                 self._later(attempt, wait_ms, lambda: self._watch_lease(attempt, watch))
+
+    def enforce_leases(self, from_ms: int, attempts: Mapping[TaskId, LeasedAttempt | None]) -> None:
+        guards = self._this_host.guards
+        for task_id, terms in attempts.items():
+            if terms is None:
+                if task_id in guards:
+                    guards[task_id] = Guard(None, None)
+            elif not self.is_lease_enforced(task_id, terms) and (attempt := self._attempt(task_id)):
+                lease = LaunchLease(from_ms, terms.lost_after_ms, terms.stop_timeout_ms)
+                watch = lease_watch(lease)
+                guards[task_id] = Guard(watch, terms)
+                self._engine.call_soon(self._watch_lease, attempt, watch)
+
+    def is_lease_enforced(self, task_id: TaskId, attempt: LeasedAttempt) -> bool:
+        guard = self._this_host.guards.get(task_id)
+        return guard is not None and guard.terms == attempt
 
     def _end(self, task_id: TaskId, exit_code: int, is_oom: bool) -> None:
         attempt = self._attempt(task_id)

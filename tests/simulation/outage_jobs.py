@@ -51,7 +51,8 @@ def make(rng: random.Random, number: int, hosts: Sequence[str]) -> tuple[Tree, s
             elif rng.random() < 0.25:
                 group["docker"] = {"pull": "never"}
                 group["placement"] = {"affinities": [{**some_hosts, "weight": 100}]}
-            job["volumes"] = {f"{name}-data": _volume_options(rng, kind)}
+            job["volumes"] = {f"{name}-data": {"max_loss": "off" if kind == "volume" else 180}}
+            job["failover"] = "manual" if kind == "standby" else "automatic"
         case _:
             pass
     if rng.random() < 0.3:
@@ -63,9 +64,3 @@ def make(rng: random.Random, number: int, hosts: Sequence[str]) -> tuple[Tree, s
 
 def plain_group(image: str = COMMON_IMAGE) -> Tree:
     return {"image": image, "ports": {"http": {"target": 80}}}
-
-
-def _volume_options(rng: random.Random, kind: str) -> Tree:
-    if kind == "max-loss":
-        return {"standby": 30, "max_loss": 90, "failover_after": rng.choice((10, 30, 70))}
-    return {"standby": 60 if kind == "standby" else "off"}

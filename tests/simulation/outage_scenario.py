@@ -158,12 +158,12 @@ class Team(DatabaseOwner):
                     host.missing_images |= {name}
                 else:
                     host.tasks.images.pull(name, "")  # as if it had been built there
-            for volume, options in job.get("volumes", {}).items():
+            for volume in job.get("volumes", {}):
                 spec = parse_tree(job)
                 if without_image or "resources" in job["groups"]["g"]:
                     self.observer.handicapped.add(volume)
-                bound_s = await self._printed_bound_s(spec) if "max_loss" in options else None
-                self._oracle.promises[volume] = Promise(spec.groups["g"].is_leased, bound_s)
+                bound_s = await self._printed_bound_s(spec) if spec.has_max_loss else None
+                self._oracle.promises[volume] = Promise(False, bound_s)
             await self._run(job)
             await self.observer.watch(FIT_S, lambda: not self.missing())
             is_ordinary &= not (without_image or self.missing())

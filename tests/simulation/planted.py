@@ -15,9 +15,9 @@ import pytest
 from cube.api.handlers import nodes as node_handlers
 from cube.cluster import log_follower, proposer
 from cube.cluster.core.clocks import Clocks
-from cube.data import failovers, leases
+from cube.data import failovers, leases, project_leases
 from cube.data.leases import LATENESS_MS, wait_ms
-from cube.data.volume_options import options_of_set
+from cube.data.protection import protection_of
 from cube.drivers.process.lease import LeaseWatch
 from cube.manager.host_loss import HostLoss
 from cube.model.commands import ApplyPlan, Command
@@ -248,11 +248,11 @@ def max_loss_is_not_checked(patch: pytest.MonkeyPatch) -> None:
     """Fail over automatically however old the standby's copy is."""
 
     def options(*args: Any) -> Any:
-        found = options_of_set(*args)
+        found = protection_of(*args)
         return msgspec.structs.replace(found, max_loss_ms=found.max_loss_ms and 1 << 50)
 
-    for module in (failover_decisions, failover_handlers):
-        patch.setattr(module, "options_of_set", options)
+    for module in (failover_decisions, failover_handlers, project_leases):
+        patch.setattr(module, "protection_of", options)
 
 
 def forecast_ignores_the_quorum(patch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,4 @@
-"""A scenario that breaks the hosts of databases with `standby = "postgres"`.
+"""A scenario that breaks the hosts of databases with a streaming standby.
 
 postgres_oracle.py checks that no commit is lost. This module checks that commits resume in time
 after a single failure, that a hiccup changes nothing, and that every database is writable and in
@@ -19,6 +19,7 @@ from cube.asyncutil.timeouts import within
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.job import (
     DriverName,
+    FailoverMode,
     JobSpec,
     MountSpec,
     MountType,
@@ -34,11 +35,10 @@ from tests.simulation.cluster import Cluster
 from tests.simulation.failover_faults import SILENCES, STEP_WAIT_S, HostFaults
 from tests.simulation.failover_scenario import HOSTS_MAX, wait_for
 from tests.simulation.postgres_oracle import Databases
-from tests.simulation.postgres_servers import Process
+from tests.simulation.postgres_servers import PGDATA, Process
 from tests.simulation.scenario import SETTLE_S, RunResult, form, settle, storm
 from tests.simulation.volume_scenario import Drainer, Owner
 from tests.support.builders import group, job
-from tests.support.postgres import POSTGRES
 
 DATABASES = 3
 # How long commits may wait after the loss of one host. Both allow for an election.
@@ -56,6 +56,16 @@ TRAP_CHANCE = 0.4  # that a fault is aimed at a standby that is about to join
 STEP_CHANCE = 0.15  # that any fault is aimed at another step of a standby
 
 
+def _streamed(spec: JobSpec) -> JobSpec:
+    groups = {"g": replace(spec.groups["g"], command=())}
+    volumes = {spec.name: VolumeOptions(max_loss_ms=60_000)}
+    return replace(spec, groups=groups, volumes=volumes, failover=FailoverMode.AUTOMATIC)
+
+
+def _streams(spec: JobSpec) -> bool:
+    return spec == _streamed(spec)
+
+
 class DatabaseOwner(Owner):
     """A user who also turns the option off and on, rotates the key and fails over by hand."""
 
@@ -71,12 +81,12 @@ class DatabaseOwner(Owner):
         database = group(
             driver=DriverName.DOCKER,
             image="postgres",
-            mounts=(MountSpec(MountType.VOLUME, f"/{name}", name),),
+            mounts=(MountSpec(MountType.VOLUME, PGDATA, name),),
             ports={"sql": PortSpec(target=5432, any_host=True)},
             env={"FAKE_IGNORE_SIGTERM": self.rng.choice("001")},
             update=UpdatePolicy(order=UpdateOrder.STOP_FIRST, min_healthy_ms=0),
         )
-        return job(name, {"g": database}, volumes={name: POSTGRES})
+        return _streamed(job(name, {"g": database}))
 
     async def act(self) -> None:
         name = self.rng.choice(sorted(self.specs))
@@ -95,11 +105,16 @@ class DatabaseOwner(Owner):
             case "key":
                 self._world.key += 1
             case "option" if spec := self.wanted[name]:
-                other = VolumeOptions(standby_ms=self.rng.choice((0, 10_000)))
-                options = other if spec.volumes[name].is_postgres else POSTGRES
-                await self.submit(replace(spec, volumes={name: options}))
+                await self.submit(self._unstreamed(spec) if _streams(spec) else _streamed(spec))
             case _:
                 await self._change_job(name)
+
+    def _unstreamed(self, spec: JobSpec) -> JobSpec:
+        """Return the job without a standby, or with one that is copied in rounds."""
+        if self.rng.choice((True, False)):
+            return replace(spec, volumes={spec.name: VolumeOptions(max_loss_ms=0)})
+        groups = {"g": replace(spec.groups["g"], command=("--wal_level=minimal",))}
+        return replace(spec, groups=groups, failover=FailoverMode.MANUAL)
 
     async def _promote(self, name: str, kind: OperationKind) -> None:
         for standby in self.cluster.watch.state.storage.standbys:
@@ -114,9 +129,9 @@ class DatabaseOwner(Owner):
                 )
 
     async def turn_option_on(self) -> None:
-        for name, spec in list(self.specs.items()):
-            if not spec.volumes[name].is_postgres:
-                await self.submit(replace(spec, volumes={name: POSTGRES}))
+        for spec in list(self.specs.values()):
+            if not _streams(spec):
+                await self.submit(_streamed(spec))
 
 
 class DatabaseFaults(HostFaults):
@@ -365,7 +380,7 @@ def _unprotected(cluster: Cluster, world: Databases, owner: DatabaseOwner) -> It
         standby = storage.standby_of(node_id, volume)
         if world.now_s - world.committed_s.get(volume, 0.0) > 1:
             yield f"{volume} does not commit"
-        if not owner.specs[volume].volumes[volume].is_postgres:
+        if not _streams(owner.specs[volume]):
             if storage.data_of(node_id, volume).is_replicated:
                 yield f"{volume} still has Cube's settings"
         elif standby is None or not standby.in_sync:

@@ -178,7 +178,7 @@ class Volumes:
     def database_loops(
         self, agent: Agent, outside: Outside, disk: Disk, pull_image: PullImage
     ) -> tuple[Promoter | None, Loops]:
-        """Return an agent's parts for `standby = "postgres"`, if the scenario has any."""
+        """Return an agent's parts for a streaming standby, if the scenario has any."""
         return None, {}
 
     def check_expendable(self, host: Host, data: Data) -> None:

@@ -250,7 +250,8 @@ class Watch:
     def _check_stopped(self, name: str, launch: Launch) -> None:
         """Check that a node stops only tasks that the cluster no longer wants."""
         task = self.state.tasks.get(TaskId(launch.task_id))
-        if task is None or not task.live or launch.lease is not None or task.id in self.held:
+        had_lease = launch.task_id in self._hosts[name].guards
+        if task is None or not task.live or had_lease or task.id in self.held:
             return
         if task.restart_after < launch.attempt and task.attempt <= launch.attempt:
             self._fail(f"{name} has stopped {launch.task_name} ({task.id}), which is to run")

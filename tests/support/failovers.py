@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
+from cube.data.project_leases import needing_project_lease
 from cube.data.volume_sets import VolumeSet, set_of
 from cube.model import commands as c
-from cube.model.job import DriverName, JobSpec, OnPartition, VolumeOptions
+from cube.model.job import DriverName, FailoverMode, JobSpec, OnPartition, VolumeOptions
 from cube.model.outcome import Done, Outcome
 from cube.model.storage.operations import FailureCode, VolumeFailure
 from cube.model.storage.standbys import (
@@ -17,22 +18,44 @@ from cube.model.storage.standbys import (
     StandbyCopy,
 )
 from tests.fakes.scheduler_cluster import Cluster
-from tests.support.builders import group, job
+from tests.support.builders import Machine, group, job
 from tests.support.volume_operations import advance, node_id, start, volumes
 
-# lost_after of 30 s and stop_timeout of 10 s, plus 1 % for clock drift and 2 s for late timers
-LEASE_MS = 42_400
-MANUAL = VolumeOptions(standby_ms=10_000)
-AUTOMATIC = VolumeOptions(standby_ms=10_000, max_loss_ms=30_000, failover_after_ms=60_000)
+# lost_after of 30 s and stop_timeout of 5 s, plus 1 % for clock drift and 2 s for late timers
+LEASE_MS = 37_350
+MANUAL, AUTOMATIC = FailoverMode.MANUAL, FailoverMode.AUTOMATIC
+PROTECTED = VolumeOptions(max_loss_ms=30_000)  # with a round every 10 s
 
 
-def database(*names: str, options: VolumeOptions = AUTOMATIC, **changes: Any) -> JobSpec:
-    """Return the job "db". Its task has a lease if `options` has max_loss."""
+def database(
+    *names: str,
+    options: VolumeOptions = PROTECTED,
+    failover: FailoverMode = AUTOMATIC,
+    **changes: Any,
+) -> JobSpec:
+    """Return the job "db". Its group has a lease of its own if it fails over automatically."""
     names = names or ("data",)
     values: dict[str, Any] = {"driver": DriverName.DOCKER, "image": "db", "mounts": volumes(*names)}
-    if options.max_loss_ms:
-        values["on_partition"] = OnPartition.STOP
-    return job("db", {"g": group(**(values | changes))}, volumes=dict.fromkeys(names, options))
+    if options.max_loss_ms and failover is AUTOMATIC:
+        values |= {"on_partition": OnPartition.STOP, "stop_timeout_ms": 5_000}
+    groups = {"g": group(**(values | changes))}
+    return job("db", groups, volumes=dict.fromkeys(names, options), failover=failover)
+
+
+def postgres(name: str = "data", **changes: Any) -> JobSpec:
+    """Return the job "db", with a database that is streamed."""
+    env = {"PGDATA": volumes(name)[0].target}
+    return database(name, env=env, on_partition=OnPartition.KEEP, **changes)
+
+
+def report_leases(machine: Machine) -> None:
+    """Make the reports with which the nodes take and give up their tasks' project leases."""
+    tasks = list(machine.state.tasks.values())
+    needed = needing_project_lease(machine.state, tasks)
+    for task in 2 * tasks:
+        if task.has_project_lease != (task.id in needed):
+            leases = {task.id: task.id in needed}
+            machine.do(c.ReportTasks(task.node_id, (), leases, machine.state.index))
 
 
 class StandbyCluster(Cluster):
@@ -45,6 +68,7 @@ class StandbyCluster(Cluster):
         if target:
             assert self.assign_standby(target) == Done()
             assert self.round() == Done()
+            report_leases(self)
 
     @property
     def standby(self) -> Standby:

@@ -1,13 +1,11 @@
-"""Builders for the tests of `standby = "postgres"`."""
+"""Builders for the tests of a streaming standby."""
 
 from __future__ import annotations
 
 from unittest.mock import AsyncMock, Mock
 
-from cube.model.job import VolumeOptions
 from cube.postgres.core.servers import Server
 
-POSTGRES = VolumeOptions(standby_ms=10_000, failover_after_ms=5_000, is_postgres=True)
 # Those of the official image of PostgreSQL 15.
 _SETTINGS = {
     "data_directory": "/var/lib/postgresql/data",

@@ -5,7 +5,6 @@ from __future__ import annotations
 import msgspec
 
 from cube.model.ids import TaskId
-from cube.model.job import VolumeOptions
 from cube.model.outcome import Done
 from cube.model.storage.streams import (
     Database,
@@ -14,9 +13,9 @@ from cube.model.storage.streams import (
     StreamStep,
 )
 from tests.support.builders import Machine, World, job_spec, node_facts
+from tests.support.failovers import PROTECTED
 from tests.support.volume_operations import assign_standby
 
-POSTGRES = VolumeOptions(standby_ms=10_000, failover_after_ms=5_000, is_postgres=True)
 SERVER = Database(system_id="1", directory="/data", owner="70:70", port=5432, version=1)
 
 
@@ -49,8 +48,8 @@ def join(world: Machine) -> None:
 def new_database() -> World:
     """Return a cluster whose database is on n2, with a new standby on n1."""
     world = World(*(node_facts(f"n{number}", number) for number in (1, 2, 3)))
-    mounts = [{"type": "volume", "source": "data", "target": "/data"}]
+    mounts = [{"type": "volume", "source": "data", "target": "/var/lib/postgresql/data"}]
     spec = job_spec("shop", db={"driver": "docker", "image": "db", "ports": {}, "mounts": mounts})
-    world.running(msgspec.structs.replace(spec, volumes={"data": POSTGRES}), "n2")
+    world.running(msgspec.structs.replace(spec, volumes={"data": PROTECTED}), "n2")
     assign_standby(world, "n2", "n1")
     return world

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from cube.model.ids import NodeId
 from cube.model.job import MountSpec, MountType
-from cube.model.outcome import Outcome, Rejected
+from cube.model.outcome import Done, Outcome, Rejected
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
     OperationKind,
@@ -90,8 +90,8 @@ def assign_standby(machine: Machine, source: str, target: str, *names: str) -> S
             id=id_, source=source_id, target=node_id(machine, target), names=names or ("data",)
         )
     )
-    standby = machine.state.storage.standby(id_)
-    assert standby is not None, outcome
+    standby = machine.state.storage.standby_of_any(source_id, names or ("data",))
+    assert outcome == Done() and standby is not None, outcome
     return standby
 
 

@@ -248,7 +248,7 @@ async def risks_of(
         or spec.type is JobType.BATCH
     ):
         return JobRisksView(())
-    if len(state.nodes) == 1 and not spec.fails_over:
+    if len(state.nodes) == 1 and not spec.has_max_loss:
         return JobRisksView(())
     facts = await surroundings(call, state)
     async with call.api.plan_queue.turn(call.actor):

@@ -29,6 +29,7 @@ from cube.data.data_names import data_label
 from cube.data.explain.backups import describe_backup_failure
 from cube.data.explain.missing_data import missing_everywhere
 from cube.data.explain.standbys import failovers_of, watched_sets
+from cube.data.protection import is_disposable
 from cube.data.volume_claims import (
     all_volumes,
     claims_of,
@@ -39,7 +40,7 @@ from cube.data.volume_claims import (
     resolve_reference,
 )
 from cube.data.volume_contents import mounted_by
-from cube.data.volume_options import is_disposable, is_wal_archived, options_of_set
+from cube.data.volume_options import backup_options, is_wal_archived
 from cube.data.volume_sets import sets_on
 from cube.model.cluster import ClusterState, Node
 from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable
@@ -79,7 +80,7 @@ async def list_volumes(call: Call) -> Reply[Page[VolumeView]]:
     standbys = {
         (one.volume_set.node_id, name): view
         for one, view in zip(watched, await standby_views(call, watched, now_ms), strict=True)
-        for name in one.volume_set.named_volumes
+        for name in one.names
     }
     views = tuple(
         _view(state, one, intervals.get(key, 0.0), standbys.get(key))
@@ -107,7 +108,7 @@ def _backup_intervals(state: ClusterState, nodes: set[NodeId]) -> dict[tuple[Nod
     intervals: dict[tuple[NodeId, str], float] = {}
     for node_id in nodes if state.settings.volumes.repository else ():
         for found in sets_on(state, node_id):
-            interval_s = options_of_set(state, found).backup_ms / 1000
+            interval_s = backup_options(state, found).backup_ms / 1000
             intervals |= {(node_id, name): interval_s for name in found.named_volumes}
     return intervals
 

@@ -20,7 +20,7 @@ from cube.compose.project import rename_volumes
 from cube.compose.routes.withdraw import without_group_sites
 from cube.config import load
 from cube.jobfile.render import render
-from cube.model.job import DriverName, GroupSpec, JobSpec, MountType
+from cube.model.job import DriverName, FailoverMode, GroupSpec, JobSpec, MountType
 from cube.model.network.ingress import site_port
 from cube.model.security.privileges import required_privileges
 
@@ -77,15 +77,15 @@ def _on_one_machine(spec: JobSpec, existing: Container[str], prefix: str) -> Job
 
     Volumes that are in `existing` get `prefix`, so that a trial never touches the user's data.
     """
-    if spec.max_loss_ms or any(options.standby_ms for options in spec.volumes.values()):
-        note("note: max_loss and standby have no effect here, because all nodes share one disk")
+    if spec.has_max_loss:
+        note("note: max_loss has no effect here, because all nodes share one disk")
     mounts = [mount for group in spec.groups.values() for mount in group.mounts]
     names = {mount.source for mount in mounts if mount.type is MountType.VOLUME}
     taken = sorted(name for name in names if name in existing)
     if taken:
         note(f"note: Docker already has {', '.join(taken)}; this cluster uses new volumes instead")
     groups = {name: _with_port_for_site(name, group) for name, group in spec.groups.items()}
-    spec = replace(spec, groups=groups, max_loss_ms=0, volumes={})
+    spec = replace(spec, groups=groups, max_loss_ms=0, failover=FailoverMode.AUTOMATIC, volumes={})
     return rename_volumes(spec, {name: prefix + name for name in taken})
 
 

@@ -7,8 +7,9 @@ import enum
 import msgspec
 
 from cube.data.explain.failures import describe_failure
+from cube.data.protection import is_disposable
 from cube.data.volume_claims import NAMES_SHOWN_MAX, all_volumes
-from cube.data.volume_options import DEFAULT_OPTIONS, is_disposable, options_of_set
+from cube.data.volume_options import DEFAULT_OPTIONS, backup_options
 from cube.data.volume_sets import set_or_alone
 from cube.model.cluster import ClusterState
 from cube.model.cluster_warnings import WarningText
@@ -68,7 +69,7 @@ def watched_volumes(state: ClusterState, now_ms: int) -> list[WatchedVolume]:
             continue
         options = job.spec.volumes.get(record.name, DEFAULT_OPTIONS)
         if record.target:
-            options = options_of_set(state, set_or_alone(state, record.node_id, record.name))
+            options = backup_options(state, set_or_alone(state, record.node_id, record.name))
         if (interval_ms := options.backup_ms) and not is_disposable(state, record.name):
             key = (record.name, record.node_id)
             own = (interval_ms, record.created_at_ms)

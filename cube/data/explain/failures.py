@@ -146,11 +146,11 @@ _TEXTS = {
     FailureCode.NOT_POSTGRES: (
         "Cube cannot use PostgreSQL in the volume's container: {detail}",
         "use an image like the official one, with a superuser's current login in POSTGRES_USER and "
-        "POSTGRES_PASSWORD, or set standby to an interval",
+        "POSTGRES_PASSWORD",
     ),
     FailureCode.POSTGRES_TOO_OLD: (
         "PostgreSQL {detail} is older than version 13",
-        "upgrade the database, or set standby to an interval",
+        "upgrade the database",
     ),
     FailureCode.UNSAFE_SETTING: (
         "a standby cannot replicate every commit when the database uses {detail}",
@@ -159,8 +159,8 @@ _TEXTS = {
     ),
     FailureCode.DATA_OUTSIDE: (
         "the standby would not include {detail}",
-        "store all of the service's data in volume {name}, without tablespaces or a linked pg_wal, "
-        "or set standby to an interval",
+        "keep the whole database and nothing else in volume {name}, without tablespaces or a "
+        "linked pg_wal",
     ),
     FailureCode.OTHER_DATABASE: (
         "the server is running a new database (as happens with a new major version), but the "

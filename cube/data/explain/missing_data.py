@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from cube.data.failovers import usable_copy
+from cube.data.protection import is_disposable
 from cube.data.volume_claims import WARNINGS_MAX, records_named, volume_reference
 from cube.data.volume_contents import mounted_by, unrecorded_volumes
-from cube.data.volume_options import is_disposable, is_wal_archived
+from cube.data.volume_options import is_wal_archived
 from cube.data.volume_sets import set_of, set_or_alone
 from cube.model.cluster import ClusterState
 from cube.model.cluster_warnings import WarningText

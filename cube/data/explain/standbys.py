@@ -7,31 +7,37 @@ from __future__ import annotations
 
 import enum
 import math
-import re
 
 import msgspec
+from msgspec.structs import replace
 
 from cube.data.data_names import data_label
 from cube.data.explain.failures import describe_round_failure, volumes_named
-from cube.data.failovers import is_gone, is_stranded, usable_copy
-from cube.data.freeze_budget import BUDGET_PERCENT, FROZEN_PERCENT_MAX, forced_age_ms, has_budget
+from cube.data.failovers import is_gone, is_out_of_reach, is_stranded, usable_copy
+from cube.data.freeze_budget import BUDGET_PERCENT, forced_age_ms
+from cube.data.plan import database_of
+from cube.data.protection import FAILOVER_NODES_MIN, Protection, has_spare_node, protection_of
 from cube.data.standby_tasks import database_task
 from cube.data.volume_claims import NAMES_SHOWN_MAX, node_name, records_named, volume_reference
-from cube.data.volume_options import options_of_set
-from cube.data.volume_sets import VolumeSet, jobs_of_set, set_of, sets_on, standby_limit
+from cube.data.volume_sets import (
+    VolumeSet,
+    jobs_of_set,
+    set_of,
+    set_or_alone,
+    sets_on,
+    standby_limit,
+)
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
-from cube.model.job import VolumeOptions
+from cube.model.job import FailoverMode
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage.copies import main_volume
 from cube.model.storage.operations import FailureCode, SetAsideCopy, VolumeFailure, engine_name
-from cube.model.storage.standbys import MISSED_ROUNDS_MAX, Failover, Standby, StandbyCopy
+from cube.model.storage.standbys import Failover, Standby, StandbyCopy
 from cube.model.storage.streams import STREAM_REPLACE_AFTER_MS, ServerFault, Stream
-from cube.model.storage.written_names import is_project_path
 from cube.model.units import format_duration, format_time, listed
 
 SEED_GRACE_MS = 600_000  # a database whose new standby is not in sync by then has a problem
-_POSTGRES_IMAGE = re.compile(r"(^|/)(postgres(ql)?|postgis|pgvector|timescaledb(-ha)?)([:@]|$)")
 _FAULTS = {
     ServerFault.DOWN: "has stopped or cannot start",
     ServerFault.RECOVERING: "is recovering from a crash",
@@ -49,16 +55,17 @@ class StandbyStatus(enum.StrEnum):
     NO_NODE = "no_node"
     NO_COPY = "no_copy"  # the first copy is overdue
     FAILING = "failing"
-    LATE = "late"  # it has missed too many rounds, is too old to fail over, or is out of sync
+    LATE = "late"  # it is older than max_loss, or out of sync
 
 
 class WatchedSet(msgspec.Struct, frozen=True, kw_only=True):
-    """A volume set that has a standby, or should have one. `home` is the name of its node."""
+    """The volumes `names` of a set, which share a standby or should. `home` names their node."""
 
     volume_set: VolumeSet
-    options: VolumeOptions
+    names: tuple[str, ...]
+    protection: Protection
     standby: Standby | None
-    copy: StandbyCopy | None  # None unless it has every volume of the set
+    copy: StandbyCopy | None  # None unless it has all of these volumes
     status: StandbyStatus
     home: str
     is_home_gone: bool  # see is_stranded
@@ -68,6 +75,10 @@ class WatchedSet(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_troubled(self) -> bool:
         return self.status not in (StandbyStatus.OK, StandbyStatus.STARTING)
+
+    @property
+    def is_streamed(self) -> bool:
+        return set(self.names) <= set(self.protection.streamed)
 
     @property
     def stream(self) -> Stream | None:
@@ -80,7 +91,7 @@ class WatchedSet(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_unprotected(self) -> bool:
         """Return True if the set is a database whose commits should reach a standby, but may not."""
-        return self.options.is_postgres and self.is_used and not self.in_sync
+        return self.is_streamed and self.is_used and not self.in_sync
 
     def awaits_budget(self, now_ms: int) -> bool:
         """Return True if the standby is late only because the freeze budget delays its rounds."""
@@ -90,42 +101,53 @@ class WatchedSet(msgspec.Struct, frozen=True, kw_only=True):
 
     def reference(self, state: ClusterState) -> str:
         """Return the argument that names this set in a command."""
-        name = main_volume(self.volume_set.named_volumes)
+        name = main_volume(self.names)
         return volume_reference(state, self.volume_set.node_id, name)
 
 
 def watched_sets(state: ClusterState, now_ms: int) -> list[WatchedSet]:
     """Return the volume sets that have a standby or should have one, sorted by node id and name."""
-    asked = (
-        job.spec.max_loss_ms or any(one.standby_ms for one in job.spec.volumes.values())
-        for job in state.jobs.values()
-    )
-    if not (state.storage.standbys or state.settings.volumes.standby_ms or any(asked)):
+    is_asked = any(job.spec.has_max_loss for job in state.jobs.values())
+    if not (state.storage.standbys or is_asked):
         return []
     nodes = {record.node_id for of_job in state.volumes.values() for record in of_job.values()}
     sets = (found for node_id in sorted(nodes) for found in sets_on(state, node_id))
-    return [one for found in sets if (one := watched_set(state, found, now_ms)) is not None]
+    return [watched for found in sets for watched in watched_members(state, found, now_ms)]
 
 
-def watched_set(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> WatchedSet | None:
-    """Return the status of the set's standby, or None if it has none and needs none."""
+def watched_members(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> list[WatchedSet]:
+    """Return the status of each standby of the set, or of the whole set if it may fail over now."""
+    members = protection_of(state, volume_set).standbys
+    if len(members) < 2 or is_out_of_reach(state, volume_set.node_id, volume_set.names):
+        members = [volume_set.names]
+    return list(filter(None, (watched_set(state, volume_set, now_ms, names) for names in members)))
+
+
+def watched_set(
+    state: ClusterState, volume_set: VolumeSet, now_ms: int, only: tuple[str, ...] = ()
+) -> WatchedSet | None:
+    """Return the status of the set's standby, or None if it has none and needs none.
+
+    `only` selects some of its volumes.
+    """
     if not volume_set.named_volumes:
         return None
+    selected = replace(volume_set, names=only or volume_set.names)
     node_id = volume_set.node_id
-    name = volume_set.named_volumes[0]
-    standby = state.storage.standby_of_any(node_id, volume_set.names)
-    options = options_of_set(state, volume_set)
+    standby = state.storage.standby_of_any(node_id, selected.names)
+    protection = protection_of(state, volume_set)
     is_used = not all(job.deleted for job in jobs_of_set(state, volume_set))
-    if standby is None and not (options.standby_ms and is_used and node_id in state.nodes):
+    if standby is None and not (protection.standbys and is_used and node_id in state.nodes):
         return None
-    copy = usable_copy(state, volume_set)
+    copy = usable_copy(state, selected)
     return WatchedSet(
         copy=copy,
         volume_set=volume_set,
-        options=options,
+        names=selected.named_volumes,
+        protection=protection,
         standby=standby,
-        status=_status(state, volume_set, standby, copy, options, now_ms, is_used=is_used),
-        home=node_name(state, node_id, name),
+        status=_status(state, volume_set, standby, copy, protection, now_ms, is_used=is_used),
+        home=node_name(state, node_id, volume_set.named_volumes[0]),
         is_home_gone=is_stranded(state, volume_set),
         is_used=is_used,
         forced_age_ms=0 if standby is None else forced_age_ms(state, volume_set, standby),
@@ -137,7 +159,7 @@ def _status(
     volume_set: VolumeSet,
     standby: Standby | None,
     copy: StandbyCopy | None,
-    options: VolumeOptions,
+    protection: Protection,
     now_ms: int,
     *,
     is_used: bool,
@@ -147,22 +169,20 @@ def _status(
     if is_gone(state, standby.target):
         return StandbyStatus.FAILING
     # No rounds are run if the standby is about to end, or is kept after its job or home has gone.
-    is_paused = not (options.standby_ms and is_used)
+    is_paused = not (protection.standbys and is_used)
     if standby.failure and not (is_paused and standby.failure.code is FailureCode.JOB_CHANGED):
         return StandbyStatus.FAILING
-    if not options.standby_ms or not is_used:
+    if is_paused:
         return StandbyStatus.OK
     if standby.stream is not None:
         return _stream_status(state, standby, standby.stream, now_ms)
-    late_ms = MISSED_ROUNDS_MAX * options.standby_ms
-    if has_budget(state, volume_set):
-        late_ms = options.max_loss_ms  # the user has not asked for any interval
+    late_ms = protection.max_loss_ms
     if copy is None:
         is_overdue = now_ms - standby.assigned_at_ms > late_ms or bool(standby.salvage_id)
         return StandbyStatus.NO_COPY if is_overdue else StandbyStatus.STARTING
     if forced_age_ms(state, volume_set, standby):
         return StandbyStatus.LATE
-    is_late = now_ms - copy.at_ms > min(late_ms, options.max_loss_ms or late_ms)
+    is_late = now_ms - copy.at_ms > late_ms
     return StandbyStatus.LATE if is_late else StandbyStatus.OK
 
 
@@ -234,6 +254,15 @@ def describe_unsuitable(state: ClusterState, volume_set: VolumeSet) -> str:
     return ""
 
 
+def describe_manual(state: ClusterState, volume_set: VolumeSet) -> str:
+    """Say why a set fails over only on request."""
+    if any(job.spec.failover is FailoverMode.MANUAL for job in jobs_of_set(state, volume_set)):
+        return "failover is set to manual"
+    if not has_spare_node(state.nodes):
+        return f"the cluster has fewer than {FAILOVER_NODES_MIN} nodes"
+    return "a job that uses the data has no max_loss"
+
+
 def describe_exposure(state: ClusterState, watched: WatchedSet) -> str:
     """Say since when and why a database is unprotected, or return "" if it has no such standby."""
     if watched.standby is None or watched.stream is None or not watched.is_unprotected:
@@ -242,27 +271,17 @@ def describe_exposure(state: ClusterState, watched: WatchedSet) -> str:
     return f"unprotected since {since}: {stream_cause(state, watched.standby)[0]}"
 
 
-def postgres_hint(state: ClusterState, node_id: NodeId, name: str) -> str:
-    """Suggest `standby: postgres` if the volume seems to hold a database that could use it."""
-    volume_set = set_of(state, node_id, name)
-    if volume_set is None or len(volume_set.names) > 1 or len(volume_set.slots) != 1:
-        return ""
-    job_id, group_name, _ = next(iter(volume_set.slots))
-    job = state.jobs.get(job_id)
-    group = None if job is None else job.spec.groups.get(group_name)
-    if job is None or group is None or options_of_set(state, volume_set).is_postgres:
-        return ""
-    has_options = not (volume_set.records[0].target or is_project_path(job.spelling, name))
-    if not (has_options and _POSTGRES_IMAGE.search(group.image)):
-        return ""
-    option = "x-cube: {standby: postgres}" if job.spelling.is_compose else 'standby = "postgres"'
-    return f"set {option} for the volume, so that PostgreSQL is copied without a freeze"
-
-
 def freeze_hint(state: ClusterState, node_id: NodeId, name: str, failure: VolumeFailure) -> str:
-    """Return postgres_hint() if the failure is a freeze that took too long, or else ""."""
-    is_freeze = failure.code is FailureCode.FREEZE_TOO_LONG
-    return postgres_hint(state, node_id, name) if is_freeze else ""
+    """Suggest `max_loss` if a freeze took too long, and a stream would avoid it. Else return ""."""
+    volume_set = set_or_alone(state, node_id, name)
+    if failure.code is not FailureCode.FREEZE_TOO_LONG or len(volume_set.names) > 1:
+        return ""
+    for job in jobs_of_set(state, volume_set):
+        is_database = any(database_of(job, group) == name for group in job.spec.groups)
+        if is_database and not job.spec.has_max_loss:
+            line = job.spelling.pair(job.spelling.path("max_loss"), '"1m"')
+            return f"set {line}, so that PostgreSQL is copied without a freeze"
+    return ""
 
 
 def describe_data(state: ClusterState, volumes: tuple[str, ...]) -> str:
@@ -295,24 +314,24 @@ def describe_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> s
     """Return why the standby is not up to date and what to do, or "" if nothing is wrong."""
     standby = watched.standby
     copy = watched.copy
-    options = watched.options
+    protection = watched.protection
     if not watched.is_troubled:
         return ""
     if absent := absent_part(state, watched.volume_set.node_id, watched.home):
         salvage = describe_salvage(state, standby)
         return f"{absent} is down, so no copy can be made" + (salvage and f"; {salvage}")
-    if standby is None and (limit := standby_limit(state, watched.volume_set)):
+    if standby is None and (limit := standby_limit(state, watched.volume_set, watched.names)):
         return (
-            f'{limit}, which is the limit; set standby to "off" for some volumes '
+            f'{limit}, which is the limit; set max_loss to "off" for some volumes '
             "(under x-cube in a compose file)"
         )
     if standby is None:
         return (
             f"its tasks can run only on {watched.home}'s host; add a node, free up resources "
-            'on another node, or set standby to "off" for the volume (under x-cube in a compose file)'
+            'on another node, or set max_loss to "off" for the volume (under x-cube in a compose file)'
         )
     if watched.awaits_budget(now_ms):
-        return describe_long_freezes(state, watched)
+        return describe_long_freezes(watched)
     if standby.stream is not None:
         cause, hint = stream_cause(state, standby)
         return "; ".join(filter(None, (describe_exposure(state, watched) or cause, hint)))
@@ -323,7 +342,6 @@ def describe_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> s
         hint = f"see cube node show {target}"
     elif standby.failure is not None:
         cause, hint = describe_round_failure(standby.failure, name, target)
-        hint = freeze_hint(state, standby.source, name, standby.failure) or hint
         if copy is not None and lacks_data(standby):
             return f"{cause}; {describe_rescue(state, standby.source, name)}"
     elif state.nodes[standby.target].status is not NodeStatus.READY:
@@ -331,36 +349,34 @@ def describe_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> s
         hint = f"see cube node show {target}"
     else:
         cause = f"{target} did not finish updating the copy in time"
-        hint = "if this persists, choose a longer standby interval"
-        if options.max_loss_ms:  # a longer interval would make the copy older still
-            hint = (
-                f"if this persists, check the disks and the link to {target}, or raise max_loss "
-                "(under x-cube in a compose file)"
-            )
-        hint = postgres_hint(state, standby.source, name) or hint
+        hint = (
+            f"if this persists, check the disks and the link to {target}, or raise max_loss "
+            "(under x-cube in a compose file)"
+        )
     if copy is None:
         lack = "its copy was deleted" if standby.salvage_id else "there is no copy yet"
         return f"{cause}; {lack}; {hint}"
     last = f"its copy is current as of {format_time(copy.at_ms)}"
-    if 0 < options.max_loss_ms < now_ms - copy.at_ms:
-        limit = format_duration(options.max_loss_ms)
+    if protection.is_automatic and protection.max_loss_ms < now_ms - copy.at_ms:
+        limit = format_duration(protection.max_loss_ms)
         last += f", which is too old for an automatic failover (max_loss is {limit})"
     return f"{cause}; {last}; {hint}"
 
 
-def describe_long_freezes(state: ClusterState, watched: WatchedSet) -> str:
+def describe_long_freezes(watched: WatchedSet) -> str:
     """Say why the set's rounds cannot keep its `max_loss`, and which value they could keep."""
     assert watched.standby is not None
     freezes = watched.standby.freezes
-    percent = BUDGET_PERCENT if has_budget(state, watched.volume_set) else FROZEN_PERCENT_MAX
     longest_ms = max(freezes.recent_ms)
     age_ms = math.ceil(watched.forced_age_ms / 1000) * 1000
-    minutes = math.ceil(max(1.5 * age_ms, longest_ms * 100 / percent + freezes.lag_ms) / 60_000)
+    minutes = math.ceil(
+        max(1.5 * age_ms, longest_ms * 100 / BUDGET_PERCENT + freezes.lag_ms) / 60_000
+    )
     return (
         f"each copy freezes the tasks for up to {format_duration(longest_ms)}, and Cube freezes "
-        f"them for at most {percent}% of the time, so the standby gets {format_duration(age_ms)} "
+        f"them for at most {BUDGET_PERCENT}% of the time, so the standby gets {format_duration(age_ms)} "
         "old, which is too old for an automatic failover; raise max_loss from "
-        f"{format_duration(watched.options.max_loss_ms)} to {minutes}m and deploy again, or shorten "
+        f"{format_duration(watched.protection.max_loss_ms)} to {minutes}m and deploy again, or shorten "
         "the freezes (docs/reference/volumes.md#large-volumes)"
     )
 
@@ -418,7 +434,7 @@ def remaining_names(failover: Failover) -> list[str]:
 
 def was_lossless(state: ClusterState, copy: SetAsideCopy) -> bool:
     """Return True if a failover that lost no commit has set the copy aside."""
-    failovers = (one for one in state.storage.failovers if one.is_lossless)
+    failovers = (one for one in state.storage.failovers if copy.name in one.in_sync)
     return any((one.source, one.at_ms) == (copy.node_id, copy.at_ms) for one in failovers)
 
 
@@ -438,11 +454,14 @@ def describe_loss(failover: Failover) -> str:
         return "no acknowledged commit was lost, because the standby was in sync"
     if failover.had_last_copy:
         return f"nothing was lost, because {source} sent a last copy when it shut down at {since}"
+    kept = (
+        f"no commit in {', '.join(failover.in_sync)} was lost; other " if failover.in_sync else ""
+    )
     if failover.stopped_by_ms:
         span = f"between {since} and {format_time(failover.stopped_by_ms)}"
-        return f"writes {span} were abandoned; {source} may still have them"
+        return f"{kept}writes {span} were abandoned; {source} may still have them"
     return (
-        f"writes after {since} were abandoned, but {source} may still have them; contact was lost "
+        f"{kept}writes after {since} were abandoned, but {source} may still have them; contact was lost "
         f"by {format_time(failover.last_seen_ms)}, and the old tasks may have kept writing after "
         "that"
     )

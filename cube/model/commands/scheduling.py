@@ -176,8 +176,8 @@ class ReportTasks(msgspec.Struct, frozen=True, tag="report"):
     """A batch of task reports from the node that runs the tasks.
 
     A report is ignored if its task is unknown or belongs to another node, or if the state
-    transition is invalid. `leases` holds new values for Task.has_project_lease, which the node
-    chose from the state at `seen_index`.
+    transition is invalid. `leases` says which tasks need a project lease in the state at
+    `seen_index`, and which no longer do; see cube.data.project_leases.
     """
 
     node_id: NodeId

@@ -134,7 +134,7 @@ class FailureCode(enum.StrEnum):
     DUMP = "dump"  # the output of one of PostgreSQL's programs
     ROWS_DIFFER = "rows_differ"  # the table and its database
     REFUSED = "refused"  # why the state machine did not accept a step
-    # The rest are for `standby = "postgres"`.
+    # The rest are for streamed databases.
     NOT_POSTGRES = "not_postgres"  # the output of the shell or of psql
     POSTGRES_TOO_OLD = "postgres_too_old"  # the major version
     UNSAFE_SETTING = "unsafe_setting"  # the setting, as NAME=VALUE
@@ -163,7 +163,6 @@ class VolumeSettings(msgspec.Struct, frozen=True, kw_only=True):
     bandwidth_bytes_per_s: int = 0  # limit for each transfer; 0 means no limit
     # True if Cube generated the repository's password and nobody has confirmed saving it elsewhere
     is_password_unsaved: bool = False
-    standby_ms: int = 0  # the default of VolumeOptions.standby_ms; 0 means no standby
     # True in a restored cluster, whose original may still be running, until it is told to take over
     is_read_only: bool = False
     # Like is_read_only, but only a restore sets it. A copy sends no notifications or heartbeats.
@@ -253,7 +252,7 @@ class VolumeData(msgspec.Struct, frozen=True, kw_only=True):
         return max(self.contents, Contents.EMPTY) if self.missing_since_ms else Contents.ABSENT
 
 
-class SetAsideReason(enum.Enum):
+class SetAsideReason(enum.StrEnum):
     """Why a copy was set aside."""
 
     REPLACED = enum.auto()  # the operation in `replaced_by` made another copy current
@@ -292,6 +291,7 @@ class SetAsideCopy(msgspec.Struct, frozen=True, kw_only=True):
     copy_id: str
     replaced_by: OperationKind
     at_ms: int
+    reason: SetAsideReason = SetAsideReason.REPLACED
     is_kept: bool = False
     series: str = ""  # that of the volume whose data this was, if it is known
     lost: Contents = Contents.ABSENT  # what it should have held, if its data was missing
@@ -311,20 +311,6 @@ class SetAsideCopy(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def engine_name(self) -> str:
         return engine_name(self.name, self.copy_id)
-
-    @property
-    def reason(self) -> SetAsideReason:
-        """Return why the copy was set aside."""
-        if self.lost:
-            return SetAsideReason.MISSING
-        if self.is_kept and self.replaced_by is OperationKind.RESTORE:
-            return SetAsideReason.STRAY  # a project's files that turned out to have been changed
-        if self.series:  # only operations record it
-            return SetAsideReason.REPLACED
-        if self.copy_id.startswith(ADOPTED):
-            return SetAsideReason.STRAY
-        is_standby = self.copy_id.endswith(("-a", "-b"))  # see Standby.copy_ids
-        return SetAsideReason.STANDBY if is_standby else SetAsideReason.REPLACED
 
     @property
     def reference(self) -> str:

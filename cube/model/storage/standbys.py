@@ -5,7 +5,8 @@ two Docker volumes for each volume of the set. One holds the last good copy. A r
 the other, the *spare*, and a single log entry then swaps their roles. A broken round therefore
 never harms the last good copy.
 
-A standby with a `stream` has one Docker volume and no rounds. See cube.model.storage.streams.
+A streamed database has a standby of its own, on the same node as that of the rest of its set. It has
+one Docker volume and no rounds. See cube.model.storage.streams.
 """
 
 from __future__ import annotations
@@ -25,9 +26,12 @@ FAILOVERS_MAX = 2_000  # beyond this, the set with the most records loses its ol
 OWNER_ACTIVE_FAILOVERS_MAX = 20
 FAILOVER_ATTEMPTS_MAX = 5  # automatic ones; a successful round resets the count
 PARTIAL_PREFIX = ".cube-partial-"  # a salvage keeps a file that it replaces as PREFIX + SIZE-NAME
-INTERVAL_MS_MIN = 10_000
 MISSED_ROUNDS_MAX = 3  # a standby that has missed this many rounds is reported as late
 REPLACE_AFTER_MS = 600_000  # how long a standby may be down or failing before another is chosen
+
+
+def standby_copy_ids(standby_id: str) -> tuple[str, str]:
+    return f"{standby_id}-a", f"{standby_id}-b"
 
 
 class StandbyCopy(msgspec.Struct, frozen=True, kw_only=True):
@@ -95,7 +99,7 @@ class Standby(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def copy_ids(self) -> tuple[str, ...]:
         """Return the suffixes of the Docker volumes that `target` has for each volume."""
-        return (self.stream.copy_id,) if self.stream else (f"{self.id}-a", f"{self.id}-b")
+        return (self.stream.copy_id,) if self.stream else standby_copy_ids(self.id)
 
     @property
     def in_sync(self) -> bool:
@@ -156,7 +160,8 @@ class Failover(msgspec.Struct, frozen=True, kw_only=True):
     `stopped_by_ms` is when its tasks had certainly stopped, or 0 if one of them had no lease
     or the node had been removed. `series` has the VolumeData.series of each volume, or "" once
     that volume has been deleted. `is_lossless` means that the copy had every acknowledged commit.
-    `fault` is what was wrong with the database's server.
+    `in_sync` names the databases that lost none, even if other volumes lost writes. `fault` is what
+    was wrong with a database's server.
     """
 
     id: str
@@ -173,6 +178,7 @@ class Failover(msgspec.Struct, frozen=True, kw_only=True):
     is_acknowledged: bool = False
     series: tuple[str, ...] = ()
     is_lossless: bool = False
+    in_sync: tuple[str, ...] = ()
     fault: ServerFault | None = None
 
     @property

@@ -82,14 +82,26 @@ class Storage(msgspec.Struct, frozen=True, kw_only=True):
         """Return the standby of the named volume on this node, if it has one."""
         return _standbys_by_volume(self.standbys).get((node_id, name))
 
-    def standby_of_any(self, node_id: NodeId, names: Iterable[str]) -> Standby | None:
-        """Return the standby of a set, which may not have the set's newest volumes yet."""
-        return next(filter(None, (self.standby_of(node_id, name) for name in names)), None)
+    def standbys_of(self, node_id: NodeId, names: Iterable[str]) -> list[Standby]:
+        """Return a set's standbys, streaming ones first. They may lack its newest volumes."""
+        found = filter(None, (self.standby_of(node_id, name) for name in names))
+        distinct = {standby.id: standby for standby in found}
+        return sorted(distinct.values(), key=lambda standby: standby.stream is None)
 
-    def fault_of(self, node_id: NodeId, name: str) -> ServerFault | None:
-        """Return what is wrong with the server of the database in the named volume."""
-        standby = self.standby_of(node_id, name)
+    def standby_of_any(self, node_id: NodeId, names: Iterable[str]) -> Standby | None:
+        """Return a standby of the set, preferably one whose server has a fault."""
+        standbys = self.standbys_of(node_id, names)
+        return min(standbys, key=lambda standby: standby.fault is None, default=None)
+
+    def fault_of(self, node_id: NodeId, names: Iterable[str]) -> ServerFault | None:
+        """Return what is wrong with the server of a database in these volumes."""
+        standby = self.standby_of_any(node_id, names)
         return standby.fault if standby else None
+
+    def in_sync(self, node_id: NodeId, names: Iterable[str]) -> tuple[str, ...]:
+        """Return those of the volumes whose standby has every acknowledged commit."""
+        standbys = {name: self.standby_of(node_id, name) for name in names}
+        return tuple(name for name, standby in standbys.items() if standby and standby.in_sync)
 
     def failover_of(self, standby: Standby) -> VolumeOperation | None:
         """Return the active failover of one of the standby's volumes, if there is one."""

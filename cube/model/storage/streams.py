@@ -63,7 +63,7 @@ class ServerFault(enum.StrEnum):
 class Stream(msgspec.Struct, frozen=True, kw_only=True):
     """The part of a Standby that only a streaming one has.
 
-    - `copy_id`: the suffix of its Docker volume, which may be one that an earlier home left behind.
+    - `copy_id`: the suffix of its Docker volume, which an earlier home left behind if it `is_reused`.
     - `since_ms`: when the standby last came into sync or, if it is not, when protection ended.
     - `database`: None until the home has prepared the server for this standby or an earlier one.
     - `refusal`: why the home's server cannot have a standby. Standby.failure is the target's.
@@ -76,6 +76,7 @@ class Stream(msgspec.Struct, frozen=True, kw_only=True):
 
     copy_id: str
     since_ms: int
+    is_reused: bool = False
     database: Database | None = None
     refusal: VolumeFailure | None = None
     task_id: TaskId = TaskId("")

@@ -166,13 +166,13 @@ class SettingsView(msgspec.Struct, frozen=True):
     volume_password_saved: bool = True
     # comma-separated networks of the load balancers whose X-Forwarded-* headers sites accept
     ingress_trusted_proxies: str = ""
-    volume_standby: str = "off"  # the default time between a volume's copies to another host
     volume_backups: bool = True  # False if nothing is written to the repository, as after a restore
     ingress_address: str = ""  # the floating address of the sites; empty if there is none
     dns_provider: str = "off"  # rfc2136, or the name of one of dns-lexicon's providers
     dns_zone: str = ""  # the zone in which the sites' records follow the nodes
     dns_ttl: str = "1m"
     dashboard_site: str = ""  # the host name of the dashboard; empty if it has none
+    losses: dict[str, str] = {}  # by setting: what protected data would lose if it were turned off
 
 
 class SettingsChanged(msgspec.Struct, frozen=True):

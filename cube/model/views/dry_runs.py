@@ -129,7 +129,10 @@ class PreparedJob(msgspec.Struct, frozen=True, kw_only=True):
     # maps each site that the job may not have to the reason
     refused_sites: dict[str, str] = {}
     takeover: TakeoverView = TakeoverView()
-    # the moves that bring the job's data to one host, if it gains `max_loss` and the caller may move it
+    weakenings: tuple[
+        str, ...
+    ] = ()  # those of an existing job's losses that concern its protection
+    # the moves that bring the job's data to one host, if `max_loss` needs that and the caller may move it
     moves: tuple[NeededMove, ...] = ()
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from cube.data.projects import stores_joined_data
 from cube.model.cluster import ClusterState, Node
 from cube.model.findings import Finding, NoQuorum
 from cube.model.ids import NodeId
@@ -47,10 +46,8 @@ def lost_quorum(
         job.name
         for job in state.jobs.values()
         if job.listed and not job.stopped
-        if any(
-            group.is_leased or stores_joined_data(state, job, name)
-            for name, group in job.spec.groups.items()
-        )
+        if any(group.is_leased for group in job.spec.groups.values())
+        or any(task.live and task.has_project_lease for task in state.tasks_of_job(job.id))
     )
     parts = [
         status.fault and f"{own_name} cannot write its log: {status.fault}",

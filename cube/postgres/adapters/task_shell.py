@@ -8,7 +8,7 @@ import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 from cube.model.errors import DriverFailed, VolumeFailed
-from cube.model.launch import Observation
+from cube.model.launch import PAUSED, Observation
 from cube.model.sessions import ExecOrder, one_line
 from cube.model.storage.operations import DETAIL_CHARS_MAX, FailureCode
 from cube.model.task import Task
@@ -18,6 +18,8 @@ from cube.ports.session import Session
 OUTPUT_BYTES_MAX = 1 << 20
 ERROR_BYTES_MAX = 4 << 10
 TIMEOUT_S = 60.0
+THAW_POLL_S = 0.2
+THAW_POLLS_MAX = 10
 _CAUSE = re.compile(r"^.*(?i:error:).*|(FATAL|PANIC):.*")
 
 OnError = Callable[[bytes], Awaitable[None]]  # gets each piece of a script's standard error
@@ -89,8 +91,18 @@ class TaskShell:
         """Start a script, whose session the caller must close."""
         order = ExecOrder(argv=("sh", "-c", text, "sh", *arguments))
         async with limited(TIMEOUT_S):
-            session = await self._driver.open_exec(self._task.id, self._task.attempt, order)
-        return Script(session, self._hide)
+            return Script(await self._open(order), self._hide)
+
+    async def _open(self, order: ExecOrder) -> Session:
+        """Wait for a short freeze to end, such as that of a round of the server's other volumes."""
+        for _ in range(THAW_POLLS_MAX):
+            try:
+                return await self._driver.open_exec(self._task.id, self._task.attempt, order)
+            except DriverFailed as error:
+                if error.code != PAUSED:
+                    raise
+            await asyncio.sleep(THAW_POLL_S)
+        return await self._driver.open_exec(self._task.id, self._task.attempt, order)
 
     async def run(
         self,

@@ -42,7 +42,7 @@ def expected_task(state: ClusterState, standby: Standby) -> Task | None:
     volume_set = set_of(state, standby.source, standby.names[0])
     if volume_set is None or standby.stream is None or standby.stream.database is None:
         return None
-    if (task := newest_task(state, volume_set)) is None:
+    if (task := newest_task(state, volume_set, standby.names[0])) is None:
         return None
     job = state.jobs[task.job_id]
     group = job.spec.groups.get(task.group)

@@ -13,8 +13,7 @@ import shlex
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from cube.data.major_upgrades import server_options
-from cube.data.standby_rules import HOME
+from cube.data.databases import HOME, server_options
 from cube.model.job import GroupSpec
 from cube.model.storage.anonymous import clean_path, is_within
 from cube.model.storage.copies import MANIFEST

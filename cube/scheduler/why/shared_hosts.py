@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
 from cube.data.peers import QUORUM_MIN, evident_quorums, members_of
-from cube.data.projects import parts_of
+from cube.data.plan import parts_of
 from cube.data.volume_claims import NAMES_SHOWN_MAX, volume_reference
 from cube.data.volume_sets import set_of
 from cube.model.cluster import ClusterState, Job

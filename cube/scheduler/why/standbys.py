@@ -28,7 +28,7 @@ from cube.scheduler.standbys import lasting_obstacles, standby_target
 
 _BLOCKERS = {
     Blocker.IN_PROGRESS: "a failover has already begun",
-    Blocker.NO_MAX_LOSS: "max_loss is not set (under x-cube in a compose file)",
+    Blocker.MANUAL: "{detail}",
     Blocker.NO_COPY: "the standby has no complete copy",
     Blocker.NOT_IN_SYNC: "the standby is not in sync, and may lack acknowledged commits",
     Blocker.NODE_REMOVED: "the node was removed, so its tasks may still be running",
@@ -106,7 +106,7 @@ def _describe_automatic(state: ClusterState, watched: WatchedSet, now_ms: int) -
         return f"Cube will fail over automatically at about {format_time(outlook.at_ms)}"
     why = _BLOCKERS[outlook.blocker].format(
         detail=outlook.detail,
-        max_loss=format_duration(watched.options.max_loss_ms),
+        max_loss=format_duration(watched.protection.max_loss_ms),
         name=watched.reference(state),
     )
     return f"Cube will not fail over automatically, because {why}"
@@ -196,7 +196,7 @@ def standby_warnings(state: ClusterState, now_ms: int) -> list[str]:
     for one in watched_sets(state, now_ms):
         if not one.is_used:
             continue
-        names = one.volume_set.named_volumes
+        names = one.names
         if outlook := describe_outlook(state, one, now_ms):
             waiting.append((one, outlook))
         elif problem := standby_problem(state, one, now_ms):

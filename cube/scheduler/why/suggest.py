@@ -418,7 +418,7 @@ class _Search:
             spec = job.spec.groups.get(group)
             if spec is None or job.deleted or job.spec.type is not JobType.SERVICE:
                 continue
-            is_protected = spec.mounts and job.spec.fails_over
+            is_protected = spec.mounts and job.spec.has_max_loss
             if spec.everywhere or spec.autoscale or is_protected:
                 continue
             fewer = self._slots_to_remove(job, group, crowded)

@@ -52,7 +52,7 @@ def abandonment(draft: Draft, operation: VolumeOperation, old: VolumeData) -> Ab
     if operation.request.kind is not OperationKind.FAILOVER:
         return None
     failover = draft.storage.failovers[-1]
-    if failover.is_lossless or old.lost:
+    if old.name in failover.in_sync or old.lost:
         return None
     if failover.had_last_copy or old.name.endswith(FILE_VOLUME_SUFFIX):
         return Abandonment(failover.good_until_ms, files=0, is_closed=True)

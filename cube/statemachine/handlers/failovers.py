@@ -5,8 +5,14 @@ from __future__ import annotations
 import msgspec
 
 from cube.data.abandoned_copies import abandoned_copies, find_unsalvaged
-from cube.data.failovers import given_up_at_ms, lacks_last_copy, leases_of_set, usable_copy
-from cube.data.volume_options import options_of_set
+from cube.data.failovers import (
+    are_streams_in_sync,
+    given_up_at_ms,
+    lacks_last_copy,
+    leases_of_set,
+    usable_copy,
+)
+from cube.data.protection import protection_of
 from cube.data.volume_sets import VolumeSet, set_of
 from cube.model.cluster import ClusterState
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason, stale_term
@@ -82,10 +88,12 @@ def _is_allowed(
 ) -> bool:
     """Return True if the old tasks have certainly stopped, and the loss is within `max_loss`."""
     copy = usable_copy(state, volume_set)
-    max_loss_ms = options_of_set(state, volume_set).max_loss_ms
-    if copy is None or not max_loss_ms or not stopped_by_ms:
+    protection = protection_of(state, volume_set)
+    if copy is None or not protection.is_automatic or not stopped_by_ms:
         return False
-    is_recent = last_seen_ms - copy.at_ms <= max_loss_ms
+    if not are_streams_in_sync(state, volume_set):
+        return False
+    is_recent = last_seen_ms - copy.at_ms <= protection.max_loss_ms
     return is_recent and not lacks_last_copy(state, volume_set.node_id, copy)
 
 

@@ -25,7 +25,6 @@ from cube.statemachine.handlers import (
     removals,
     runs,
     sites,
-    standby_options,
     stored,
     versions,
 )
@@ -55,7 +54,6 @@ def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
         stored.refusal(draft, body.spec)
         or network.refusal(draft, body.spec, spelling)
         or sites.refusal(draft, body.spec, spelling)
-        or standby_options.job_refusal(draft, job, body.spec, spelling)
         or project_operations.job_refusal(draft.base, body.spec)
     )
     if refusal is not None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from cube.data.databases import postgres_major
 from cube.data.major_upgrades import (
     database_volumes,
     image_changes,
@@ -14,7 +15,6 @@ from cube.data.major_upgrades import (
     version_for,
     working_version,
 )
-from cube.data.standby_rules import postgres_major
 from cube.data.volume_sets import jobs_of_set, set_or_alone
 from cube.model import commands as c
 from cube.model.cluster import Job, JobVersion

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from cube.data.leases import removal_blocker
+from cube.data.project_leases import may_hold_leases
 from cube.model import commands as c
 from cube.model.cluster import Node, NodeFacts
 from cube.model.ids import NodeId
@@ -26,7 +27,7 @@ from cube.statemachine.handlers import dns, levels, rotation
 from cube.statemachine.handlers.join_tokens import note_arrival
 from cube.statemachine.handlers.network import node_number
 from cube.statemachine.handlers.node_address import change_address, rebind_tasks
-from cube.statemachine.handlers.tasks import lose
+from cube.statemachine.handlers.tasks import end_lease, lose
 from cube.statemachine.handlers.trust import ban
 from cube.statemachine.handlers.volume_operations import (
     cancel_drain_moves,
@@ -158,6 +159,7 @@ def set_status(draft: Draft, body: c.SetNodeStatus) -> Outcome:
             status_reason=body.reason,
             status_at_ms=draft.now_ms,
             restarting_until_ms=0,
+            has_waived_leases=node.has_waived_leases and body.status is not NodeStatus.READY,
         ),
         "status",
     )
@@ -191,7 +193,8 @@ def announce_shutdown(draft: Draft, body: AnnounceShutdown) -> Outcome:
 def announce_restart(draft: Draft, body: AnnounceRestart) -> Outcome:
     """Mark the node as restarting, so that no tasks are placed on it or moved off it.
 
-    The mark stays until the node registers again or the announced restart period expires.
+    The mark stays until the node registers again or the announced restart period expires. The
+    project leases end, because nothing would renew them.
     """
     node = draft.node(body.node_id)
     if node is None:
@@ -207,9 +210,12 @@ def announce_restart(draft: Draft, body: AnnounceRestart) -> Outcome:
             status_reason=NodeReason.RESTARTING,
             status_at_ms=draft.now_ms,
             restarting_until_ms=draft.now_ms + body.within_ms,
+            has_waived_leases=may_hold_leases(draft.base, node.id),
         ),
         "restarting",
     )
+    for task in draft.tasks_of_node(node.id):
+        end_lease(draft, task)
     return Done()
 
 

@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import msgspec
 
-from cube.data.leases import starts_with_project_lease
 from cube.data.one_offs import blocking_operation, one_off_spec
+from cube.data.project_leases import starts_with_project_lease
 from cube.model import commands as c
 from cube.model.cluster import Job, JobVersion, Node, OneOff
 from cube.model.ids import NodeId, TaskId
@@ -186,7 +186,7 @@ def _place(draft: Draft, child: Job, node: Node, body: c.StartOneOff) -> None:
         and not task.is_standby
         and starts_with_project_lease(draft.base, parent, body.group, group)
     ):
-        task = msgspec.structs.replace(task, has_project_lease=True)
+        task = msgspec.structs.replace(task, has_project_lease=True, lease_index=draft.index)
     draft.hold(task, draft.reserved(node.id))
     draft.add_tasks(child.id, [task])
 

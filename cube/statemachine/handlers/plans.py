@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from cube.data.leases import starts_with_project_lease
+from cube.data.project_leases import starts_with_project_lease
 from cube.data.volume_contents import anonymous_volumes
 from cube.model import commands as c
 from cube.model.cluster import Job, Node, in_mesh, port_key
@@ -215,6 +215,7 @@ class _GroupPlacer:
         """
         draft = self._draft
         placement = self._placement
+        is_leased = starts_with_project_lease(draft.base, job, placement.group, group)
         return Task(
             id=TaskId(""),
             job_id=job.id,
@@ -231,7 +232,8 @@ class _GroupPlacer:
             placed_reason=placement.reason,
             health=Health.UNKNOWN if group.checks else Health.NONE,
             history=(HistoryEntry(TaskState.SCHEDULED, draft.now_ms, 1, "", placement.reason),),
-            has_project_lease=starts_with_project_lease(draft.base, job, placement.group, group),
+            has_project_lease=is_leased,
+            lease_index=draft.index if is_leased else 0,
         )
 
     def _place(

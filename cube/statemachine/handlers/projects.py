@@ -1,17 +1,18 @@
-"""Act on what the nodes find in a project's volumes. See cube.data.projects."""
+"""Act on what the nodes find in a project's volumes. See cube.data.plan."""
 
 from __future__ import annotations
 
 from msgspec.structs import replace
 
-from cube.data.projects import is_joined, parts_of, streamed_volume
-from cube.data.standby_rules import postgres_major
+from cube.data.databases import likely_database, postgres_major
+from cube.data.plan import is_joined, parts_of, streamed_volume
 from cube.data.volume_sets import set_or_alone
 from cube.model.cluster import Job
 from cube.model.ids import JobId
 from cube.model.storage.operations import Contents, FailureCode, VolumeData, VolumeFailure
 from cube.model.storage.standbys import Standby
 from cube.model.storage.streams import ProjectDatabase, Stream
+from cube.model.storage.volumes import volumes_of
 from cube.statemachine.draft import Draft
 
 # These refusals last until the user changes the server.
@@ -26,7 +27,7 @@ _UNSUITABLE = (
 def find_databases(draft: Draft, job_id: JobId) -> None:
     """Update Job.databases after a new version, or after a node has found a data directory."""
     job = draft.job(job_id)
-    if job is None or not (job.spec.max_loss_ms or job.databases):
+    if job is None or not (job.spec.has_max_loss or job.databases):
         return
     # Move each refusal to the current job version, because old versions are eventually pruned.
     databases = {
@@ -49,12 +50,13 @@ def _is_current(job: Job, group: str, found: ProjectDatabase) -> bool:
     A record stops applying when the group's volume changes, or when a refused server has changed
     enough to be checked again.
     """
-    if (part := parts_of(job.spec).get(group)) is None:
+    if group not in parts_of(job.spec):
         return False
     is_same = _server_key(job, group, found.version) == _server_key(job, group, job.version)
     if found.refusal and not is_same:
         return False
-    return not part.database if found.is_anonymous else found.volume in part.declared.volumes
+    spec = job.spec.groups[group]
+    return not likely_database(spec) if found.is_anonymous else found.volume in volumes_of(spec)
 
 
 def _server_key(job: Job, name: str, version: int) -> object:
@@ -82,7 +84,7 @@ def note_verdict(draft: Draft, standby: Standby, stream: Stream) -> None:
         return
     for record in set_or_alone(draft.base, standby.source, standby.names[0]).records:
         job = draft.job(record.job_id)
-        if job is None or streamed_volume(job, record.group) != record.name:
+        if job is None or not streamed_volume(job, record.group) == record.name == standby.names[0]:
             continue
         if (known := job.databases.get(record.group)) is None or not known.version:
             found = ProjectDatabase(

@@ -11,8 +11,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from cube.data.protection import is_disposable
 from cube.data.volume_claims import all_volumes, records_named
-from cube.data.volume_options import is_disposable
 from cube.model import commands as c
 from cube.model.belongings import Kind, data_belongings, is_away, stored_belongings
 from cube.model.ids import NodeId

@@ -9,7 +9,7 @@ from collections.abc import Container
 
 from msgspec.structs import replace
 
-from cube.data.failovers import usable_copy
+from cube.data.failovers import lossless_volumes, usable_copy
 from cube.data.migrations import dependents_of, migrations_of, migrations_since
 from cube.data.volume_sets import VolumeSet, jobs_of_set, set_or_alone
 from cube.model.cluster import ClusterState, Job
@@ -32,7 +32,8 @@ def rewind(draft: Draft, operation: VolumeOperation, backup: BackupRecord | None
     at_ms = _instant_ms(state, operation, volume_set, backup)
     if at_ms is None:
         return
-    volumes = [record for record in volume_set.records if record.name in request.names]
+    names = set(request.names).difference(lossless_volumes(state, operation))
+    volumes = [record for record in volume_set.records if record.name in names]
     for job in jobs_of_set(state, volume_set):
         undone = migrations_since(state, job.name, at_ms)
         if job.name == request.project:

@@ -10,11 +10,11 @@ from collections.abc import Collection, Iterable
 
 import msgspec
 
-from cube.data.freeze_budget import after_round, has_budget
+from cube.data.freeze_budget import after_round
+from cube.data.protection import protection_of
 from cube.data.standby_tasks import reusable_copies
 from cube.data.volume_contents import after_emptying, may_be_emptying
-from cube.data.volume_options import options_of_set
-from cube.data.volume_sets import set_of, set_or_alone, standby_limit
+from cube.data.volume_sets import set_of, standby_limit
 from cube.model.cluster import TIME_OFF_MS
 from cube.model.ids import NodeId
 from cube.model.images.references import REFERENCE_CHARS_MAX
@@ -27,6 +27,7 @@ from cube.model.storage.operations import (
     FailureCode,
     OperationKind,
     SetAsideCopy,
+    SetAsideReason,
     StartVolumeOperation,
     VolumeData,
     VolumeFailure,
@@ -41,6 +42,7 @@ from cube.model.storage.standbys import (
     RecordStandbyRound,
     Standby,
     StandbyCopy,
+    standby_copy_ids,
 )
 from cube.model.storage.streams import Stream
 from cube.statemachine.actors import announce, failure_detail
@@ -87,7 +89,7 @@ def _assign(draft: Draft, body: AssignStandby) -> Outcome:
         copy=max(copies, key=lambda copy: (len(copy.names), copy.at_ms), default=None),
     )
     volume_set = set_of(draft.base, body.source, body.names[0])
-    if volume_set is not None and options_of_set(draft.base, volume_set).is_postgres:
+    if volume_set is not None and body.names[0] in protection_of(draft.base, volume_set).streamed:
         standby = _streaming(draft, standby, draft.storage.standby_of(body.source, body.names[0]))
     else:
         standby = _extending(draft, standby)
@@ -107,6 +109,7 @@ def _keep_until_superseded(draft: Draft, source: NodeId, copy: StandbyCopy) -> N
             copy_id=copy.copy_id,
             replaced_by=OperationKind.RESTORE,
             at_ms=copy.at_ms,
+            reason=SetAsideReason.STANDBY,
             stands_in_for=draft.storage.data_of(source, name).series,
         )
         set_aside(draft, aside)
@@ -157,7 +160,7 @@ def out_of_sync(copy: StandbyCopy, good_until_ms: int) -> StandbyCopy:
 def _streaming(draft: Draft, standby: Standby, earlier: Standby | None) -> Standby:
     """Return the new standby with a stream, and mark its volume as replicated."""
     name = standby.names[0]
-    stream = Stream(copy_id=f"{standby.id}-a", since_ms=draft.now_ms)
+    stream = Stream(copy_id=standby_copy_ids(standby.id)[0], since_ms=draft.now_ms)
     if earlier is not None and earlier.stream is not None and not earlier.in_sync:
         stream = msgspec.structs.replace(stream, since_ms=earlier.stream.since_ms)
     if earlier is not None and earlier.stream is not None and standby.copy is not None:
@@ -182,7 +185,7 @@ def take_old_copy(draft: Draft, standby: Standby, stream: Stream) -> Stream:
         return stream
     others = tuple(one for one in draft.storage.set_aside if one is not old)
     draft.storage = msgspec.structs.replace(draft.storage, set_aside=others)
-    return msgspec.structs.replace(stream, copy_id=old.copy_id)
+    return msgspec.structs.replace(stream, copy_id=old.copy_id, is_reused=True)
 
 
 def swap_roles(draft: Draft, request: StartVolumeOperation) -> None:
@@ -214,16 +217,16 @@ def _refusal(draft: Draft, body: AssignStandby) -> Rejected | None:
     if rejection := _refusal_without_source(draft, body.source):
         return rejection
     volume_set = set_of(draft.base, body.source, body.names[0])
-    if volume_set is None or not body.names == volume_set.names == volume_set.named_volumes:
-        return Rejected(RejectReason.REFUSED, "a standby must have exactly the volumes of one set")
+    if volume_set is None or body.names not in protection_of(draft.base, volume_set).standbys:
+        return Rejected(RejectReason.REFUSED, "no set needs a standby of exactly these volumes")
     if draft.storage.promotion_of(body.source, body.names[0]):
         return Rejected(RejectReason.REFUSED, "the standby is being promoted")
-    if problem := standby_limit(draft.base, volume_set):
+    if problem := standby_limit(draft.base, volume_set, body.names):
         return Rejected(RejectReason.LIMIT, problem)
     storage = draft.storage
     used = [one.copy_id for one in (*storage.copies(), *_docker_volumes(storage.standbys))]
     used += [one.copy_id for one in storage.discarded]
-    if any(copy_id.startswith(f"{body.id}-") for copy_id in used):
+    if storage.standby(body.id) or not set(used).isdisjoint(standby_copy_ids(body.id)):
         return Rejected(RejectReason.REFUSED, f"standby {body.id} already exists")
     return None
 
@@ -344,9 +347,7 @@ def _record(draft: Draft, standby: Standby, body: RecordStandbyRound) -> Outcome
         after = msgspec.structs.replace(
             after, copy=copy, failure=None, failures=0, failed_failovers=0, salvage_id=""
         )
-        volume_set = set_or_alone(draft.base, standby.source, standby.names[0])
-        is_budgeted = has_budget(draft.base, volume_set)
-        freezes = after_round(standby, copy, body.age_ms, is_budgeted=is_budgeted)
+        freezes = after_round(standby, copy, body.age_ms)
         after = msgspec.structs.replace(after, freezes=freezes)
         _discard_superseded(draft, after)
         if standby.failure is not None or not standby.has_own_copy:
@@ -459,7 +460,7 @@ def _untouched(draft: Draft, standby: Standby) -> StandbyCopy | None:
     stream = standby.stream
     if stream is None or stream.fills or standby.has_own_copy or not draft.node(standby.target):
         return None
-    if stream.copy_id == f"{standby.id}-a":
+    if not stream.is_reused:
         return None
     return StandbyCopy(
         node_id=standby.target, copy_id=stream.copy_id, at_ms=stream.since_ms, names=standby.names
@@ -481,6 +482,7 @@ def _set_aside(
                 copy_id=copy.copy_id,
                 replaced_by=by,
                 at_ms=copy.at_ms,
+                reason=SetAsideReason.STANDBY,
             )
             set_aside(draft, aside)
 

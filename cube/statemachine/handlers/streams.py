@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from cube.data.projects import asks_for_stream, streamed_volume
+from cube.data.plan import streamed_volume
 from cube.data.standby_tasks import standby_spec
 from cube.data.volume_sets import set_of
 from cube.model import commands as c
@@ -28,6 +28,7 @@ from cube.model.storage.streams import (
     StreamCommand,
     StreamStep,
 )
+from cube.model.storage.volumes import Volume
 from cube.statemachine.actors import announce, failure_detail
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import one_offs, projects, removals
@@ -176,23 +177,26 @@ def _start_task(draft: Draft, standby: Standby, stream: Stream, body: StartStand
         return Rejected(RejectReason.REFUSED, "the standby's node is not accepting tasks")
     if database is None or volume_set is None or not volume_set.slots:
         return Rejected(RejectReason.REFUSED, "the standby has no database yet")
-    job_id, group, slot = max(
-        volume_set.slots, key=lambda one: asks_for_stream(draft.job(one[0]), standby.names[0])
-    )
-    job = draft.job(job_id)
+    name = standby.names[0]
+
+    def is_server(record: Volume) -> bool:
+        owner = draft.job(record.job_id)
+        return owner is not None and streamed_volume(owner, record.group) == name
+
+    users = [record for record in volume_set.records if record.name == name]
+    server = max(users, key=lambda record: (is_server(record), not record.is_for_all))
+    group = server.group
+    job = draft.job(server.job_id)
     entry = None if job is None else job.entry_of(database.version) or job.versions[-1]
     if job is None or job.deleted or entry is None or group not in entry.spec.groups:
         return Rejected(RejectReason.NOT_FOUND, "the standby's job is gone")
     if previous := draft.task(stream.task_id):
         removals.forget_run(draft, previous.job_id)
     place = c.StartOneOff(
-        job=job.name, group=group, slot=slot, node_id=node.id, task_id=body.task_id
+        job=job.name, group=group, slot=server.slot, node_id=node.id, task_id=body.task_id
     )
-    anonymous = [
-        one for one in volume_set.records if one.target and one.name == streamed_volume(job, group)
-    ]
-    spec = standby_spec(entry.spec, group, database.owner, anonymous)
-    volume = engine_name(standby.names[0], stream.copy_id)
+    spec = standby_spec(entry.spec, group, name, database.owner, [server] if server.target else [])
+    volume = engine_name(name, stream.copy_id)
     one_offs.start_standby(draft, place, job, entry, spec, volume)
     _put(draft, standby, replace(standby, stream=replace(stream, task_id=body.task_id)))
     return Done()

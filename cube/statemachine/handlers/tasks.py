@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import msgspec
 
-from cube.data.leases import lease_rules_index, needing_project_lease, owner_of_volumes
+from cube.data.project_leases import needing_project_lease
 from cube.model import commands as c
 from cube.model.cluster import MESSAGE_CHARS_MAX
 from cube.model.events import ExecEvent
@@ -246,16 +246,22 @@ def report(draft: Draft, body: c.ReportTasks) -> Outcome:
 
 
 def _note_lease(draft: Draft, task: Task, body: c.ReportTasks) -> bool:
-    """Set Task.has_project_lease unless the report may be stale. Return True if it changed."""
-    has_lease = body.leases[task.id]
-    if owner_of_volumes(draft.base, task) is None or has_lease == task.has_project_lease:
+    """Take one of the steps in cube.data.project_leases. Return True if the task has changed."""
+    is_needed = body.leases[task.id]
+    if is_needed != bool(needing_project_lease(draft.base, [task])):
         return False
-    if lease_rules_index(draft.base, task) > body.seen_index:
-        return False
-    if has_lease != bool(needing_project_lease(draft.base, [task])):
-        return False
-    draft.note_task(msgspec.structs.replace(task, has_project_lease=has_lease))
-    return True
+    if not is_needed:
+        end_lease(draft, task)
+    elif not task.lease_index:
+        draft.note_task(msgspec.structs.replace(task, lease_index=draft.index))
+    elif task.lease_index <= body.seen_index:
+        draft.note_task(msgspec.structs.replace(task, has_project_lease=True))
+    return draft.task(task.id) != task
+
+
+def end_lease(draft: Draft, task: Task) -> None:
+    if task.lease_index:
+        draft.note_task(msgspec.structs.replace(task, lease_index=0, has_project_lease=False))
 
 
 def _revive(draft: Draft, node_id: NodeId) -> None:

@@ -14,7 +14,6 @@ from cube.statemachine.handlers import (
     network,
     repositories,
     sites,
-    standby_options,
 )
 from cube.statemachine.handlers.schedules import sync_schedules
 from cube.statemachine.handlers.volumes import follow_spec, moved_volumes
@@ -36,7 +35,6 @@ def refusal(draft: Draft, job: Job, wanted: JobVersion) -> Rejected | None:
         cycles.refusal(draft, spec)
         or network.refusal(draft, spec, spelling)
         or sites.refusal(draft, spec, spelling)
-        or standby_options.job_refusal(draft, job, spec, spelling)
         or moved_volumes(draft, job, spec, deployments.last_stable(job))
     )
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import msgspec
 
 from cube.data.dropped_volumes import after_mounting
-from cube.data.projects import asks_for_stream
+from cube.data.plan import asks_for_stream
 from cube.data.volume_claims import records_named, unassigned_copies
 from cube.data.volume_contents import (
     after_seeing,
@@ -46,6 +46,7 @@ from cube.model.storage.operations import (
     UNASSIGNED_MAX,
     OperationKind,
     SetAsideCopy,
+    SetAsideReason,
     VolumeData,
     id_from_seed,
 )
@@ -173,7 +174,11 @@ def _note_left_behind(draft: Draft, node_id: NodeId, seen: SeenVolume) -> None:
         if copy.is_unexamined and (copy.node_id, copy.engine_name) == (node_id, seen.engine_name):
             kind = OperationKind.MOVE if seen.is_unchanged else OperationKind.RESTORE
             copies[at] = msgspec.structs.replace(
-                copy, is_unexamined=False, is_kept=not seen.is_unchanged, replaced_by=kind
+                copy,
+                is_unexamined=False,
+                is_kept=not seen.is_unchanged,
+                replaced_by=kind,
+                reason=copy.reason if seen.is_unchanged else SetAsideReason.STRAY,
             )
             draft.storage = msgspec.structs.replace(draft.storage, set_aside=tuple(copies))
             if not seen.is_unchanged:
@@ -328,6 +333,7 @@ def _set_aside(draft: Draft, data: VolumeData) -> None:
         name=data.name,
         copy_id=data.copy_id,
         replaced_by=OperationKind.RESTORE,
+        reason=SetAsideReason.MISSING if data.lost else SetAsideReason.STRAY,
         lost=data.lost,
         at_ms=draft.now_ms,
     )

@@ -8,12 +8,19 @@ import msgspec
 
 from cube.data.explain.backups import READ_ONLY
 from cube.data.explain.standbys import describe_loss
-from cube.data.failovers import failover_obstacle, is_out_of_reach, may_fail_over, usable_copy
+from cube.data.failovers import (
+    copy_ids,
+    failover_obstacle,
+    is_out_of_reach,
+    lossless_volumes,
+    may_fail_over,
+    usable_copy,
+)
 from cube.data.major_upgrades import upgrade_tasks
+from cube.data.protection import is_disposable_set
 from cube.data.standby_backups import backup_node
 from cube.data.standby_tasks import newest_task
 from cube.data.volume_claims import node_name, records_named, unassigned_copies
-from cube.data.volume_options import is_disposable_set
 from cube.data.volume_sets import (
     VolumeSet,
     have_stopped,
@@ -50,6 +57,7 @@ from cube.model.storage.operations import (
     OperationKind,
     OperationStep,
     SetAsideCopy,
+    SetAsideReason,
     StartVolumeOperation,
     VolumeData,
     VolumeFailure,
@@ -288,7 +296,7 @@ def _obstacle(state: ClusterState, request: StartVolumeOperation, volume_set: Vo
 
 def _leaves_fault(state: ClusterState, request: StartVolumeOperation) -> bool:
     """Return True if the operation takes a database away from a server that seems to be broken."""
-    if state.storage.fault_of(request.source, request.names[0]):
+    if state.storage.fault_of(request.source, request.names):
         return request.kind in (OperationKind.FAILOVER, OperationKind.MOVE)
     # A user who asks for this may know more than Cube does.
     is_failover = request.kind is OperationKind.FAILOVER
@@ -384,8 +392,8 @@ def _swap_failure(
 ) -> VolumeFailure | None:
     """Return a failure if the operation counts on a standby that is not in sync on its target."""
     request = operation.request
-    standby = state.storage.standby_of(request.source, request.names[0])
-    is_ready = standby is not None and standby.in_sync and standby.target == request.target
+    copy = usable_copy(state, set_or_alone(state, request.source, request.names[0]))
+    is_ready = copy is not None and copy.in_sync and copy.node_id == request.target
     if (body.is_swap or operation.is_lossless) and not is_ready:
         return VolumeFailure(FailureCode.REPLICATION, "the standby is not in sync")
     return None
@@ -477,20 +485,20 @@ def _switch(draft: Draft, operation: VolumeOperation) -> None:
         return
     volume_set = _set_of_request(draft.base, request)
     assert volume_set is not None, "checked by late_failure"
-    copy_id = request.id
+    ids = dict.fromkeys(request.names, request.id)
     if request.kind is OperationKind.FAILOVER or operation.is_lossless:
         copy = usable_copy(draft.base, volume_set)
         assert copy is not None, "checked by late_failure and _swap_failure"
-        copy_id = copy.copy_id
+        ids = copy_ids(draft.base, volume_set, copy)
         if request.kind is OperationKind.FAILOVER:
             _record_failover(draft, operation, draft.now_ms if copy.in_sync else copy.at_ms)
     earlier = draft.storage.set_aside_with(request.target, request.set_aside)
     for name in request.names:
         if name in earlier:
-            copy_id = earlier[name].copy_id
+            ids[name] = earlier[name].copy_id
             others = tuple(one for one in draft.storage.set_aside if one is not earlier[name])
             draft.storage = msgspec.structs.replace(draft.storage, set_aside=others)
-        _replace_copy(draft, operation, name, copy_id, is_mounted=bool(volume_set.records))
+        _replace_copy(draft, operation, name, ids[name], is_mounted=bool(volume_set.records))
     for record in volume_set.records:
         draft.put_volume(msgspec.structs.replace(record, node_id=request.target, lost_with=""))
     is_swap = operation.is_lossless and request.kind is OperationKind.MOVE
@@ -498,7 +506,8 @@ def _switch(draft: Draft, operation: VolumeOperation) -> None:
         is_swap and _has_stopped_badly(draft.base, volume_set)
     )
     if is_broken:
-        end_reuse(draft, request.names[0])  # a rewind would keep any damage
+        for name in request.names:
+            end_reuse(draft, name)  # a rewind would keep any damage
     if is_broken and operation.is_lossless:
         replace_tasks(draft, volume_set, StopReason.VOLUME_FAILED_OVER)
         _abandon_tasks(draft, volume_set)
@@ -510,7 +519,7 @@ def _switch(draft: Draft, operation: VolumeOperation) -> None:
 
 def _has_stopped_badly(state: ClusterState, volume_set: VolumeSet) -> bool:
     """Return True if a swap's database has failed or does not stop, before any fault is recorded."""
-    task = newest_task(state, volume_set)
+    task = newest_task(state, volume_set, volume_set.names[0])
     has_failed = task is not None and task.state is TaskState.FAILED and task.desired is Desired.RUN
     return has_failed or not have_stopped(state, volume_set)
 
@@ -555,7 +564,8 @@ def _record_failover(draft: Draft, operation: VolumeOperation, good_until_ms: in
         stopped_by_ms=operation.stopped_by_ms,
         is_automatic=request.is_automatic,
         is_lossless=operation.is_lossless,
-        fault=draft.storage.fault_of(request.source, request.names[0]),
+        in_sync=lossless_volumes(draft.base, operation),
+        fault=draft.storage.fault_of(request.source, request.names),
     )
     add_failover(draft, failover)
 
@@ -582,7 +592,8 @@ def _replace_copy(
 ) -> None:
     request = operation.request
     old = draft.storage.data_of(request.source, name)
-    is_complete = operation.is_lossless or request.kind is OperationKind.MOVE
+    is_lossless = name in lossless_volumes(draft.base, operation)
+    is_complete = is_lossless or request.kind is OperationKind.MOVE
     if not is_complete:
         end_reuse(draft, name)
     if request.kind not in (OperationKind.MOVE, OperationKind.FAILOVER):
@@ -600,7 +611,7 @@ def _replace_copy(
             contents=_known_contents(draft.base, request, old),
             missing_since_ms=0,
             is_unchanged=False,
-            databases=old.databases if operation.is_lossless else (),
+            databases=old.databases if is_lossless else (),
             may_be_empty=old.may_be_empty and request.kind is OperationKind.FAILOVER,
             emptied_at_ms=0,
         )
@@ -611,12 +622,13 @@ def _replace_copy(
         return
     put_data(draft, new)
     standby = draft.base.storage.standby_of(request.source, name)
-    beside = standby.beside if standby and operation.is_lossless else ""
+    beside = standby.beside if standby and is_lossless else ""
     aside = SetAsideCopy(
         node_id=request.source,
         name=name,
         copy_id=old.copy_id,
         replaced_by=request.kind,
+        reason=SetAsideReason.MISSING if old.lost else SetAsideReason.REPLACED,
         lost=old.lost,
         series=old.series,
         at_ms=draft.now_ms,

@@ -7,7 +7,7 @@ import contextlib
 from cube.asyncutil.timeouts import within
 from cube.asyncutil.turns import Turns
 from cube.cluster.state_feed import States, until
-from cube.data.volume_options import options_of_set
+from cube.data.volume_options import backup_options
 from cube.data.volume_sets import VolumeSet, standby_owner, tasks_of_set
 from cube.drivers.docker.labels import LABEL_APP, LABEL_CLUSTER
 from cube.drivers.docker.storage.copies import LABEL_SINGLE_FILE
@@ -99,7 +99,7 @@ class StandbySession:
     def _frozen_percent_max(self, frozen_at_ms: int) -> int:
         state = self._states.state
         standby = state.storage.standby(self._standby.id) or self._standby
-        return frozen_percent_max(state, standby, frozen_at_ms)
+        return frozen_percent_max(standby, frozen_at_ms)
 
     def _is_last_round_due(self, state: ClusterState) -> bool:
         return is_last_round_due(state, state.storage.standby(self._standby.id) or self._standby)
@@ -108,7 +108,7 @@ class StandbySession:
         state = self._states.state
         volume_set = self._volume_set()
         tasks = [task.id for task in tasks_of_set(state, volume_set)]
-        pause_max_ms = options_of_set(state, volume_set).pause_max_ms
+        pause_max_ms = backup_options(state, volume_set).pause_max_ms
         freeze_ms = 0
         if not (digest := await stage.copy_quiet()):
             _, freeze_ms = await stage.copy_frozen(tasks, pause_max_ms, rests=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from cube.data.project_backups import backups_of, scheduled_with
-from cube.data.volume_options import options_of_set
+from cube.data.volume_options import backup_options
 from cube.data.volume_sets import VolumeSet, active_backups, owners_of_set, sets_on
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
@@ -27,7 +27,7 @@ CHECK_RETRY_MS = 6 * 60 * MINUTE_MS
 
 def due_at_ms(state: ClusterState, volume_set: VolumeSet) -> int | None:
     """Return when the volume set's next backup is due, or None if it is not backed up."""
-    interval_ms = options_of_set(state, volume_set).backup_ms
+    interval_ms = backup_options(state, volume_set).backup_ms
     if not (state.settings.volumes.repository and interval_ms and volume_set.named_volumes):
         return None
     volumes = [state.storage.data_of(volume_set.node_id, name) for name in volume_set.named_volumes]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from cube.data.protection import is_disposable
 from cube.data.volume_claims import records_named
-from cube.data.volume_options import is_disposable
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus

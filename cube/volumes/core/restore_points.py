@@ -12,8 +12,8 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from cube.data.plan import is_joined
 from cube.data.project_backups import project_records, project_sets
-from cube.data.projects import is_joined
 from cube.data.volume_claims import records_named
 from cube.data.volume_options import archives_wal, has_options
 from cube.data.volume_sets import VolumeSet

@@ -12,7 +12,7 @@ import datetime
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 
-from cube.data.volume_options import has_options, options_of_set
+from cube.data.volume_options import backup_options, has_options
 from cube.data.volume_sets import sets_on
 from cube.model.cluster import ClusterState
 from cube.model.job import VolumeOptions
@@ -42,7 +42,7 @@ def expired_backups(state: ClusterState, backups: Sequence[StoredBackup]) -> lis
         if not changed_owners(state, backup.snapshot, backup.snapshot.series):
             by_series[frozenset(backup.snapshot.series.items())].append(backup)
     in_use = {
-        pair: retention_of(options_of_set(state, volume_set))
+        pair: retention_of(backup_options(state, volume_set))
         for node_id, node in state.nodes.items()
         if node.status is NodeStatus.READY
         for volume_set in sets_on(state, node_id)

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from cube.data.failovers import lacks_last_copy
-from cube.data.freeze_budget import BUDGET_PERCENT, FROZEN_PERCENT_MAX, has_budget, round_period_ms
+from cube.data.freeze_budget import BUDGET_PERCENT, FROZEN_PERCENT_MAX, round_period_ms
+from cube.data.protection import protection_of
 from cube.data.volume_contents import expected_contents, mounted_by
-from cube.data.volume_options import options_of_set
-from cube.data.volume_sets import VolumeSet, jobs_of_set, set_of, set_or_alone, tasks_of_set
+from cube.data.volume_options import backup_options
+from cube.data.volume_sets import VolumeSet, jobs_of_set, set_of, tasks_of_set
 from cube.model.cluster import ClusterState
 from cube.model.job import MountSpec
 from cube.model.lifecycle import NodeStatus
@@ -47,10 +48,10 @@ def may_run(state: ClusterState, standby: Standby) -> bool:
 def copied_set(state: ClusterState, standby: Standby) -> VolumeSet | None:
     """Return the standby's volume set, or None if it has changed or no job wants it copied."""
     volume_set = set_of(state, standby.source, standby.names[0])
-    if volume_set is None or volume_set.named_volumes != standby.names:
+    if volume_set is None or protection_of(state, volume_set).copied != standby.names:
         return None
     has_job = any(not job.deleted for job in jobs_of_set(state, volume_set))
-    return volume_set if has_job and options_of_set(state, volume_set).standby_ms else None
+    return volume_set if has_job else None
 
 
 def is_last_round_due(state: ClusterState, standby: Standby) -> bool:
@@ -92,9 +93,8 @@ def round_gap_ms(state: ClusterState, volume_set: VolumeSet, standby: Standby, t
     period_ms = round_period_ms(state, volume_set, standby)
     if failure is None:
         return max(0, period_ms - took_ms)
-    options = options_of_set(state, volume_set)
-    interval_ms = options.standby_ms or 0
-    pause_max_ms = options.pause_max_ms
+    interval_ms = protection_of(state, volume_set).interval_ms
+    pause_max_ms = backup_options(state, volume_set).pause_max_ms
     factor = 1 << min(max(0, standby.failures - 1), _DOUBLINGS_MAX)
     if failure.code is FailureCode.FREEZE_TOO_LONG and failure.detail == str(pause_max_ms):
         first_ms = max(interval_ms, pause_max_ms * FREEZE_RETRY_FACTOR)
@@ -102,7 +102,7 @@ def round_gap_ms(state: ClusterState, volume_set: VolumeSet, standby: Standby, t
     return min(RETRY_MS_MIN * factor, max(RETRY_MS_MAX, period_ms))
 
 
-def frozen_percent_max(state: ClusterState, standby: Standby, frozen_at_ms: int) -> int:
+def frozen_percent_max(standby: Standby, frozen_at_ms: int) -> int:
     """Return the percentage of time that tasks may be frozen, which sets the next freeze's delay.
 
     The target spaces out successful rounds, but only the source knows how long a failed round froze
@@ -113,8 +113,7 @@ def frozen_percent_max(state: ClusterState, standby: Standby, frozen_at_ms: int)
     if failure is None or failure.code is FailureCode.FREEZE_TOO_LONG or standby.failures == 1:
         return FROZEN_PERCENT_MAX
     is_wasted = standby.copy is None or frozen_at_ms > standby.copy.at_ms + standby.freezes.lag_ms
-    volume_set = set_or_alone(state, standby.source, standby.names[0])
-    return BUDGET_PERCENT if is_wasted and has_budget(state, volume_set) else FROZEN_PERCENT_MAX
+    return BUDGET_PERCENT if is_wasted else FROZEN_PERCENT_MAX
 
 
 def thawed_ms_min(freeze_ms: int, percent: int = FROZEN_PERCENT_MAX) -> int:

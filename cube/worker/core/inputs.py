@@ -28,7 +28,7 @@ class AssignedTask(msgspec.Struct, frozen=True):
     # whether it is to stop, but serves because no other task of its group does
     is_last: bool = False
     awaits_ports: bool = False  # whether it must listen before it serves
-    is_database: bool = False  # whether one of its volumes has `standby: postgres`
+    is_database: bool = False  # whether it runs a streamed database
     # whether an update is waiting for it to become healthy for the first time
     is_updating: bool = False
     site_address: str = ""  # where the proxy connects to it; empty if it serves no site

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable
 
 from cube.model.ids import TaskId
 from cube.model.launch import LaunchLease, LeasedAttempt
+from cube.model.task import Task
 from cube.worker.core.local_task import LocalTask, Phase
 
 FRESH_MS = 5_000  # a running task is put only on a lease that was renewed this recently
@@ -28,26 +29,30 @@ def leased_attempts(tasks: Iterable[LocalTask], driver: str) -> dict[TaskId, Lea
         if local.driver == driver and local.phase in _STARTED
         if local.may_run and local.has_template and local.view.handle
         # A previous agent process may have reported a lease that this process has yet to take.
-        if local.has_project_lease or not local.needs_project_lease
+        if local.has_project_lease or not (local.task and local.task.lease_index)
     }
 
 
 def lease_changes(
     tasks: Iterable[LocalTask], is_enforced: Callable[[LocalTask, LeasedAttempt], bool]
 ) -> dict[TaskId, bool]:
-    """Return the new values of Task.has_project_lease that the node can report now."""
+    """Return ReportTasks.leases for the tasks that can take a step in cube.data.project_leases."""
 
     def is_certain(local: LocalTask) -> bool:
         if not local.has_project_lease or local.leftovers or local.phase is Phase.HELD:
             return False
         return not local.may_run or (local.phase in _STARTED and is_enforced(local, _terms(local)))
 
+    def is_due(local: LocalTask, task: Task) -> bool:
+        if local.needs_project_lease != bool(task.lease_index):
+            return True
+        return local.needs_project_lease and not task.has_project_lease and is_certain(local)
+
     return {
         local.id: local.needs_project_lease
         for local in tasks
         if local.task is not None and not local.task.released
-        if local.needs_project_lease != local.task.has_project_lease
-        if not local.needs_project_lease or is_certain(local)
+        if is_due(local, local.task)
     }
 
 
@@ -88,7 +93,7 @@ class Lease:
         """Give the task its project lease, or take it away once the leader cannot rely on it."""
         if local.task is None:
             return
-        if local.task.has_project_lease or not local.needs_project_lease:
+        if local.task.has_project_lease or not local.task.lease_index:
             local.has_project_lease = local.task.has_project_lease
             return
         # A node renews its lease only while a task needs it. A stale lease would stop this task.

@@ -10,8 +10,8 @@ from collections.abc import Collection, Iterator, Sequence
 
 import msgspec
 
-from cube.data.leases import needing_project_lease
-from cube.data.projects import streamed_volume
+from cube.data.plan import stores_joined_data, streamed_volume
+from cube.data.project_leases import needing_project_lease
 from cube.model.cluster import ClusterState, Job
 from cube.model.ids import JobId, TaskId
 from cube.model.job import RestartCondition
@@ -112,7 +112,8 @@ def _data_up_at_ms(state: ClusterState, job: Job) -> int:
     times_ms = (
         task.serving_since_ms
         for task in state.tasks_of_job(job.id)
-        if task.is_up and (task.has_project_lease or streamed_volume(job, task.group))
+        if task.is_up
+        if stores_joined_data(state, job, task.group) or streamed_volume(job, task.group)
         if not _follows_crash(task)  # two broken services would keep restarting each other
     )
     return max(times_ms, default=0)

@@ -146,7 +146,7 @@ class RealPair(Pair):
 
 @pytest.fixture
 async def real(rig: DockerRig, tmp_path: Path) -> AsyncIterator[RealPair]:
-    options = VolumeOptions(standby_ms=10_000, pause_max_ms=20_000)
+    options = VolumeOptions(max_loss_ms=60_000, pause_max_ms=20_000)
     async with started_move(rig, tmp_path, has_tls=True, options=options) as move:
         pair = RealPair(move)
         yield pair
@@ -292,7 +292,7 @@ async def test_broken_round_leaves_good_copy_intact(
         elif stage == "freeze":
             expected = "freeze_too_long"
             patch.setattr(staging_scripts, "COPY_FINAL", "sleep 1000")
-            real.move.set_options(VolumeOptions(standby_ms=10_000, pause_max_ms=300))
+            real.move.set_options(VolumeOptions(max_loss_ms=60_000, pause_max_ms=300))
         elif stage == "tool":
             expected = "engine|transfer"
             for tool in real.tools():

@@ -75,7 +75,7 @@ PROJECTS = {
     "replaced config": ["include: [configs.yaml]\nconfigs: {site: {content: own}}"],
     "Cube's options": [
         DB
-        + "services: {db: {x-cube: {disposable: true}}}\nvolumes: {data: {x-cube: {standby: off}}}"
+        + "services: {db: {x-cube: {disposable: true}}}\nvolumes: {data: {x-cube: {max_loss: off}}}"
     ],
     "two includes": ["include: [db/db.yaml, other.yaml]"],
     "two includes, reversed": ["include: [other.yaml, db/db.yaml]"],

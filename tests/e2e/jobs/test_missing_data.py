@@ -87,7 +87,7 @@ def remedy(hosts: Hosts, job: str, verb: str) -> list[str]:
 @pytest.mark.variation
 def test_emptied_home_restarts_and_its_last_standby_can_be_brought_back(hosts: Hosts) -> None:
     script = f"touch /data/.hidden; {DATABASE}"
-    deploy(hosts, "emptied", script, {"standby": "10s", "backup": "off"}, restart="always")
+    deploy(hosts, "emptied", script, {"max_loss": "1m", "backup": "off"}, restart="always")
     shell(hosts, "emptied", "echo precious >>/data/rows; head -c 500000 /dev/urandom >/data/table")
     hosts.wait_for(
         "the standby has the table",

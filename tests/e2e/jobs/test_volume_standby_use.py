@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.needs("rsync", "restic"), pytest.mark.e2e, pytest.mark
 JOB = """
 name = "ledger"
 type = "service"
-volumes.ledger.standby = "1h"
+volumes.ledger.max_loss = "6h"
 [groups.db]
 image = "busybox"
 command = ["sh", "-c", "trap exit TERM; sleep 3000 & wait"]
@@ -111,7 +111,7 @@ def test_backup_and_move_use_the_standby_and_backup_manages_without_it(
         )
         assert len(json.loads(s3.restic("snapshots", "--no-lock", "--json", series))) == 2
 
-    hosts.cube("cluster", "settings", "volume_repository=off", SLOW_LINK)
+    hosts.cube("cluster", "settings", "--yes", "volume_repository=off", SLOW_LINK)
     assert spoil_copies(hosts.engines["n2"]) >= 1
     hosts.wait_ready(hosts.start(second, first))
     hosts.wait_for("n2 can run tasks", lambda: hosts.all_ready(2))

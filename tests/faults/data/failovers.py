@@ -33,13 +33,13 @@ from tests.faults.engines import HostsWithEngines
 from tests.faults.networked import INTERFACE, Networked
 from tests.raft.disks import Disk, directory_for_disks
 
-MAX_LOSS_S = 30
-FAILOVER_AFTER_S = 10
+MAX_LOSS_S = 60
+FAILOVER_AFTER_S = 30
 STOP_TIMEOUT_S = 1
 MARGIN_S = 3  # the margin in the bound that `cube plan` prints
 # The lease of each database. The second one ends long after FAILOVER_AFTER_S, so that only the
 # wait for the lease prevents a second writer.
-LOST_AFTER_S = {"quick": 7, "slow": 18}
+LOST_AFTER_S = {"quick": 7, "slow": 38}
 VOLUMES_DISK_MB = 700
 TIMEOUT_S = 180
 STANDBYS_TIMEOUT_S = 900  # a long freeze delays the next round by minutes
@@ -54,6 +54,7 @@ _ENVIRONMENT = {
     "CUBE_CLUSTER_AGENT_GRACE": "0s",
 }
 _SETTINGS = ("min_wal_size=32MB", "max_wal_size=32MB", "shared_buffers=8MB", "autovacuum=off")
+_UNSTREAMED = ("wal_level=minimal", "max_wal_senders=0")  # so that it is copied in rounds
 _PRINT_LEDGER = f"""rm -f {DATA}/postmaster.pid
 echo "COPY ledger TO '/tmp/ledger'" | gosu postgres postgres --single bank >&2 && cat /tmp/ledger"""
 
@@ -225,19 +226,14 @@ class Banks:
 def _compose_file(job: str) -> str:
     service = {
         "image": POSTGRES,
-        "command": ["postgres", *(f"--{setting}" for setting in _SETTINGS)],
+        "command": ["postgres", *(f"--{setting}" for setting in (*_SETTINGS, *_UNSTREAMED))],
         "environment": {"POSTGRES_USER": "bank", "POSTGRES_PASSWORD": "bank"},
         "restart": "unless-stopped",
         "stop_grace_period": f"{STOP_TIMEOUT_S}s",
         "volumes": [f"data:{DATA}"],
         "x-cube": {"on_partition": "stop", "lost_after": f"{LOST_AFTER_S[job]}s"},
     }
-    options = {
-        "standby": "10s",
-        "max_loss": f"{MAX_LOSS_S}s",
-        "failover_after": f"{FAILOVER_AFTER_S}s",
-    }
-    volumes = {"data": {"x-cube": options}}
+    volumes = {"data": {"x-cube": {"max_loss": f"{MAX_LOSS_S}s"}}}
     return json.dumps({"name": job, "services": {"db": service}, "volumes": volumes})
 
 

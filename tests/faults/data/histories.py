@@ -247,9 +247,16 @@ class Project:
 
     def _failover(self) -> None:
         self._wait_for_adoption()
-        agent, written_at = self._agent_of(self._choose(1)[0]), time.time()
+        written_at = time.time()
+        file = self._file("cube")
+        line = file.with_name("standby.yaml")
+        line.write_text("x-cube: {max_loss: 6m, failover: manual}")
+        self.cluster.cube(
+            "run", "--yes", "-f", str(file), "-f", str(line), timeout_s=STEP_TIMEOUT_S
+        )
+        self._settle()  # the data has been gathered on one host
+        agent = self._agent_of(self._choose(1)[0])
         other = self.cluster.agents[agent.number % len(CUBE_HOSTS)]
-        self.cluster.cube("cluster", "settings", "volume_standby=1m")
 
         def at_home() -> list[Json]:
             return [one for one in self._volumes(other) if one["node_name"] == agent.name]
@@ -264,7 +271,7 @@ class Project:
         while volumes := at_home():
             self.cluster.cube("volume", "failover", volumes[0]["name"], "--yes", at=other.number)
         self._power_on(agent)
-        self.cluster.cube("cluster", "settings", "volume_standby=off")
+        self.cluster.cube("run", "--yes", str(file), timeout_s=STEP_TIMEOUT_S)
 
     # Records
 

@@ -38,7 +38,7 @@ services:
     x-cube: {{update: {{min_healthy: 1s}}}}
 volumes:
   db:
-    x-cube: {{standby: {standby}}}
+    x-cube: {{max_loss: {max_loss}}}
 """
 
 
@@ -72,10 +72,10 @@ class Bank:
     _numbers: Iterator[int] = field(default_factory=lambda: itertools.count(1))
 
     def deploy(
-        self, standby: str = "postgres", options: str = "", code: int = 0, image: str = ""
+        self, max_loss: str = "1m", options: str = "", code: int = 0, image: str = ""
     ) -> str:
         own = {"image": image or self.image, "path": self.path, "password": self.password}
-        text = COMPOSE.format(standby=standby, options=options, **own)
+        text = COMPOSE.format(max_loss=max_loss, options=options, **own)
         (self.team.checkout / "compose.yaml").write_text(text)
         return self.team.cube("run", "--yes", "compose.yaml", code=code)
 

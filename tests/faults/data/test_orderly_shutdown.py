@@ -42,7 +42,7 @@ services:
       placement: {{affinities: [{{attribute: node.name, value: h1, weight: 100}}]}}
 volumes:
   data:
-    x-cube: {{standby: 1h, max_loss: 3h, failover_after: 10s}}
+    x-cube: {{max_loss: 6h}}
 """
 
 

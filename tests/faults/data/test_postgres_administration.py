@@ -1,4 +1,4 @@
-"""Tests that a database with `standby: postgres` can be administered like any other.
+"""Tests that a database with a streaming standby can be administered like any other.
 
 Only two of the three nodes take tasks, so an old home is the next standby.
 """
@@ -211,7 +211,7 @@ def test_files_beside_the_data_directory_survive_a_move_restore_and_failover(ban
     team.cube("volume", "backup", VOLUME)
     bank.sql("create table only_in_wal as select 1")
     team.cube("volume", "restore", VOLUME, "--at", finished_second(bank.sql), "--yes")
-    team.cube("cluster", "settings", "volume_repository=off")
+    team.cube("cluster", "settings", "--yes", "volume_repository=off")
     assert bank.sql("table only_in_wal") == "1"
     assert shell(bank, f"cd {VOLUME_PATH}; cat 17/backup_label .notes").split() == ["old", "hidden"]
 

@@ -61,7 +61,7 @@ def deploy_built(bank: Bank, name: str, **files: str) -> None:
     (context := bank.team.checkout / name).mkdir()
     for file, text in files.items():
         (context / file).write_text(text)
-    own = {"standby": "postgres", "options": "", "path": bank.path, "password": bank.password}
+    own = {"max_loss": "1m", "options": "", "path": bank.path, "password": bank.password}
     text = COMPOSE.format(image=f"{name}\n    build: {name}", **own)
     (bank.team.checkout / "compose.yaml").write_text(text)
     bank.team.cube("run", "--yes", "--build", "compose.yaml")

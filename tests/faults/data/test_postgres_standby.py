@@ -1,4 +1,4 @@
-"""Tests of `standby: postgres` with real servers. To see the outages, add `-n0 -s`."""
+"""Tests of a streaming standby with real servers. To see the outages, add `-n0 -s`."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def bank(tmp_path: Path) -> Iterator[Bank]:
     with new_bank(tmp_path) as made:
         made.deploy("off", OPTIONS)
         made.sql("create table ledger (n bigint primary key)")
-        made.deploy("postgres", OPTIONS)
+        made.deploy("1m", OPTIONS)
         yield made
 
 
@@ -244,7 +244,8 @@ def test_backup_freezes_nothing_and_its_restore_accepts_commits(bank: Bank) -> N
 @pytest.mark.variation
 def test_unsafe_setting_ends_the_protection_until_it_is_undone(bank: Bank) -> None:
     bank.wait_until_in_sync()
-    assert "fsync=off" in bank.deploy("postgres", "-c fsync=off", code=2)
+    unsafe = "postgres", "-c", "fsync=off"
+    assert "fsync=off" in bank.team.cube("update", "bank", "--", *unsafe, code=2)
     with bank.writing():
         bank.sql("alter system set synchronous_commit = off", "select pg_reload_conf()")
         bank.wait("it is reported", lambda: "synchronous_commit=off" in bank.team.cube("status"))
@@ -373,7 +374,7 @@ def test_newest_server_with_busybox_keeps_its_settings_and_rewinds_its_old_home(
     for agent in cluster.agents:
         import_image(cluster.network.engine(agent.number), NEWEST, IMAGES)
     impostor = Bank(team, add_image(undeployed, NOT_POSTGRES))
-    assert "the image has no psql" in impostor.deploy(code=1)
+    assert "the image has no psql" in impostor.deploy()
     team.cube("rm", "--purge", "--yes", "bank")
     team.cube("node", "cordon", "n3")  # so that only the old home can become the next standby
     bank = Bank(team, NEWEST, VOLUME_PATH)

@@ -1,8 +1,10 @@
-"""Tests of adding `max_loss` to a running project, and of removing it again."""
+"""Tests of `max_loss` for a whole project, with real servers."""
 
 from __future__ import annotations
 
 import re
+import signal
+import time
 from pathlib import Path
 
 import pytest
@@ -32,6 +34,24 @@ services:
   queue: {{<<: *idle, volumes: [/files]}}
 volumes: {{old: null}}
 """
+SEVERAL_VOLUMES = f"""
+name: bank
+x-cube: {{max_loss: 2m}}
+services:
+  db:
+    image: {POSTGRES}
+    command: postgres -c config_file=/etc/pg.conf
+    environment: {{POSTGRES_USER: bank, POSTGRES_PASSWORD: secret}}
+    ports: ["5432:5432"]
+    volumes: ["db:/var/lib/postgresql/data", "./pg.conf:/etc/pg.conf", "files:/import"]
+  web:
+    image: busybox
+    command: [sh, -c, "echo started >>/files/starts; while sleep 0.2; do date >/files/now; done"]
+    init: true
+    volumes: ["files:/files"]
+volumes: {{db: null, files: null}}
+"""
+LEASE_S = 35  # with its stop timeout, and a margin
 JOINED = "bank.uploads", "bank_queue-files", "bank_old"
 
 
@@ -89,3 +109,42 @@ def test_running_project_gains_and_loses_the_line_without_losing_data(tmp_path: 
         bank.check_ledger()
         for name in "web", "queue":
             assert team.cube("exec", f"bank/{name}", "--", "cat", "/files/own").strip() == name
+
+
+def test_database_with_further_volumes_outlives_its_agent_and_loses_no_commit(
+    tmp_path: Path,
+) -> None:
+    with new_bank(
+        tmp_path, CUBE_CLUSTER_RESTART_GRACE="5s", CUBE_CLUSTER_AGENT_GRACE="15s"
+    ) as bank:
+        team = bank.team
+        cluster = team.cluster
+        (tmp_path / "compose.yaml").write_text(SEVERAL_VOLUMES)
+        (tmp_path / "pg.conf").write_text("listen_addresses = '*'\nwork_mem = 7MB\n")
+        team.cube("run", "compose.yaml")
+
+        def is_protected() -> bool:
+            return bool((bank.volume().get("standby") or {}).get("automatic"))
+
+        with bank.writing():
+            primary, target, third = bank.wait_until_in_sync()
+            bank.wait("the project is protected", is_protected)
+            assert "no commit in db" in team.cube("plan", "lose")
+            started = bank.sql("select pg_postmaster_start_time()")
+            primary.signal(signal.SIGTERM)
+            expires_at = time.monotonic() + LEASE_S
+            bank.wait("a lease would have expired", lambda: time.monotonic() > expires_at)
+            assert third.get(f"/v1/nodes/{primary.name}")["status"] != "down"
+            assert "its agent was stopped" in team.cube("status")
+            bank.wait_for_commit()
+            cluster.wait_ready(cluster.start(primary))
+            bank.wait("the project is protected again", is_protected)
+            assert bank.sql("select pg_postmaster_start_time()") == started
+            bank.pull_plug(primary)
+            bank.wait_for_commit()
+        assert bank.volume()["node_name"] == target.name
+        bank.check_ledger()
+        assert bank.sql("show work_mem") == "7MB"
+        starts = "exec", "bank/db", "--", "cat", "/import/starts"
+        bank.wait("web adds to its old file", lambda: team.cube(*starts).count("started") == 2)
+        assert "no commit in bank_db was lost" in " ".join(team.cube("status").split())

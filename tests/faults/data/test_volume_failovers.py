@@ -26,8 +26,8 @@ services:
     restart: unless-stopped
     volumes: [data:/data]
 volumes:
-  data:
-    x-cube: {standby: 10s}
+  data: {}
+x-cube: {max_loss: 1m, failover: manual}
 """
 OLD, NEW = Server("bank", 1, "data", 100), Server("bank", 2, "data.cube-a", 200)
 

@@ -5,27 +5,27 @@ from __future__ import annotations
 import dataclasses
 import functools
 import hashlib
-from collections.abc import Callable, Collection, Mapping
-from typing import NamedTuple
+from collections.abc import Callable, Collection
 
-from cube.drivers.process.lease import LeaseWatch
 from cube.model.diagnostics.refusals import VOLUME_MISSING
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.job import MountType
-from cube.model.launch import Launch, LaunchLease, LeasedAttempt
+from cube.model.launch import Launch
+from cube.model.lifecycle import NodeStatus
 from cube.model.storage import operations
 from cube.model.storage.operations import Contents
 from cube.ports.volumes import AnonymousVolume, FoundVolume
 from tests.fakes.driver import FakeAttempt
 from tests.simulation.cluster import Cluster
-from tests.simulation.host import Driver, Host, lease_watch
+from tests.simulation.host import Driver, Host
 from tests.simulation.postgres_servers import PGDATA, Process, Servers, Wal
 from tests.simulation.volumes import Data, DataDirectory
 from tests.simulation.year.ledger import Ledger
 from tests.simulation.year.project import DATA_AT, DATABASES, MYSQL_DATA
 
 STEP_MS = 1_000  # each program takes one step in this time
+NEEDLESS_STEPS_MAX = 20  # a lease that Cube has not ended by then would soon stop its task
 RUN_STEPS = 3  # the length of a scheduled run
 STALE_STEPS_MAX = 10  # how long Cube may take to stop a service whose data has gone back in time
 
@@ -47,13 +47,6 @@ def tag_of(image: str) -> int:
     return int(image.partition(":")[2])
 
 
-class Guard(NamedTuple):
-    """The process that stops a container when its lease ends, if there is one."""
-
-    watch: LeaseWatch | None
-    terms: LeasedAttempt | None  # if they were set after the start
-
-
 @dataclasses.dataclass
 class Program:
     """The main process of a container."""
@@ -63,6 +56,7 @@ class Program:
     started_s: float
     steps: int = 0
     stale_steps: int = 0  # how long it has been using a database that lacks its migration
+    needless_steps: int = 0  # how long it has had a lease although no failover is possible
 
 
 class Machines(Servers):
@@ -76,7 +70,6 @@ class Machines(Servers):
         self.violate = violate
         self.ledger = Ledger(cluster, self.on, violate)
         self.new_record = self.ledger.new_record
-        self.guards: dict[TaskId, Guard] = {}
         self.registry: dict[str, str] = {}  # the digest of each image
         self.served_s: dict[str, float] = {}  # when each service last reached both databases
         self._started_s: dict[tuple[TaskId, int], float] = {}
@@ -134,6 +127,7 @@ class Machines(Servers):
     def step(self, program: Program) -> bool:
         """Let the program work for a moment, and return True if it has finished."""
         program.steps += 1
+        self._check_lease(program)
         service = program.launch.group
         for path, engine_name in volumes_at(program.launch).items():
             if path != PGDATA and not program.host.disk.is_broken:
@@ -145,6 +139,25 @@ class Machines(Servers):
         if is_finished := service in ("clean", "nightly") and program.steps >= RUN_STEPS:
             self.served_s[service] = self.now_s
         return is_finished
+
+    def _check_lease(self, program: Program) -> None:
+        """Require that no lease can stop the program while its data could not fail over."""
+        host = program.host
+        guard = host.guards.get(program.launch.task_id)
+        is_needless = guard is not None and guard.watch and self._rules_out_failover(host)
+        program.needless_steps = program.needless_steps + 1 if is_needless else 0
+        if program.needless_steps == NEEDLESS_STEPS_MAX:
+            self.violate(f"{program.launch.task_name} has a lease while no failover is possible")
+
+    def _rules_out_failover(self, host: Host) -> bool:
+        """Return True if the log shows that no failover is possible, and the host can know that."""
+        if len(self.cluster.busy) > 1 or not self._is_in_order(host):
+            return False
+        state = self.cluster.watch.state
+        up = {node.id for node in state.nodes.values() if node.status is not NodeStatus.DOWN}
+        own = (standby for standby in state.storage.standbys if standby.source == host.node_id)
+        holders = {standby.copy.node_id for standby in own if standby.copy}
+        return len(up | {host.node_id}) < 3 or holders.isdisjoint(up)
 
     def _write_file(self, program: Program, engine_name: str) -> None:
         data = self.on(program.host)[engine_name]
@@ -191,7 +204,7 @@ class Machines(Servers):
 
 
 class Engine(Driver):
-    """A driver that runs the programs, with the ports for volumes and leases."""
+    """A driver that runs the programs, with the port for volumes."""
 
     def __init__(
         self, machines: Machines, host: Host, on_event: Callable[[str, Launch], None]
@@ -210,7 +223,6 @@ class Engine(Driver):
                 raise DriverFailed(VOLUME_MISSING, f"{name} has no data", transient=False)
 
     def _run(self, launch: Launch) -> FakeAttempt:
-        self.machines.guards.pop(launch.task_id, None)
         attempt = super()._run(launch)
         if not launch.entrypoint:
             program = Program(self.host, launch, self.machines.now_s)
@@ -223,27 +235,6 @@ class Engine(Driver):
         else:
             attempt.timers[:] = [one for one in attempt.timers if one.when() > self._engine.time()]
             self._later(attempt, STEP_MS, functools.partial(self._step, attempt, program))
-
-    def _watch_lease(self, attempt: FakeAttempt, watch: LeaseWatch) -> None:
-        guard = self.machines.guards.setdefault(attempt.launch.task_id, Guard(watch, None))
-        if guard.watch is watch:
-            super()._watch_lease(attempt, watch)
-
-    def enforce_leases(self, from_ms: int, attempts: Mapping[TaskId, LeasedAttempt | None]) -> None:
-        running = self.host.running()
-        for task_id, terms in attempts.items():
-            if terms is None:
-                self.machines.guards[task_id] = Guard(None, None)
-            elif task_id in running and not self.is_lease_enforced(task_id, terms):
-                watch = lease_watch(
-                    LaunchLease(from_ms, terms.lost_after_ms, terms.stop_timeout_ms)
-                )
-                self.machines.guards[task_id] = Guard(watch, terms)
-                self.machines.cluster.watch.held.add(task_id)
-                self._engine.call_soon(self._watch_lease, running[task_id], watch)
-
-    def is_lease_enforced(self, task_id: TaskId, attempt: LeasedAttempt) -> bool:
-        return task_id in self.machines.guards and self.machines.guards[task_id].terms == attempt
 
     def _look_into(self, engine_name: str) -> FoundVolume:
         if (data := self._disk.get(engine_name)) is None:

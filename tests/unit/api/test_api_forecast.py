@@ -36,7 +36,7 @@ type = "service"
 image = "db:1"
 mounts = [{type = "volume", source = "data", target = "/data"}]
 """
-AUTOMATIC = '[volumes.data]\nstandby = "10s"\nmax_loss = "1m"\n'
+AUTOMATIC = '[volumes.data]\nmax_loss = "1m"\n'
 
 
 def three() -> World:

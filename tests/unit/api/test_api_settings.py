@@ -37,8 +37,8 @@ DEFAULTS = {
     "volume_repository": "",
     "volume_bandwidth": "0",
     "volume_password_saved": True,
-    "volume_standby": "off",
     "volume_backups": True,
+    "losses": {},
 }
 
 
@@ -195,7 +195,7 @@ async def test_cluster_settings_command_can_show_change_and_validate_settings() 
             "ingress_image", "caddy:2", "ingress_trusted_proxies", "-", "ingress_address", "-",
             "dns_provider", "off", "dns_zone", "-", "dns_ttl", "1m",
             "dashboard_site", "-", "volume_repository", "-", "volume_bandwidth", "0",
-            "volume_password_saved", "-", "volume_backups", "on", "volume_standby", "off",
+            "volume_password_saved", "-", "volume_backups", "on",
             "level", "auto", f"({LEVEL})",
         ]  # fmt: skip
         code, out, _ = await cube(

@@ -18,7 +18,7 @@ from cube.data.volume_claims import claims_of
 from cube.model import commands as c
 from cube.model.finding_records import FindingCode
 from cube.model.findings import Finding, describe
-from cube.model.job import VolumeOptions
+from cube.model.job import FailoverMode, VolumeOptions
 from cube.model.lifecycle import NodeStatus
 from cube.model.reasons import NodeReason
 from cube.model.security.apps import App
@@ -49,15 +49,21 @@ from tests.support.volume_operations import (
     record_round,
     start,
 )
+from tests.unit.api.test_api_forecast import three
 
 
-def shop(*, standby_ms: int = 60_000, max_loss_ms: int = 0) -> World:
-    """Return a cluster whose volume `data` is on n2, and has no standby yet."""
-    world = World()
+def shop(*, is_protected: bool = True, max_loss_ms: int = 0) -> World:
+    """Return a cluster whose volume `data` is on n2, and has no standby yet.
+
+    Without `max_loss_ms`, it fails over only on request.
+    """
+    world = three() if max_loss_ms else World()
     mounts = [{"type": "volume", "source": "data", "target": "/data"}]
     db: dict[str, object] = {"driver": "docker", "image": "db", "ports": {}, "mounts": mounts}
     spec = job_spec("shop", db=db | ({"on_partition": "stop"} if max_loss_ms else {}))
-    options = VolumeOptions(standby_ms=standby_ms, max_loss_ms=max_loss_ms)
+    options = VolumeOptions(max_loss_ms=(max_loss_ms or 180_000) if is_protected else 0)
+    if is_protected and not max_loss_ms:
+        spec = msgspec.structs.replace(spec, failover=FailoverMode.MANUAL)
     world.running(msgspec.structs.replace(spec, volumes={"data": options}), "n2")
     return world
 
@@ -135,7 +141,7 @@ def test_status_warns_when_the_copy_is_too_old_for_an_automatic_failover() -> No
 @pytest.mark.parametrize(
     ("max_loss_ms", "down_after_ms", "outlook"),
     [
-        (0, 0, "will not fail over automatically, because max_loss is not set"),
+        (0, 0, "will not fail over automatically, because failover is set to manual"),
         (90_000, 0, "Cube will fail over automatically at about"),
         (90_000, 200_000, "because the copy is more than max_loss (1m30s) behind"),
     ],
@@ -405,7 +411,7 @@ async def test_copies_of_a_standby_are_not_listed_as_unused_and_cannot_be_remove
     api.local_tasks.volumes[name] = True
     assert name not in (await cube(api, "volume ls")).out
     done = await cube(api, f"volume rm {name} --node n1 --yes")
-    assert 'standby to "off"' in done.err and name in api.local_tasks.volumes
+    assert 'max_loss to "off"' in done.err and name in api.local_tasks.volumes
 
 
 def test_application_sees_only_the_standbys_and_failovers_of_its_own_volumes() -> None:
@@ -428,7 +434,7 @@ def replicas_that_failed_over() -> World:
     mounts = [{"type": "volume", "source": "data", "target": "/data"}]
     db: dict[str, object] = {"driver": "docker", "image": "db", "ports": {}, "mounts": mounts}
     spec = job_spec("shop", db=db | {"count": 2})
-    options = VolumeOptions(standby_ms=60_000)
+    options = VolumeOptions(max_loss_ms=180_000)
     world.running(msgspec.structs.replace(spec, volumes={"data": options}), "n2", "n3")
     for id_, source, target in (("first1", "n2", "n1"), ("second", "n3", "n2")):
         record_round(world, assign_standby(world, source, target).id)

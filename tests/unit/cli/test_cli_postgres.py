@@ -15,14 +15,14 @@ from cube.cli.commands.hosts import health
 from cube.cli.commands.jobs.databases import check_databases
 from cube.cli.exits import CommandError
 from cube.client.client import Client
-from cube.data.explain.standbys import SEED_GRACE_MS
+from cube.data.explain.standbys import SEED_GRACE_MS, freeze_hint
 from cube.manager.forecast import forecast, forecast_job
 from cube.model import commands as c
 from cube.model.cluster import Node
 from cube.model.diagnostics.forecast import Surroundings
 from cube.model.finding_records import FindingCode
 from cube.model.findings import Finding, describe
-from cube.model.job import JobSpec
+from cube.model.job import JobSpec, VolumeOptions
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done
 from cube.model.resources import Resources
@@ -40,8 +40,8 @@ from tests.fakes.local_volumes import FakeLocalVolumes
 from tests.fakes.served import Served, served
 from tests.support.builders import TERM, Machine
 from tests.support.command_line import cube
-from tests.support.failovers import MANUAL, StandbyCluster, database
-from tests.support.shown_databases import POSTGRES, join, new_database, record, seed, sync
+from tests.support.failovers import StandbyCluster, database, postgres
+from tests.support.shown_databases import join, new_database, record, seed, sync
 from tests.support.volume_operations import node_id
 
 NO_PSQL = VolumeFailure(FailureCode.NOT_POSTGRES, "the image has no psql")
@@ -64,7 +64,7 @@ def release(world: Machine) -> None:
 
 
 def assigned(spec: JobSpec | None = None) -> StandbyCluster:
-    cluster = StandbyCluster(spec or database(options=POSTGRES), target="")
+    cluster = StandbyCluster(spec or postgres(), target="")
     assert cluster.assign_standby("b") == Done()
     return cluster
 
@@ -154,7 +154,7 @@ def test_forecast_follows_the_standby_into_and_out_of_sync() -> None:
 
 def test_room_is_kept_after_a_lossless_failover_until_the_task_is_placed() -> None:
     need = Resources(3000, 0, 0)
-    cluster = assigned(database(options=POSTGRES, resources=need))
+    cluster = assigned(postgres(resources=need))
     sync(cluster)
     cluster.down("a")
     cluster.fail_over()
@@ -162,7 +162,7 @@ def test_room_is_kept_after_a_lossless_failover_until_the_task_is_placed() -> No
 
 
 def test_new_job_is_forecast_as_in_sync_unless_its_server_is_refused() -> None:
-    cluster = StandbyCluster(database(options=POSTGRES), target="")
+    cluster = StandbyCluster(postgres(), target="")
 
     def on_loss() -> GroupForecastView:
         hosts = forecast_job(cluster.state, cluster.now_ms, voters(cluster), "db", None).hosts
@@ -175,16 +175,14 @@ def test_new_job_is_forecast_as_in_sync_unless_its_server_is_refused() -> None:
     assert "the image has no psql" in on_loss().reason
 
 
-@pytest.mark.parametrize(
-    ("image", "is_suggested"),
-    [("postgres:17", True), ("postgis/postgis", True), ("postgrest/postgrest", False)],
-)
-def test_long_freeze_of_postgres_suggests_replication(image: str, is_suggested: bool) -> None:
-    cluster = StandbyCluster(database(options=MANUAL, image=image))
-    late = standby_warnings(cluster.state, cluster.now_ms + 60_000)
-    cluster.round(FailureCode.FREEZE_TOO_LONG)
-    for (text,) in (late, standby_warnings(cluster.state, cluster.now_ms)):
-        assert ('standby = "postgres"' in text) == is_suggested
+@pytest.mark.parametrize(("build", "is_suggested"), [(postgres, True), (database, False)])
+def test_long_freeze_of_postgres_suggests_max_loss(
+    build: Callable[..., JobSpec], is_suggested: bool
+) -> None:
+    cluster = StandbyCluster(build(options=VolumeOptions()), target="")
+    failure = VolumeFailure(FailureCode.FREEZE_TOO_LONG)
+    hint = freeze_hint(cluster.state, cluster.node("a"), "data", failure)
+    assert ('max_loss = "1m"' in hint) == is_suggested
 
 
 async def test_next_host_waits_until_a_standby_that_was_being_seeded_is_in_sync() -> None:
@@ -228,8 +226,9 @@ async def test_move_and_failover_to_a_standby_in_sync_announce_no_copying_and_no
         assert "abandoned" not in plan
 
 
-async def test_run_fails_with_the_reason_if_the_server_is_refused() -> None:
+async def test_run_fails_with_the_reason_if_an_accepted_server_is_refused() -> None:
     async with served(world := new_database()) as api:
+        sync(world)
         record(world, StreamStep.REFUSED, number=1, failure=NO_PSQL)
         with pytest.raises(CommandError) as raised:
             await with_client(api, lambda client: check_databases(client, client.job("shop")))

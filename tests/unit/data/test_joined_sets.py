@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from msgspec.structs import replace
 
-from cube.data.leases import needing_project_lease
-from cube.data.volume_options import options_of_set
+from cube.data.project_leases import needing_project_lease
+from cube.data.protection import protection_of
+from cube.data.volume_options import backup_options
 from cube.data.volume_sets import VolumeSet, set_or_alone
-from cube.model import commands as c
 from cube.model.commands.storage import ReportVolumes, WrittenVolume
 from cube.model.outcome import Done
 from cube.scheduler.standbys import next_change
@@ -36,7 +35,10 @@ def set_with(cluster: ComposeCluster, name: str = "shop_uploads") -> VolumeSet:
 def just_joined(mount: str) -> ComposeCluster:
     """Return a project whose two sets have become one, which has had no round yet."""
     cluster = protected()
-    database = POSTGRES | {"volumes": [*POSTGRES["volumes"], mount]}
+    database = POSTGRES | {
+        "volumes": [*POSTGRES["volumes"], mount],
+        "command": "--wal_level=minimal",
+    }
     cluster.deploy({"web": WEB, "db": database}, volumes={"dumps": {}}, **LINE)
     node_id = set_with(cluster).node_id
     while change := next_change(cluster.state, node_id, cluster.now_ms, f"{cluster.state.index}"):
@@ -72,7 +74,7 @@ def test_anonymous_database_keeps_its_backups_beside_a_volume_with_fewer(own: Tr
     cluster.deploy(services, volumes={"uploads": {"x-cube": own}}, **LINE)
     [task] = cluster.tasks_of("db")
     cluster.do(ReportVolumes(task.node_id, (WrittenVolume(task.id, "/var/lib/mysql", "a" * 64),)))
-    options = options_of_set(cluster.state, set_with(cluster, "shop_db-var-lib-mysql"))
+    options = backup_options(cluster.state, set_with(cluster, "shop_db-var-lib-mysql"))
     assert (options.backup_ms, options.keep_daily) == (DAY_MS, 7)
 
 
@@ -87,17 +89,18 @@ def guest(volume: str = "shop_uploads", **own: object) -> Tree:
     [
         ([], guest()),
         (["tables:/own"], guest()),
-        ([], guest(standby="off", backup="off", pause_max="1ms", move=False)),
-        ([], guest() | {"x-cube": {"max_loss": "1h"}}),
+        ([], guest(max_loss="off", backup="off", pause_max="1ms", move=False)),
+        ([], guest() | {"x-cube": {"max_loss": "1h", "failover": "manual"}}),
     ],
 )
 def test_guest_accepts_the_rules_of_a_protected_set(mounts: list[str], top: Tree) -> None:
     cluster = protected()
-    before = options_of_set(cluster.state, set_with(cluster))
+    before = backup_options(cluster.state, set_with(cluster))
     cluster.deploy({"reader": service("reader", "uploads:/in", *mounts)}, **top)
     [task] = cluster.live("report", "reader").values()
     assert task.has_project_lease
-    assert options_of_set(cluster.state, set_with(cluster)) == before
+    assert backup_options(cluster.state, set_with(cluster)) == before
+    assert protection_of(cluster.state, set_with(cluster)).max_loss_ms == 60_000
     cluster.fill_standbys()
     assert {view.job: view.is_protected for view in cluster.forecast().projects}["shop"]
 
@@ -106,18 +109,5 @@ def test_guest_cannot_make_the_owner_accept_a_loss() -> None:
     cluster = protected()
     cluster.deploy({"web": WEB})
     cluster.deploy({"reader": WEB}, **guest(), **LINE)
-    assert not options_of_set(cluster.state, set_with(cluster)).is_automatic
+    assert not protection_of(cluster.state, set_with(cluster)).is_automatic
     assert not needing_project_lease(cluster.state, cluster.tasks_of())
-
-
-def test_guests_report_of_its_lease_is_outdated_once_the_owner_has_changed() -> None:
-    cluster = protected()
-    cluster.deploy({"web": WEB})
-    cluster.deploy({"reader": WEB}, **guest())
-    [task] = cluster.live("report", "reader").values()
-    cluster.deploy({"web": WEB}, **LINE)
-    late = c.ReportTasks(task.node_id, (), {task.id: True}, cluster.state.index)
-    cluster.deploy({"web": WEB})  # the node may end the guard, and see nothing after this
-    cluster.deploy({"web": WEB}, **LINE)
-    assert cluster.do(late) == Done(changed=False)
-    assert cluster.do(replace(late, seen_index=cluster.state.index)) == Done()

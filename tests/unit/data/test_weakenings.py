@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from cube.model import commands as c
+from cube.model.network.addressing import NetworkSettings
 from cube.model.outcome import Done
 from cube.model.storage.operations import VolumeSettings
 from cube.scheduler import weakenings
@@ -37,11 +38,16 @@ def question(
     [
         ({}, {}, ["tables, uploads would no longer fail over", 'keep x-cube.max_loss: "1m"']),
         ({}, {"x-cube": {"max_loss": "1h"}}, ["uploads could lose 1h of writes, instead of 1m"]),
-        ({}, LINE | {"volumes": {"uploads": {"x-cube": {"standby": "off"}}}}, ["standby"]),
+        (
+            {},
+            LINE | {"volumes": {"uploads": {"x-cube": {"max_loss": "off"}}}},
+            ["uploads.x-cube.max_loss"],
+        ),
         ({"web": WEB | {"x-cube": {"disposable": True}}}, LINE, ["remove services.web.x-cube"]),
         ({"web": WEB | PINNED}, LINE, ["fewer than two hosts"]),
         ({"db": POSTGRES | {"command": "-c fsync=off"}}, LINE, ["instead of none", "fsync=off"]),
-        ({"dump": service("dump", "tables:/in")}, LINE, ["tables could lose 1m of commits"]),
+        ({"db": POSTGRES | {"volumes": [*POSTGRES["volumes"], "./app.conf:/c"]}}, LINE, [":ro"]),
+        ({}, {"x-cube": {"max_loss": "1m", "failover": "manual"}}, ["remove x-cube.failover"]),
         ({"queue": service("redis")}, LINE, ["appendonly"]),
     ],
 )
@@ -60,6 +66,7 @@ def test_edit_that_weakens_protection_is_asked_about_once(
     ("services", "top"),
     [
         ({"web": WEB | {"image": "web:2", "scale": 2}, "db": POSTGRES}, LINE),
+        ({"web": WEB, "db": POSTGRES, "dump": service("dump", "tables:/in")}, LINE),
         ({"site": WEB, "sql": POSTGRES}, LINE),
         ({"web": service("web", "uploads:/uploads", "./photos:/p"), "db": POSTGRES}, LINE),
         ({"web": WEB, "db": POSTGRES}, {"x-cube": {"max_loss": "30s"}}),
@@ -82,7 +89,7 @@ def test_rollback_to_a_version_without_backups_is_asked_about() -> None:
         (WEB | PINNED, "shop_uploads", "fewer than two hosts"),
         (WEB | {"deploy": {"mode": "global"}}, "shop_uploads", "every node"),
         (service("tar", "uploads:/in", "/srv/out:/out"), "shop_uploads", "/srv/out"),
-        (service("tar", "uploads:/in", "tables:/out"), "shop_tables", "report_tables"),
+        (service("tar", "uploads:/in", "tables:/out"), "shop_tables", "any second"),
     ],
 )
 def test_guest_is_asked_about_only_if_it_cannot_follow_a_failover(
@@ -133,3 +140,49 @@ async def test_run_and_rollback_refuse_to_drop_the_line_without_a_terminal(tmp_p
             refused = await cube(api, f"{command} --detach")
             assert refused.code == 2 and "uploads would no longer fail over" in refused.err
         assert (await cube(api, "rollback shop 1 --detach --yes")).code == 0
+
+
+@pytest.mark.parametrize(
+    ("first", "command", "loss"),
+    [
+        ("", "node cordon b", ""),
+        ("node cordon c", "node cordon b", "could not fail over"),
+        ("", "node label b rack=1", ""),
+        ("node label c disk=slow", "node label b disk=slow", "could not fail over"),
+        ("", "cluster settings preemption=off", ""),
+        ("", "cluster settings network=off", "no longer be streamed"),
+        ("", "cluster settings volume_backups=off", "no longer be backed up"),
+        ("", "cluster settings volume_repository=off", "no longer be backed up"),
+        ("", "update --detach shop/db --env A=b", ""),
+        ("", "update --detach shop/db -- -c fsync=off", "instead of none"),
+        ("scale --detach shop/web=2", "scale --detach shop/web=3", ""),
+        ("", "scale --detach shop/db=2", "would no longer fail over"),
+    ],
+)
+async def test_command_changes_nothing_without_consent_if_it_weakens_protection(
+    first: str, command: str, loss: str
+) -> None:
+    cluster = ComposeCluster()
+    network = NetworkSettings(enabled=True, range="10.212.0.0/14")
+    cluster.do(c.ChangeSettings(volumes=VolumeSettings(repository="/backups"), network=network))
+    fast = {"deploy": {"placement": {"constraints": ["node.labels.disk != slow"]}}}
+    cluster.deploy({"web": WEB | fast, "db": POSTGRES}, **LINE)
+    cluster.fill_standbys()
+    async with served(cluster, "a") as api:
+        assert not first or (await cube(api, first)).code == 0
+        index = cluster.state.index
+        result = await cube(api, command)
+        assert (result.code, loss in result.err) == (2 if loss else 0, True), result.err
+        if loss:
+            assert cluster.state.index == index
+            words = command.split()
+            assert (await cube(api, *words[:2], "--yes", *words[2:])).code == 0
+
+
+@pytest.mark.parametrize(("nodes", "code"), [("abc", 2), ("abcd", 0)])
+async def test_removal_of_a_node_asks_if_too_few_would_remain(nodes: str, code: int) -> None:
+    cluster = protected(nodes)
+    cluster.down("c")
+    async with served(cluster, "a") as api:
+        result = await cube(api, "node rm c")
+    assert (result.code, "without a command" in result.err) == (code, bool(code))

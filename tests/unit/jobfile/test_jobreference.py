@@ -90,7 +90,11 @@ def test_job_file_reference_documents_exactly_the_keys_in_the_model() -> None:
     autoscaled = b'name = "a"\ntype = "service"\ngroups.b = { image = "c", autoscale.max = 2 }'
     model |= set(keys_of_the_model(render(parse_toml(autoscaled))))
     model |= {("volumes.X", key) for key in VOLUME.render(VolumeOptions(max_loss_ms=60_000))}
-    model |= set(keys_of_the_model(render(parse_toml(b'max_loss = "1m"\n' + autoscaled))))
+    model |= set(
+        keys_of_the_model(
+            render(parse_toml(b'max_loss = "1m"\nfailover = "manual"\n' + autoscaled))
+        )
+    )
     sections = {("", "cron"), ("", "groups"), ("", "volumes")} | {("groups.X", name) for name in (
         "resources", "ports", "mounts", "checks", "restart", "reschedule", "update", "placement", "docker",
     )}  # fmt: skip
@@ -135,7 +139,6 @@ def test_every_field_of_the_model_has_a_job_file_key() -> None:
         (GroupSpec, "shares_volumes"),
         (PortSpec, "any_host"),
         (UpdatePolicy, "is_adaptive"),
-        (VolumeOptions, "is_postgres"),
         (VolumeOptions, "keep_weekly"),
         (VolumeOptions, "keep_monthly"),
     }
@@ -151,7 +154,6 @@ CONFLICTING_KEYS = (
     "#network_mode",
     "#uts",
     "#max_loss",
-    "#failover_after",
     "#ulimits = { nofile = 1024 }",
     "#[cron]",
     "#[groups.web.autoscale]",

@@ -216,7 +216,11 @@ def test_volume_with_a_fresh_standby_comes_back_without_its_last_writes() -> Non
     cluster = StandbyCluster()
     cluster.now_ms += 7_000
     found = fate(cluster, "db")
-    assert (found.outcome, found.back_after_ms, found.loses_ms) == ("comes_back", 62_000, 7_000)
+    assert (found.outcome, found.back_after_ms, found.loses_ms) == (
+        "comes_back",
+        LEASE_MS + 2_000,
+        7_000,
+    )
     failovers = forecast(cluster.state, cluster.now_ms, around(cluster)).failovers
     assert failovers == {(cluster.node("a"), "data")}
 
@@ -243,8 +247,12 @@ def fill(cluster: StandbyCluster) -> None:
 @pytest.mark.parametrize(
     ("made", "event", "words"),
     [
-        ({"spec": database(options=MANUAL)}, None, "only with cube volume failover data"),
-        ({"spec": database(options=VolumeOptions())}, None, "volume data is only on a"),
+        ({"spec": database(failover=MANUAL)}, None, "only with cube volume failover data"),
+        (
+            {"spec": database(options=VolumeOptions()), "target": ""},
+            None,
+            "volume data is only on a",
+        ),
         ({"target": ""}, None, "has no standby yet"),
         ({"target": ""}, lambda cluster: cluster.assign_standby("b"), "has no copy yet"),
         ({"target": ""}, cordon, "cube node uncordon b"),

@@ -76,7 +76,7 @@ def test_verdict_names_the_moves_for_data_on_several_hosts() -> None:
 @pytest.mark.parametrize(
     ("nodes", "more", "words"),
     [
-        ("ab", {}, "needs 3 nodes"),
+        ("ab", {}, "add a third host"),
         ("abc", {"deploy": {"placement": {"constraints": ["node.hostname == a"]}}}, "two hosts"),
         ("abc", {"deploy": {"replicas": 0}, "volumes": ["/srv/a:/a"]}, "cube volume import"),
         ("abc", {"deploy": {"replicas": 0}, "volumes": ["/run/docker.sock:/s"]}, "socket"),
@@ -88,16 +88,16 @@ def test_line_that_would_be_refused_is_not_advised(nodes: str, more: Tree, words
     assert ADVICE not in project.fix
 
 
-@pytest.mark.parametrize("options", [{"standby": "5m"}, {"standby": "1m", "max_loss": "5m"}])
+@pytest.mark.parametrize("options", [{"max_loss": "5m"}])
 def test_advice_removes_the_options_that_would_override_the_line(options: Tree) -> None:
     volumes = {"tables": {"x-cube": options}}
     [project] = ComposeCluster().preview({"web": WEB, "db": MARIADB}, volumes=volumes).projects
-    assert project.fix.startswith(f"{ADVICE}, and remove any standby")
+    assert project.fix.startswith(f"{ADVICE}, and remove max_loss")
     assert project.fix.endswith("from tables")
 
 
 def test_verdict_names_the_data_that_has_opted_out() -> None:
-    volumes = {"tables": {"x-cube": {"standby": "off"}}}
+    volumes = {"tables": {"x-cube": {"max_loss": "off"}}}
     found = ComposeCluster().preview({"web": WEB, "db": MARIADB}, volumes=volumes, **LINE)
     assert ", except for tables: " in found.projects[0].verdict
 
@@ -178,11 +178,11 @@ async def test_refusal_names_the_keys_of_the_compose_file(command: str, tmp_path
     pinned = {"placement": {"constraints": ["node.hostname == n1"]}}
     file = write(tmp_path, service("a", "uploads:/uploads", deploy=pinned), LINE)
     async with served(three()) as api:
-        assert "volumes.uploads.x-cube.standby" in (await cube(api, command, file)).err
+        assert "volumes.uploads.x-cube.max_loss" in (await cube(api, command, file)).err
 
 
 def test_services_that_only_look_like_a_quorum_can_be_protected() -> None:
-    sites = {f"site{number}": service("blog", f"v{number}:/data") for number in (1, 2, 3)}
+    sites = {f"site{number}": service("etcd", f"v{number}:/data") for number in (1, 2, 3)}
     volumes: Tree = {"v1": {}, "v2": {}, "v3": {}}
     cluster = ComposeCluster()
     cluster.deploy(sites, volumes=volumes, **LINE)

@@ -20,7 +20,7 @@ from tests.unit.cli.test_cli_failover import mark
 from tests.unit.notify.test_status_lines import CASES, Explaining
 
 
-def dead_host(standby_ms: int = 0, **options: object) -> Machine:
+def dead_host(max_loss_ms: int = 0, **options: object) -> Machine:
     def mounting(volume: str, count: int = 1) -> dict[str, object]:
         mounts = [{"type": "volume", "source": volume, "target": "/data"}]
         container = {"driver": "docker", "image": volume, "ports": {}}
@@ -28,7 +28,7 @@ def dead_host(standby_ms: int = 0, **options: object) -> Machine:
 
     world = World()
     spec = job_spec("shop", db=mounting("data"), web=mounting("files", 2), mail=mounting("files"))
-    volumes = dict.fromkeys(("data", "files"), VolumeOptions(standby_ms=standby_ms))
+    volumes = dict.fromkeys(("data", "files"), VolumeOptions(max_loss_ms=max_loss_ms))
     world.running(replace(spec, volumes=volumes), "n2")
     mark(world, "n2")
     return world

@@ -107,7 +107,7 @@ async def test_nothing_is_promised_without_a_quorum(
 
 @pytest.mark.parametrize("node", ["a", "b"])
 def test_standby_of_a_removed_job_raises_no_alarm(node: str) -> None:
-    world = StandbyCluster(database(options=MANUAL))
+    world = StandbyCluster(database(failover=MANUAL))
     world.do(c.DeleteJob("db"))
     world.roll()
     world.down(node)
@@ -145,7 +145,7 @@ def test_dead_node_is_counted_once() -> None:
 
 
 def test_dead_home_is_named_once() -> None:
-    world = StandbyCluster(database(options=MANUAL))
+    world = StandbyCluster(database(failover=MANUAL))
     world.down("a")
     world.settle()
     (found,) = explain(world.state, world.now_ms, "db")

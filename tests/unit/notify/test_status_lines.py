@@ -211,7 +211,7 @@ def with_standby(then: Callable[[Machine], object]) -> Machine:
 
 
 def without_backup(failure: VolumeFailure | None = None) -> Machine:
-    world = shop(standby_ms=0)
+    world = shop(is_protected=False)
     world.do(c.ChangeSettings(volumes=VolumeSettings(repository="s3:host/bucket")))
     if failure is not None:
         start(world, "backup", "n2", "n2")

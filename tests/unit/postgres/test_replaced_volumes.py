@@ -11,10 +11,10 @@ from cube.model.deployment import DeploymentStatus
 from cube.model.job import JobSpec, UpdatePolicy
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done
+from cube.model.storage.streams import RecordStream, StreamStep
 from cube.scheduler.standbys import next_change
-from tests.support.failovers import MANUAL, StandbyCluster, database
-from tests.support.postgres import POSTGRES
-from tests.unit.postgres.test_streams import Streaming, refuse
+from tests.support.failovers import MANUAL, StandbyCluster, database, postgres
+from tests.unit.postgres.test_streams import Streaming
 
 
 def assign(cluster: StandbyCluster) -> dict[tuple[str, ...], bool]:
@@ -47,7 +47,12 @@ def finish(cluster: StandbyCluster) -> None:
 def test_new_database_gets_its_own_standby_and_the_old_one_keeps_its_copy(name: str) -> None:
     cluster = Streaming()
     old = cluster.standby
-    begin(cluster, database(name, options=POSTGRES))
+    begin(
+        cluster,
+        postgres(
+            name,
+        ),
+    )
     assert cluster.volume_set().names == tuple(sorted(["data", name]))
     assert database_task(cluster.state, cluster.node("a"), "data") is None
     finish(cluster)
@@ -57,32 +62,35 @@ def test_new_database_gets_its_own_standby_and_the_old_one_keeps_its_copy(name: 
 
 
 def test_renamed_volume_leaves_the_set_and_comes_back_with_a_rollback() -> None:
-    cluster = StandbyCluster(database(options=MANUAL))
-    begin(cluster, database("new", options=MANUAL))
+    cluster = StandbyCluster(database(failover=MANUAL))
+    begin(cluster, database("new", failover=MANUAL))
     finish(cluster)
     assert assign(cluster) == {("data",): True, ("new",): False}
-    cluster.submit(database(options=MANUAL))
+    cluster.submit(database(failover=MANUAL))
     finish(cluster)
     assert [task.node_id for task in cluster.live("db").values()] == [cluster.node("a")]
     assert [one.is_retired for one in cluster.volume_set().records] == [False]
 
 
 def test_volume_stays_if_a_rollback_needs_it_beside_another() -> None:
-    cluster = StandbyCluster(database("data", "logs", options=MANUAL))
-    begin(cluster, database("new", "logs", options=MANUAL))
+    cluster = StandbyCluster(database("data", "logs", failover=MANUAL))
+    begin(cluster, database("new", "logs", failover=MANUAL))
     finish(cluster)
     assert cluster.volume_set().names == ("data", "logs", "new")
 
 
-def test_database_is_protected_again_once_its_image_has_no_anonymous_volume() -> None:
+def test_database_keeps_its_stream_while_an_anonymous_volume_comes_and_goes() -> None:
     cluster = Streaming()
     written = WrittenVolume(cluster.live("db")[0].id, "/var/lib/postgresql", "a" * 64)
     cluster.do(ReportVolumes(cluster.node("a"), written=(written,)))
-    begin(cluster, database(options=POSTGRES, image="other"))
-    assert len(cluster.standby.names) == 2
+    begin(cluster, postgres(image="other"))
+    assert [standby.in_sync for standby in cluster.state.storage.standbys] == [True, False]
     mounted = MountedVolumes(cluster.live("db")[0].id, ())
     cluster.do(ReportVolumes(cluster.node("a"), mounted=(mounted,)))
-    refuse(cluster, 2)
+    stream = cluster.state.storage.standbys[0]
+    assert stream.stream and stream.stream.database
+    checked = replace(stream.stream.database, version=2)
+    cluster.do(RecordStream(id=stream.id, step=StreamStep.PREPARED, database=checked))
     finish(cluster)
-    assert cluster.deployment("db").version == 2
+    assert cluster.volume_set().names == ("data",)
     assert ("data",) in assign(cluster)

@@ -22,8 +22,7 @@ from cube.postgres.core.health import Reading
 from cube.postgres.health_loop import HealthLoop
 from cube.scheduler.failovers import Blocker, failover_outlook, next_step
 from tests.fakes.cluster import FakeCluster
-from tests.support.failovers import database
-from tests.support.postgres import POSTGRES
+from tests.support.failovers import postgres
 from tests.support.virtual_time import VirtualClock
 from tests.support.volume_operations import advance, complete, start
 from tests.unit.postgres.test_streams import Streaming
@@ -113,7 +112,7 @@ async def test_task_without_restarts_is_down_but_one_that_is_stopping_is_not(
     "change",
     [
         lambda cluster: cluster.do(c.StopJob("db")),
-        lambda cluster: cluster.submit(database(options=POSTGRES, image="bad")),
+        lambda cluster: cluster.submit(postgres(image="bad")),
     ],
     ids=["stop", "bad update"],
 )

@@ -40,8 +40,7 @@ from cube.model.storage.volumes import RelocateVolume
 from cube.scheduler import peers
 from cube.scheduler.failovers import Blocker, failover_outlook
 from cube.scheduler.standbys import next_change
-from tests.support.failovers import StandbyCluster, database
-from tests.support.postgres import POSTGRES
+from tests.support.failovers import StandbyCluster, postgres
 from tests.support.volume_operations import advance, complete, data_on, node_id, start
 
 OLD_HOME = "data on id-a"  # the Docker volume in which the database began
@@ -55,7 +54,7 @@ class Streaming(StandbyCluster):
     """A cluster whose database runs on "a", with a standby on "b" that is in sync."""
 
     def __init__(self, image: str = "db") -> None:
-        super().__init__(database(options=POSTGRES, image=image), target="")
+        super().__init__(postgres(image=image), target="")
         self.see("a", Contents.FILLED)
         self.protect("a", "b")
 
@@ -404,7 +403,7 @@ def refuse(cluster: StandbyCluster, version: int) -> None:
 
 def updated(cluster: Streaming) -> Streaming:
     """Replace the database's image, and let the new task run for a minute."""
-    cluster.submit(database(options=POSTGRES, image="other"))
+    cluster.submit(postgres(image="other"))
     cluster.roll(60_000)
     assert cluster.deployment("db").status is DeploymentStatus.RUNNING
     return cluster
@@ -459,7 +458,7 @@ def test_anonymous_volume_of_a_refused_server_is_set_aside_and_the_standby_is_ke
 
 @pytest.mark.parametrize("was_postgres", [False, True])
 def test_home_stops_probing_a_volume_that_never_had_postgres(was_postgres: bool) -> None:
-    cluster = Streaming() if was_postgres else StandbyCluster(database(options=POSTGRES), "")
+    cluster = Streaming() if was_postgres else StandbyCluster(postgres(), "")
     cluster.assign_standby("c")
     refuse(cluster, 1)
     cluster.do(EndStandby(cluster.standby.id))

@@ -16,8 +16,7 @@ from cube.model.job import JobSpec, UpdatePolicy, VolumeOptions
 from cube.model.lifecycle import TaskState
 from cube.model.storage.operations import Contents, DataDirectory
 from tests.support.builders import group
-from tests.support.failovers import StandbyCluster, database
-from tests.support.postgres import POSTGRES
+from tests.support.failovers import StandbyCluster, database, postgres
 from tests.support.volume_operations import data_on
 from tests.unit.postgres.test_streams import Streaming, updated
 
@@ -99,7 +98,7 @@ def test_new_image_may_take_longer_than_the_deadline() -> None:
 
 def test_same_image_that_accepts_no_connections_is_rolled_back() -> None:
     cluster = Streaming()
-    cluster.submit(database(options=POSTGRES, command=("other",)))
+    cluster.submit(postgres(command=("other",)))
     cluster.roll(310_000)
     assert cluster.deployment("db").rolls_back == 2
 

@@ -203,7 +203,7 @@ def replacement(cluster: Cluster) -> object:
 
 
 def rounds() -> StandbyCluster:
-    return StandbyCluster(database(options=MANUAL))
+    return StandbyCluster(database(failover=MANUAL))
 
 
 def catching_up() -> StandbyCluster:

@@ -155,7 +155,7 @@ def test_move_prefers_a_busy_node_to_one_with_a_peer() -> None:
 
 
 def test_standby_leaves_a_node_on_which_a_peer_has_arrived() -> None:
-    cluster, options = Quorum(), {"etcd1": VolumeOptions(standby_ms=60_000)}
+    cluster, options = Quorum(), {"etcd1": VolumeOptions(max_loss_ms=60_000)}
     groups = members(1)
 
     def assign() -> str:

@@ -7,14 +7,14 @@ import pytest
 from cube.manager.forecast import forecast
 from cube.model import commands as c
 from cube.model.diagnostics.forecast import Surroundings
-from cube.model.job import Affinity, JobSpec, Placement, VolumeOptions
+from cube.model.job import Affinity, FailoverMode, JobSpec, Placement
 from cube.model.launch import DriverInfo
 from cube.model.resources import Resources
 from cube.scheduler.standbys import next_change
 from cube.scheduler.why.explain import explain
 from cube.scheduler.why.standbys import standby_warnings
 from tests.support.builders import facts, group, job
-from tests.support.failovers import AUTOMATIC, MANUAL, StandbyCluster, database
+from tests.support.failovers import AUTOMATIC, MANUAL, PROTECTED, StandbyCluster, database
 from tests.support.volume_operations import volumes
 
 LARGE = Resources(2500, 0, 0)  # a node has room for one such task
@@ -26,16 +26,16 @@ def rival(count: int = 1, priority: int = 50, resources: Resources = LARGE) -> J
     return job("rival", {"g": spec}, priority=priority)
 
 
-def with_standby(options: VolumeOptions = AUTOMATIC, closed: str = "") -> StandbyCluster:
-    cluster = StandbyCluster(database(options=options, resources=LARGE))
+def with_standby(failover: FailoverMode = AUTOMATIC, closed: str = "") -> StandbyCluster:
+    cluster = StandbyCluster(database(failover=failover, resources=LARGE))
     for name in closed:
         cluster.do(c.SetEligibility(cluster.node(name), eligible=False))
     return cluster
 
 
-@pytest.mark.parametrize("options", [AUTOMATIC, MANUAL])
-def test_task_goes_to_another_node_rather_than_take_a_standbys_room(options: VolumeOptions) -> None:
-    cluster = with_standby(options, closed="d")
+@pytest.mark.parametrize("failover", [AUTOMATIC, MANUAL])
+def test_task_goes_to_another_node_rather_than_take_a_standbys_room(failover: FailoverMode) -> None:
+    cluster = with_standby(failover, closed="d")
     cluster.submit(rival())
     cluster.roll()
     assert cluster.where("rival") == {0: "c"}
@@ -50,11 +50,11 @@ def test_tasks_fill_a_standbys_node_only_up_to_the_kept_room() -> None:
     assert "reserved for the failover" in why.nodes[1].reasons[0].message
 
 
-@pytest.mark.parametrize(("options", "priority"), [(MANUAL, 50), (AUTOMATIC, 51)])
+@pytest.mark.parametrize(("failover", "priority"), [(MANUAL, 50), (AUTOMATIC, 51)])
 def test_room_that_is_not_firm_is_taken_as_a_last_resort_and_reported(
-    options: VolumeOptions, priority: int
+    failover: FailoverMode, priority: int
 ) -> None:
-    cluster = with_standby(options, closed="cd")
+    cluster = with_standby(failover, closed="cd")
     cluster.submit(rival(priority=priority))
     cluster.settle()
     assert cluster.where("rival") == {0: "b"}
@@ -102,7 +102,13 @@ def test_room_becomes_firm_when_the_home_loses_its_engine() -> None:
 def test_small_standby_is_not_reported_because_a_large_one_has_lost_its_room() -> None:
     cluster = with_standby(MANUAL, closed="cd")
     cluster.running(
-        job("small", {"g": group(mounts=volumes("more"))}, volumes={"more": MANUAL}), "a"
+        job(
+            "small",
+            {"g": group(mounts=volumes("more"))},
+            volumes={"more": PROTECTED},
+            failover=MANUAL,
+        ),
+        "a",
     )
     change = next_change(cluster.state, cluster.node("a"), cluster.now_ms, "seed")
     assert change is not None
@@ -118,7 +124,7 @@ def test_standbys_of_one_home_do_not_share_a_node_that_cannot_run_both() -> None
     for name in "bcd":
         cluster.running(job(name, {"g": group(resources=Resources(ord(name), 0, 0))}), name)
     second = group(resources=half, mounts=volumes("more"))
-    cluster.running(job("second", {"g": second}, volumes={"more": MANUAL}), "a")
+    cluster.running(job("second", {"g": second}, volumes={"more": PROTECTED}, failover=MANUAL), "a")
     change = next_change(cluster.state, cluster.node("a"), cluster.now_ms, "seed")
     assert change is not None
     cluster.do(change)

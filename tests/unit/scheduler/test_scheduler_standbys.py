@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from cube.model import commands as c
-from cube.model.job import VolumeOptions
+from cube.model.job import FailoverMode, VolumeOptions
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done
 from cube.model.resources import Resources
@@ -78,7 +78,7 @@ def test_volume_that_a_group_mounts_on_every_node_gets_no_standby() -> None:
         (lambda cluster: [cluster.down(name) for name in "bcd"], "b", "b"),
         (lambda cluster: [cluster.down(name) for name in "ab"], "b", "b"),
         (lambda cluster: cluster.do(c.DeleteJob("db")), "b", "b"),
-        (lambda cluster: cluster.submit(database(options=VolumeOptions(standby_ms=0))), "", ""),
+        (lambda cluster: cluster.submit(database(options=VolumeOptions(max_loss_ms=0))), "", ""),
     ],
 )
 def test_standby_is_replaced_at_once_or_after_ten_minutes(
@@ -93,7 +93,7 @@ def test_standby_is_replaced_at_once_or_after_ten_minutes(
 
 
 @pytest.mark.parametrize(
-    ("options", "size_bytes", "wait_ms"),
+    ("failover", "size_bytes", "wait_ms"),
     [
         (MANUAL, 1, TEN_MINUTES_MS),
         (AUTOMATIC, 1, 60_000),
@@ -102,9 +102,9 @@ def test_standby_is_replaced_at_once_or_after_ten_minutes(
     ],
 )
 def test_dead_target_is_replaced_sooner_if_max_loss_depends_on_it(
-    options: VolumeOptions, size_bytes: int, wait_ms: int
+    failover: FailoverMode, size_bytes: int, wait_ms: int
 ) -> None:
-    cluster = StandbyCluster(database(options=options))
+    cluster = StandbyCluster(database(failover=failover))
     record = cluster.next_round()
     assert record.copy is not None
     copy = msgspec.structs.replace(record.copy, size_bytes=size_bytes)
@@ -150,7 +150,7 @@ def wait(cluster: StandbyCluster, duration_ms: int) -> None:
     [
         (lambda cluster: wait(cluster, 40_000), None, None),
         (lambda cluster: wait(cluster, 40_001), None, Blocker.TOO_OLD),
-        (lambda cluster: cluster.submit(database(options=MANUAL)), None, Blocker.NO_MAX_LOSS),
+        (lambda cluster: cluster.submit(database(failover=MANUAL)), None, Blocker.MANUAL),
         (lambda cluster: cluster.remove_node("b"), None, Blocker.NO_COPY),
         (lambda cluster: cluster.do(c.StopJob("db")), None, Blocker.NOT_NEEDED),
         (lambda cluster: cluster.do(c.ScaleJob("db", {"g": 0})), None, Blocker.NOT_NEEDED),
@@ -173,7 +173,7 @@ def test_outlook_names_what_prevents_an_automatic_failover(
 
 
 def test_task_from_before_max_loss_was_set_prevents_an_automatic_failover() -> None:
-    cluster = StandbyCluster(database(options=MANUAL))
+    cluster = StandbyCluster(database(failover=MANUAL))
     cluster.down("a")
     cluster.submit(database())
     assert outlook(cluster) == Outlook(Blocker.NO_LEASE, "db.g.0")
@@ -234,10 +234,9 @@ def test_limits_on_records_do_not_prevent_a_failover(monkeypatch: pytest.MonkeyP
     assert storage.set_aside[1].at_ms == storage.failovers[1].at_ms
 
 
-@pytest.mark.parametrize(("after_ms", "due_ms"), [(60_000, 60_000), (10_000, LEASE_MS)])
-def test_leader_waits_for_both_failover_after_and_the_lease(after_ms: int, due_ms: int) -> None:
-    options = msgspec.structs.replace(AUTOMATIC, failover_after_ms=after_ms)
-    cluster = StandbyCluster(database(options=options))
+@pytest.mark.parametrize(("after_ms", "due_ms"), [(10_000, 30_000), (30_000, LEASE_MS)])
+def test_leader_waits_for_half_a_minute_and_for_the_lease(after_ms: int, due_ms: int) -> None:
+    cluster = StandbyCluster(database(lost_after_ms=after_ms))
     cluster.down("a")
     wait(cluster, 3_600_000)  # only the monotonic silence counts
     assert step(cluster, due_ms - 1) is None
@@ -255,7 +254,7 @@ def test_manual_failover_is_fenced_as_soon_as_the_lease_has_ended() -> None:
 
 @pytest.mark.parametrize(
     ("code", "expected_s"),
-    [(FailureCode.IMAGE, [60, 65, 75, 95, 135]), (FailureCode.CANCELLED, [60])],
+    [(FailureCode.IMAGE, [38, 43, 53, 73, 113]), (FailureCode.CANCELLED, [38])],
 )
 def test_failed_automatic_failover_is_retried_a_few_times(
     code: FailureCode, expected_s: list[int]

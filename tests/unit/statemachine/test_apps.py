@@ -36,11 +36,14 @@ SHOP_DB = (s.MountSpec(s.MountType.VOLUME, "/d", "shop_db"),)
 # Two sets of fields for each struct. The first set is read by cube.model.security.app_names. The
 # second set affects only the job itself.
 FIELDS: dict[Any, tuple[str, str]] = {
-    s.JobSpec: ("name groups priority", "type meta cron volumes external confidential max_loss_ms"),
+    s.JobSpec: (
+        "name groups priority",
+        "type meta cron volumes external confidential max_loss_ms failover",
+    ),
     s.VolumeOptions: (
         "",
         """backup_ms keep_daily keep_weekly keep_monthly pause_max_ms before external move
-        standby_ms max_loss_ms failover_after_ms is_postgres""",
+        max_loss_ms""",
     ),
     s.GroupSpec: (
         "driver image env depends_on ports mounts docker networks ingress env_services user ulimits "

@@ -39,9 +39,7 @@ def test_volume_fails_over_by_itself_when_its_task_has_been_stopped_for_long_eno
     stopped_at_ms = cluster.now_ms
     lose_engine(cluster)
     give_up(cluster)
-    lead(cluster)
-    assert not cluster.state.storage.operations, "failover_after is a minute"
-    cluster.now_ms += 30_000
+    assert not next_step(cluster.state, stopped_at_ms + 29_999, cluster.term, "seed", {})
     lead(cluster)
     advance(cluster, "done", cluster.state.storage.operations[-1].id)
     cluster.settle()
@@ -59,7 +57,7 @@ def test_volume_whose_task_outlived_the_engine_by_more_than_max_loss_waits_for_c
 
 @pytest.mark.parametrize("reason", ["", "given_up"])
 def test_failover_is_refused_until_the_task_has_certainly_stopped(reason: str) -> None:
-    cluster = StandbyCluster(database(options=MANUAL))
+    cluster = StandbyCluster(database(failover=MANUAL))
     lose_engine(cluster)
     give_up(cluster, reason)
     assert isinstance(start(cluster, "failover", "a", "b"), Rejected)

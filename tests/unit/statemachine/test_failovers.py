@@ -163,7 +163,7 @@ def test_automatic_failover_needs_consent_once_its_home_has_been_removed() -> No
 
 
 def test_manual_failover_without_a_lease_does_not_claim_that_the_old_task_stopped() -> None:
-    cluster = StandbyCluster(database(options=MANUAL))
+    cluster = StandbyCluster(database(failover=MANUAL))
     cluster.down("a")
     start(cluster, "failover", "a", "b")
     cluster.fence(0)

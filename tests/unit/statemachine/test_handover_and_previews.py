@@ -11,7 +11,7 @@ import pytest
 from cube.api.security.app_scope import may_delete_volume
 from cube.api.security.auth import Access
 from cube.data.volume_claims import records_named
-from cube.data.volume_options import options_of_set
+from cube.data.volume_options import backup_options
 from cube.data.volume_sets import set_or_alone
 from cube.model import commands as c
 from cube.model.handover import plan_handover
@@ -71,7 +71,7 @@ def test_only_a_volume_that_a_preview_created_is_disposable(
         world.do(ChangeApp("shop-pr", AppAction.ASSIGN, (f"volume={name}",)))
     world.running(submit("shop-pr-1", mounts=(volume(name),)).spec, "n1")
     state = world.state
-    options = options_of_set(state, set_or_alone(state, state.node_names["n1"], name))
+    options = backup_options(state, set_or_alone(state, state.node_names["n1"], name))
     assert (options.backup_ms == 0) == is_disposable
     assert may_delete_volume(state, "shop-pr", name) == is_disposable
 
@@ -267,7 +267,7 @@ async def test_preview_deploys_productions_file_without_its_protection(api: Serv
         name = "shop-pr-1"
         type = "service"
         priority = 90
-        volumes.shop-pr-1_db = {standby = "postgres"}
+        volumes.shop-pr-1_db = {max_loss = "1m"}
         [groups.db]
         image = "postgres:17"
         mounts = [{type = "volume", source = "shop-pr-1_db", target = "/var/lib/postgresql/data"}]
@@ -276,4 +276,4 @@ async def test_preview_deploys_productions_file_without_its_protection(api: Serv
         done = await as_shop(api, "run --detach -", text)
         assert done.code == 0, done.err
     job = api.world.state.job_named("shop-pr-1")
-    assert job is not None and job.version == 1 and not job.spec.fails_over
+    assert job is not None and job.version == 1 and not job.spec.has_max_loss

@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from cube.cluster.planned_restart import back_within_ms
 from cube.compose.project import Composed, parse_compose
 from cube.compose.surroundings import ProjectInputs
 from cube.data.failovers import SetLeases, leases_of_set
-from cube.data.leases import (
-    leaderless_warning,
-    needing_project_lease,
-    project_loss_ms,
-    projects_stopped_ms,
-)
+from cube.data.leases import leaderless_warning, projects_stopped_ms
+from cube.data.project_leases import needing_project_lease
 from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render
 from cube.manager.forecast import forecast_job
@@ -25,13 +23,19 @@ from cube.model.diagnostics.forecast import Surroundings
 from cube.model.errors import BadConfig
 from cube.model.ids import JobId, TaskId
 from cube.model.job import DockerOptions, DriverName, GroupSpec, JobSpec, MountSpec, MountType
-from cube.model.outcome import Done, Rejected
+from cube.model.lifecycle import NodeStatus
+from cube.model.outcome import Rejected
+from cube.model.restarts import AnnounceRestart
+from cube.model.storage.operations import FailureCode
 from cube.model.task import Task
+from cube.scheduler import project_plans
 from cube.scheduler.failovers import next_step
+from cube.scheduler.liveness import Liveness
+from cube.scheduler.signs_of_life import SignOfLife
 from tests.fakes.scheduler_cluster import Cluster
 from tests.support.builders import group, job
-from tests.support.failovers import StandbyCluster
-from tests.support.volume_operations import complete, volumes
+from tests.support.failovers import MANUAL, StandbyCluster, report_leases
+from tests.support.volume_operations import assign_standby, complete, record_round, volumes
 
 LEASE_MS = 29_270  # 22 s and 5 s, plus 1 % for clock drift and 2 s for late timers
 
@@ -55,7 +59,7 @@ def report(cluster: Cluster, task: Task, has_lease: bool) -> c.ReportTasks:
     return c.ReportTasks(task.node_id, (), {task.id: has_lease}, cluster.state.index)
 
 
-def test_only_the_users_of_joined_data_are_placed_with_a_lease() -> None:
+def test_only_the_users_of_joined_data_get_a_lease() -> None:
     database = MountSpec(MountType.VOLUME, "/var/lib/postgresql/data", "rows")
     spec = wiki(
         web=service("web"),
@@ -65,9 +69,13 @@ def test_only_the_users_of_joined_data_are_placed_with_a_lease() -> None:
         setup=service("setup", mounts=volumes("keys"), one_shot=True),
     )
     cluster = Cluster("a", "b", "c")
-    tasks = cluster.running(spec, "a")
-    assert {task.group for task in tasks if task.has_project_lease} == {"g", "vpn", "setup"}
+    cluster.running(spec, "a")
+    assert not needing(cluster), "there is no copy yet"
+    record_round(cluster, assign_standby(cluster, "a", "b", "data", "keys").id)
     assert needing(cluster) == {"g", "vpn", "setup"}
+    report_leases(cluster)
+    tasks = cluster.state.tasks.values()
+    assert {task.group for task in tasks if task.has_project_lease} == {"g", "vpn", "setup"}
     assert "after 22s" in str(leaderless_warning(cluster.state, cluster.node("a")))
 
 
@@ -75,12 +83,14 @@ def test_first_write_to_an_anonymous_volume_asks_for_a_lease() -> None:
     exporter = service("exporter", docker=DockerOptions(network_mode="group:redis"))
     cluster = StandbyCluster(wiki(redis=service("redis"), exporter=exporter))
     assert needing(cluster) == {"g"}
+    cluster.now_ms += 1
     task = cluster.live("wiki", "redis")[0]
     cluster.do(ReportVolumes(task.node_id, (WrittenVolume(task.id, "/data", "a" * 64),)))
     assert needing(cluster) == {"g", "redis", "exporter"}
     for name in ("exporter", "redis"):
         assert leases_of_set(cluster.state, cluster.volume_set()).unleased == f"wiki.{name}.0"
-        cluster.do(report(cluster, cluster.live("wiki", name)[0], True))
+        for _ in range(2):
+            cluster.do(report(cluster, cluster.live("wiki", name)[0], True))
     assert leases_of_set(cluster.state, cluster.volume_set()) == SetLeases(LEASE_MS)
 
 
@@ -88,6 +98,7 @@ def test_task_of_a_removed_group_needs_a_lease_while_it_mounts_the_data() -> Non
     cluster = Cluster("a", "b", "c")
     cluster.running(wiki(0, old=service("old", mounts=volumes("data", shared=True))), "a")
     cluster.submit(wiki())
+    record_round(cluster, assign_standby(cluster, "a", "b").id)
     assert needing(cluster) == {"g", "old"}
 
 
@@ -111,16 +122,66 @@ def test_lease_limits_the_wait_for_a_dead_agent_but_not_for_one_that_restarts() 
     assert back_within_ms(cluster.state, cluster.node("a"), 60_000) == 60_000
 
 
-def test_outdated_reports_are_ignored() -> None:
-    cluster = Cluster("a", "b", "c")
-    [task] = cluster.running(wiki(0), "a")
-    cluster.submit(wiki())
+def test_report_of_an_earlier_guard_does_not_confirm_a_later_lease() -> None:
+    cluster = StandbyCluster(wiki())
+    task = cluster.live("wiki")[0]
     late = report(cluster, task, True)
-    cluster.submit(wiki(0))  # the node may end the guard, and see nothing after this
+    cluster.submit(wiki(0))
+    report_leases(cluster)  # the node ends the guard, and may see nothing after this
     cluster.submit(wiki())
-    assert cluster.do(late) == Done(changed=False)
-    assert cluster.do(report(cluster, task, True)) == Done()
-    assert cluster.do(report(cluster, task, False)) == Done(changed=False)
+    for _ in range(3):
+        cluster.do(late)
+    assert not cluster.live("wiki")[0].has_project_lease
+    cluster.do(report(cluster, task, True))
+    cluster.do(report(cluster, task, False))
+    assert cluster.live("wiki")[0].has_project_lease
+
+
+def outlive_the_copy(cluster: StandbyCluster) -> None:
+    cluster.now_ms += 61_000
+    cluster.round(FailureCode.NO_SPACE)
+
+
+@pytest.mark.parametrize(
+    ("change", "is_possible"),
+    [
+        (lambda cluster: cluster.down("c"), True),
+        (lambda cluster: cluster.round(FailureCode.NO_SPACE), True),
+        (lambda cluster: cluster.do(AnnounceRestart(cluster.node("b"), 60_000)), True),
+        (lambda cluster: cluster.do(AnnounceRestart(cluster.node("a"), 60_000)), False),
+        (lambda cluster: cluster.down("b"), False),
+        (lambda cluster: [cluster.down(name) for name in "cd"], False),
+        (lambda cluster: cluster.submit(replace(wiki(), failover=MANUAL)), False),
+        (outlive_the_copy, False),
+    ],
+)
+def test_task_has_a_lease_exactly_while_a_failover_is_possible(
+    change: Callable[[StandbyCluster], object], is_possible: bool
+) -> None:
+    cluster = StandbyCluster(wiki())
+    change(cluster)
+    report_leases(cluster)
+    assert cluster.live("wiki")[0].has_project_lease == is_possible
+    cluster.down("a")
+    silent_ms = {cluster.node("a"): 30_000}
+    step = next_step(cluster.state, cluster.now_ms + 30_000, cluster.term, "s", silent_ms)
+    assert (step is not None) == is_possible
+
+
+def test_stopped_agent_has_no_lease_and_is_awaited_for_as_long_as_its_tasks_answer() -> None:
+    cluster = StandbyCluster(wiki())
+    node_id = cluster.node("a")
+    cluster.do(AnnounceRestart(node_id, 60_000))
+    assert not cluster.live("wiki")[0].has_project_lease
+    hour_ms = 3_600_000
+    liveness = Liveness(sign_of_life=lambda _: SignOfLife(hour_ms, is_complete=True))
+    nodes = {node_id: cluster.state.nodes[node_id]}
+    for at_ms, status in (hour_ms, NodeStatus.SUSPECT), (hour_ms + 10_000, NodeStatus.DOWN):
+        [change] = liveness.decide(nodes, {}, at_ms, cluster.now_ms + at_ms).changes
+        assert change[1] is status
+    cluster.now_ms += 60_000
+    cluster.do(c.SetNodeStatus(cluster.term, node_id, NodeStatus.READY))
+    assert needing(cluster) == {"g"}
 
 
 def test_new_leader_does_not_wait_for_the_lease_again_after_a_failover() -> None:
@@ -173,10 +234,11 @@ def composed(keys: str) -> JobSpec:
 )
 def test_loss_of_a_host_that_is_cut_off_includes_the_lease(keys: str, cut_off_s: int) -> None:
     spec = composed(keys)
-    assert project_loss_ms(spec) == (60_000, cut_off_s * 1000)
+    [warning] = project_plans.warnings(Cluster(*"abc").state, spec, spec.spelling("compose"))
+    assert f"1m if their host dies, and {cut_off_s}s if it is cut off" in warning
     assert parse_tree(render(spec), spec.spelling("compose")) == spec
 
 
 def test_service_cannot_ask_to_keep_running() -> None:
-    with pytest.raises(BadConfig, match="conflicts with the project's max_loss"):
+    with pytest.raises(BadConfig, match="conflicts with max_loss"):
         composed("on_partition: keep")

@@ -29,14 +29,16 @@ from tests.support.volume_operations import (
 )
 
 NAMES = ("shop_db",)
-SHOP = job("shop", one(driver=DriverName.DOCKER, image="nginx", mounts=volumes(*NAMES)))
+SHOP = job(
+    "shop", one(driver=DriverName.DOCKER, image="nginx", mounts=volumes(*NAMES)), max_loss_ms=60_000
+)
 DAY_MS = 86_400_000
 
 
 @pytest.fixture
 def cluster() -> Cluster:
     found = Cluster("a", "b")
-    found.do(c.ChangeSettings(volumes=VolumeSettings(repository="/backups", standby_ms=60_000)))
+    found.do(c.ChangeSettings(volumes=VolumeSettings(repository="/backups")))
     found.running(SHOP, "a")
     return found
 

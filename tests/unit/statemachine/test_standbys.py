@@ -10,7 +10,7 @@ import pytest
 from cube.data import volume_sets
 from cube.model import commands as c
 from cube.model.events import ClusterEvent
-from cube.model.job import MountSpec, MountType, VolumeOptions
+from cube.model.job import MountSpec, MountType
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done, Rejected
 from cube.model.storage.operations import FailureCode, ForgetVolumeCopy
@@ -111,7 +111,7 @@ def test_assignment_needs_another_node_and_a_new_id(target: str, id_: str) -> No
 
 def test_set_with_a_host_directory_gets_no_standby() -> None:
     mounts = (*volumes("data"), MountSpec(MountType.BIND, "/x", "/srv/x", create=True))
-    cluster = StandbyCluster(database(options=VolumeOptions(), mounts=mounts), target="")
+    cluster = StandbyCluster(database(mounts=mounts), target="")
     assert isinstance(cluster.assign_standby("b"), Rejected)
 
 
@@ -120,7 +120,7 @@ def test_one_job_cannot_use_up_all_standbys(monkeypatch: pytest.MonkeyPatch) -> 
     cluster = StandbyCluster()
     cluster.do(c.ScaleJob("db", {"g": 2}))
     cluster.assign("db", "g", [1], "c")
-    cluster.running(job("other", {"g": group(mounts=volumes("data"))}), "d")
+    cluster.running(job("other", {"g": group(mounts=volumes("data"))}, max_loss_ms=60_000), "d")
     assert isinstance(cluster.assign_standby("b", home="c", id_="second"), Rejected)
     assert cluster.assign_standby("b", home="d", id_="second") == Done()
     assert cluster.assign_standby("c") == Done()
@@ -190,8 +190,8 @@ def test_copy_from_before_a_partial_restore_cannot_be_used() -> None:
 
 
 def test_copy_survives_an_added_volume_but_is_not_started_without_it() -> None:
-    cluster = StandbyCluster(database(options=MANUAL))
-    cluster.submit(database("data", "logs", options=MANUAL))
+    cluster = StandbyCluster(database(failover=MANUAL))
+    cluster.submit(database("data", "logs", failover=MANUAL))
     cluster.roll()
     cluster.assign_standby("b", id_="second")
     assert not cluster.discarded()

@@ -18,6 +18,7 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
+from msgspec.structs import replace
 
 from cube.api.handlers.storage import archives
 from cube.api.routes import ROUTES
@@ -34,7 +35,6 @@ from cube.model.storage.operations import (
     FailureCode,
     OperationStep,
     VolumeFailure,
-    VolumeSettings,
 )
 from cube.ports.volumes import CopyProgress, VolumeArchive, VolumeDisk
 from cube.volumes.core.backup_schedule import next_backup
@@ -205,6 +205,11 @@ def test_progress_bar_measures_a_compressed_file_by_its_own_size(
     )
 
 
+def protect(shop: Shop) -> None:
+    [job] = shop.world.state.jobs.values()
+    shop.world.submit(replace(job.spec, max_loss_ms=60_000))
+
+
 def fail_over(shop: Shop) -> None:
     record_round(shop.world, assign_standby(shop.world, "n2", "n1", *BOTH).id)
     shop.lose_n2()
@@ -230,7 +235,7 @@ def current(shop: Shop) -> list[tuple[str, str]]:
 
 @pytest.mark.parametrize("kind", ["restore", "import", "restore elsewhere", "failover"])
 async def test_undo_swaps_all_volumes_that_were_replaced_together(shop: Shop, kind: str) -> None:
-    shop.world.do(c.ChangeSettings(volumes=VolumeSettings(standby_ms=10_000)))
+    protect(shop)
     before = current(shop)
     if kind == "failover":
         fail_over(shop)
@@ -251,7 +256,7 @@ async def test_undo_swaps_all_volumes_that_were_replaced_together(shop: Shop, ki
 
 
 async def test_undo_skips_the_copy_that_a_standby_left(shop: Shop) -> None:
-    shop.world.do(c.ChangeSettings(volumes=VolumeSettings(standby_ms=10_000)))
+    protect(shop)
     standby = assign_standby(shop.world, "n2", "n1", *BOTH)
     record_round(shop.world, standby.id)
     shop.lose_n2()

@@ -7,11 +7,10 @@ from __future__ import annotations
 
 import msgspec
 import pytest
-from msgspec.structs import replace
 
 from cube.api.state_metrics import MetricInputs, samples_of
 from cube.data.explain.backups import backup_warnings
-from cube.data.volume_options import before_commands, options_of_set
+from cube.data.volume_options import backup_options, before_commands
 from cube.data.volume_sets import VolumeSet, sets_on
 from cube.model import commands as c
 from cube.model.ids import NodeId
@@ -110,7 +109,7 @@ def test_set_gets_the_most_careful_options_of_its_volumes(
     data: VolumeOptions, logs: VolumeOptions, expected: VolumeOptions
 ) -> None:
     cluster = running(spec("data", "logs", data=data, logs=logs))
-    assert options_of_set(cluster.state, only_set(cluster)) == replace(expected, standby_ms=0)
+    assert backup_options(cluster.state, only_set(cluster)) == expected
 
 
 def test_command_of_two_volumes_runs_once_in_their_task() -> None:
@@ -128,7 +127,7 @@ def test_changing_a_volumes_options_restarts_no_task() -> None:
     cluster.settle()
     after = cluster.live("web")[0]
     assert (after.id, after.attempt, after.state) == (before.id, before.attempt, before.state)
-    assert options_of_set(cluster.state, only_set(cluster)) == replace(OFF, standby_ms=0)
+    assert backup_options(cluster.state, only_set(cluster)) == OFF
 
 
 @pytest.mark.parametrize("repository", ["", ADDRESS])

@@ -24,7 +24,7 @@ class Home(StandbyCluster):
     """A cluster whose node "a" has seen files in the volume "data"."""
 
     def __init__(self, spec: JobSpec | None = None, *, has_copy: bool = False) -> None:
-        super().__init__(spec or database(options=MANUAL), target="")
+        super().__init__(spec or database(failover=MANUAL), target="")
         self.see(Contents.FILLED)
         if has_copy:
             record_round(self, assign_standby(self, "a", "b").id)
@@ -84,7 +84,7 @@ def test_batch_task_may_leave_a_volume_empty_if_it_succeeds(
     exit_code: int, is_missing: bool
 ) -> None:
     home = Home(has_copy=True)
-    batch = job("clear", {"g": database(options=MANUAL).groups["g"]}, type=JobType.BATCH)
+    batch = job("clear", {"g": database(failover=MANUAL).groups["g"]}, type=JobType.BATCH)
     home.running(batch, "a")
     home.see(Contents.EMPTY, Ending(home.live("clear")[0], exit_code))
     assert home.is_missing == is_missing
@@ -92,7 +92,7 @@ def test_batch_task_may_leave_a_volume_empty_if_it_succeeds(
 
 def test_surviving_sidecar_does_not_excuse_the_volume_of_a_crashed_database() -> None:
     home = Home()
-    home.running(job("sidecar", {"g": database(options=MANUAL).groups["g"]}), "a")
+    home.running(job("sidecar", {"g": database(failover=MANUAL).groups["g"]}), "a")
     home.see(Contents.EMPTY)
     home.fail(home.live("db")[0])
     home.now_ms += DAY_MS

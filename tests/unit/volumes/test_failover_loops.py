@@ -29,7 +29,7 @@ from cube.volumes.node_loops import VolumeLoops
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.log_node import Leader
 from tests.support.builders import facts
-from tests.support.failovers import AUTOMATIC, StandbyCluster, database
+from tests.support.failovers import PROTECTED, StandbyCluster, database
 from tests.support.virtual_time import VirtualClock
 from tests.support.volume_operations import complete, start
 from tests.support.waiting import until
@@ -110,11 +110,11 @@ async def test_restarted_target_continues_the_failover_and_deletes_only_the_spar
     assert (cluster.result, agent.volumes, cluster.discarded()) == ("done", {GOOD}, set())
 
 
-def grown(name: str, options: VolumeOptions = AUTOMATIC) -> StandbyCluster:
+def grown(name: str, options: VolumeOptions = PROTECTED) -> StandbyCluster:
     """Return a cluster whose job has added a volume since the last round."""
     cluster = StandbyCluster()
     cluster.now_ms += 1
-    options_by_name = {"data": AUTOMATIC, name: options}
+    options_by_name = {"data": PROTECTED, name: options}
     cluster.submit(msgspec.structs.replace(database("data", name), volumes=options_by_name))
     cluster.roll()
     return cluster
@@ -142,7 +142,7 @@ async def test_volume_that_is_newer_than_the_copy_starts_empty(
 
 @pytest.mark.parametrize("origin", ["external", "restored"])
 def test_added_volume_with_older_data_never_starts_empty(origin: str) -> None:
-    cluster = grown("logs", msgspec.structs.replace(AUTOMATIC, external=origin == "external"))
+    cluster = grown("logs", msgspec.structs.replace(PROTECTED, external=origin == "external"))
     if origin == "restored":
         complete(cluster, "restore", "a", "a", ("logs",))
     cluster.down("a")
@@ -228,7 +228,7 @@ def test_standby_copy_must_belong_to_the_volumes_application(
     assert (failure and failure.code) == code
 
 
-def test_leader_fences_a_failover_when_the_home_has_been_silent_for_failover_after() -> None:
+def test_leader_fences_a_failover_when_the_home_has_been_silent_for_its_lease() -> None:
     async def test(leader: Leader) -> None:
         home, feed = NodeId("id-home"), leader.feed
         await leader.do(c.InitCluster(feed.state.cluster_id, "test", level=facts("n1").level))
@@ -240,13 +240,15 @@ def test_leader_fences_a_failover_when_the_home_has_been_silent_for_failover_aft
         await leader.do(c.SubmitJob(database(), JobId("j")))
         await until(lambda: bool(feed.state.tasks))
         await leader.do(c.SetEligibility(leader.id, True))
+        await leader.do(c.RegisterNode(facts("third")))
+        leader.gossip[NodeId("id-third")] = GossipStatus.ALIVE
         await leader.do(AssignStandby(id="standby", source=home, target=leader.id, names=("data",)))
         copy = StandbyCopy(node_id=leader.id, copy_id="standby-a", at_ms=feed.state.now_ms)
         await leader.do(RecordStandbyRound(id="standby", round=1, copy=copy))
         del leader.gossip[home]
         await asyncio.sleep(20)
         assert await leader.loop.lease(home) is not None  # a node that is down can still get one
-        await asyncio.sleep(59)
+        await asyncio.sleep(36.5)
         assert not feed.state.storage.operations
         await asyncio.sleep(2)
         (operation,) = feed.state.storage.operations

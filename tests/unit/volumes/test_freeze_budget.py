@@ -16,7 +16,7 @@ from cube.model.outcome import Done, Rejected
 from cube.model.restarts import AnnounceShutdown, ShutdownStep
 from cube.model.storage.operations import FailureCode
 from cube.volumes.core.standby_rounds import frozen_percent_max, round_gap_ms, unused_mounts
-from tests.support.failovers import AUTOMATIC, MANUAL, StandbyCluster, database
+from tests.support.failovers import StandbyCluster, database
 
 ROUND_MS = 3_000  # without the freeze
 
@@ -79,15 +79,6 @@ def test_slow_freeze_is_repaid_within_max_loss_and_not_reported(start: list[int]
     assert cluster.rounds([300])[0] < 20_000
 
 
-@pytest.mark.parametrize(
-    "spec", [database(options=AUTOMATIC), replace(database(options=MANUAL), max_loss_ms=60_000)]
-)
-def test_own_interval_is_kept_beyond_the_budget(spec: JobSpec) -> None:
-    cluster = Paced(spec)
-    assert max(cluster.rounds([1_500] * 50)) < 15_000
-    assert cluster.problems() == []
-
-
 @pytest.mark.parametrize("freeze_ms", [1_300, 8_000, 12_000])
 def test_long_freezes_are_reported_before_copy_is_too_old_and_remedy_works(freeze_ms: int) -> None:
     cluster = Paced(project())
@@ -119,7 +110,7 @@ def test_long_freezes_do_not_hide_failing_rounds() -> None:
         (project(), [FailureCode.TRANSFER] * 2, 2),
         (project(), [FailureCode.UNSTEADY] * 9, 2),
         (project(), [FailureCode.FREEZE_TOO_LONG] * 2, 20),  # a new pause_max is tried at once
-        (database(), [FailureCode.TRANSFER] * 2, 20),
+        (database(), [FailureCode.TRANSFER] * 2, 2),
     ],
 )
 def test_source_keeps_the_budget_while_rounds_fail_after_their_freeze(
@@ -131,8 +122,8 @@ def test_source_keeps_the_budget_while_rounds_fail_after_their_freeze(
     cluster.now_ms += 10_000
     for code in failures:
         cluster.round(code)
-    assert frozen_percent_max(cluster.state, cluster.standby, cluster.now_ms) == percent
-    assert frozen_percent_max(cluster.state, cluster.standby, paid_at_ms) == 20
+    assert frozen_percent_max(cluster.standby, cluster.now_ms) == percent
+    assert frozen_percent_max(cluster.standby, paid_at_ms) == 20
 
 
 def test_last_round_of_shutdown_does_not_wait() -> None:

@@ -54,7 +54,7 @@ from tests.fakes.scheduler_cluster import Cluster
 from tests.fakes.served import Served, served
 from tests.support.builders import group, job
 from tests.support.command_line import cube
-from tests.support.postgres import POSTGRES
+from tests.support.failovers import PROTECTED
 from tests.support.volume_operations import advance, assign_standby, data_on, start, volumes
 from tests.support.waiting import until
 from tests.unit.api.security.test_api_auth import SECRET, bearer
@@ -69,13 +69,15 @@ FULL = VolumeFailure(FailureCode.NO_SPACE)
 def shop(*more: str, name: str = "shop", **options: VolumeOptions) -> JobSpec:
     docker = {"driver": DriverName.DOCKER}
     groups = {
-        "db": group(image="db", mounts=volumes(f"{name}_db"), **docker),
+        "db": group(
+            image="db", mounts=volumes(f"{name}_db"), env={"PGDATA": f"/{name}_db"}, **docker
+        ),
         "web": group(
             image="web", mounts=volumes(f"{name}.files", *more), depends_on=("db",), **docker
         ),
         "cache": group(image="cache", **docker),
     }
-    return job(name, groups, volumes={f"{name}_db": POSTGRES} | options, max_loss_ms=60_000)
+    return job(name, groups, volumes=options, max_loss_ms=60_000)
 
 
 class Shop(Cluster):
@@ -312,7 +314,7 @@ async def test_copy_never_writes_to_a_volume_with_a_fixed_name(fixed: str, copy:
 async def test_copy_warns_of_a_host_directory_that_it_would_share() -> None:
     groups = dict(shop().groups)
     groups["cache"] = replace(groups["cache"], mounts=(MountSpec(MountType.BIND, "/x", "/srv"),))
-    cluster = Shop(replace(shop(), groups=groups, max_loss_ms=0))
+    cluster = Shop(replace(shop(), groups=groups, max_loss_ms=0, volumes={DB: PROTECTED}))
     assert "/srv is not copied" in await cluster.begin("restore shop --as test")
     assert not cluster.parts()
 
@@ -414,7 +416,7 @@ def test_purge_cancels_the_backup_of_the_volumes_that_it_deletes(purged: tuple[s
 
 
 def test_set_with_a_shorter_interval_is_also_backed_up_alone() -> None:
-    cluster = Shop(shop(shop_db=replace(POSTGRES, backup_ms=3_600_000)))
+    cluster = Shop(shop(shop_db=VolumeOptions(backup_ms=3_600_000)))
     assert isinstance(cluster.scheduled(DB), StartVolumeOperation)
     assert isinstance(cluster.scheduled(FILES), StartProjectOperation)
 

@@ -40,7 +40,7 @@ class Spool(StandbyCluster):
     """A cluster whose volume on "a" has files and a standby. It acts as that node's driver and log."""
 
     def __init__(self) -> None:
-        super().__init__(database(options=MANUAL), target="")
+        super().__init__(database(failover=MANUAL), target="")
         self.found, self.has_leader = FILLED, True
         drivers: Any = {"docker": self}
         clock: Any = Time(self)
@@ -107,7 +107,7 @@ class Spool(StandbyCluster):
 
 
 def deploy(spool: Spool) -> None:
-    spool.submit(database(options=MANUAL, env={"VERSION": "2"}))
+    spool.submit(database(failover=MANUAL, env={"VERSION": "2"}))
     spool.plan()
     spool.end_task()
     spool.plan()

@@ -21,7 +21,7 @@ from cube.volumes.standby_loop import StandbyLoop
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.standbys import FakeStandbyTransfer, FakeVolumeDisk
 from tests.support.builders import job
-from tests.support.failovers import AUTOMATIC, StandbyCluster, database
+from tests.support.failovers import PROTECTED, StandbyCluster, database
 from tests.support.virtual_time import VirtualClock
 from tests.support.volume_operations import start
 from tests.unit.volumes.test_move_loops import virtual
@@ -31,7 +31,7 @@ def crowd(count: int) -> JobSpec:
     """Return the job "crowd", each of whose groups has a volume that sorts before "data"."""
     names = [f"crowd{number}" for number in range(count)]
     groups = {name: database(name, resources=Resources(1, 0, 0)).groups["g"] for name in names}
-    return job("crowd", groups, volumes=dict.fromkeys(names, AUTOMATIC))
+    return job("crowd", groups, volumes=dict.fromkeys(names, PROTECTED))
 
 
 def crowded(count: int) -> StandbyCluster:

@@ -52,12 +52,12 @@ class CountingTransfer(FakeStandbyTransfer):
 class Rounds:
     """A standby of the volume "db" from node "a" to node "b", whose rounds take a second."""
 
-    def __init__(self, standby_ms: int = 10_000) -> None:
+    def __init__(self, interval_ms: int = 10_000) -> None:
         self.machine = machine = Cluster("a", "b")
         self.home, self.target = (machine.state.node_names[name] for name in "ab")
         mounts = (MountSpec(MountType.VOLUME, "/data", "db"),)
         database = group(driver=DriverName.DOCKER, image="db:1", mounts=mounts)
-        volumes = {"db": VolumeOptions(standby_ms=standby_ms)}
+        volumes = {"db": VolumeOptions(max_loss_ms=6 * interval_ms)}
         machine.running(job("db", {"g": database}, volumes=volumes), "a")
         assignment = AssignStandby(id=ID, source=self.home, target=self.target, names=("db",))
         assert machine.do(assignment) == Done()
@@ -151,7 +151,7 @@ async def test_spare_is_not_written_while_a_delayed_record_could_make_it_the_goo
     ("failure", "freeze_ms", "fills"),
     [
         (None, 1, 60),
-        (None, 12_000, 10),  # one in 60 s
+        (None, 12_000, 3),  # after three, that freeze is usual, and takes ten minutes to repay
         (VolumeFailed(FailureCode.TRANSFER), 1, 14),  # after 2, 4, 8, 16 and 32 s, then every 60 s
         (VolumeFailed(FailureCode.FREEZE_TOO_LONG, "30000"), 1, 2),
         (VolumeFailed(FailureCode.FREEZE_TOO_LONG, "20000"), 1, 14),  # pause_max has been raised
@@ -218,7 +218,7 @@ async def test_empty_volume_does_not_replace_the_good_copy() -> None:
 
 @virtual
 async def test_deleted_good_copy_is_replaced_before_the_interval_is_over() -> None:
-    rounds = Rounds(standby_ms=3_600_000)
+    rounds = Rounds(interval_ms=3_600_000)
     await asyncio.sleep(5)
     rounds.disk.volumes.clear()
     await asyncio.sleep(60)
@@ -241,7 +241,7 @@ async def test_deleted_copy_is_forgotten_while_rounds_fail() -> None:
 
 @virtual
 async def test_copy_is_not_overwritten_while_it_is_read() -> None:
-    rounds = Rounds(standby_ms=3_600_000)
+    rounds = Rounds(interval_ms=3_600_000)
     await asyncio.sleep(0.5)
     rounds.source.volumes["db"] = SECOND
     assert await rounds.loop.refresh(ID)
@@ -274,7 +274,7 @@ async def test_long_work_gives_up_its_turn_but_counts_towards_the_total() -> Non
 async def test_image_that_cannot_be_had_is_reported_until_it_arrives(
     code: str, reported: str
 ) -> None:
-    rounds = Rounds(standby_ms=3_600_000)
+    rounds = Rounds(interval_ms=3_600_000)
     rounds.pull_error = code
     await asyncio.sleep(10)
     assert rounds.standby.missing_image == reported

@@ -32,7 +32,7 @@ from cube.volumes.moves import MoveRunner
 from cube.volumes.operation_loop import OperationLoop, RunningOperation
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.standbys import FakeVolumeDisk
-from tests.support.failovers import MANUAL, StandbyCluster, database
+from tests.support.failovers import MANUAL, PROTECTED, StandbyCluster, database
 from tests.support.virtual_time import VirtualClock
 from tests.support.volume_operations import advance, data_on, start
 from tests.support.waiting import until
@@ -41,7 +41,7 @@ RECORD = BackupRecord(snapshot="abc", at_ms=1)
 
 
 def with_repository(**changes: Any) -> StandbyCluster:
-    cluster = StandbyCluster(database(options=replace(MANUAL, **changes)))
+    cluster = StandbyCluster(database(failover=MANUAL, options=replace(PROTECTED, **changes)))
     cluster.do(c.ChangeSettings(volumes=VolumeSettings(repository="s3:host/bucket")))
     return cluster
 
@@ -111,7 +111,9 @@ def test_backup_on_the_standbys_node_is_recorded_for_the_volume_itself() -> None
         lambda cluster: cluster.round(FailureCode.NO_SPACE),
         lambda cluster: setattr(cluster, "now_ms", cluster.now_ms + 30_000),
         lambda cluster: cluster.assign_standby("c"),
-        lambda cluster: cluster.submit(database(options=replace(MANUAL, before=("sync",)))),
+        lambda cluster: cluster.submit(
+            database(failover=MANUAL, options=replace(PROTECTED, before=("sync",)))
+        ),
     ],
     ids=["down", "failing", "late", "new target", "before"],
 )

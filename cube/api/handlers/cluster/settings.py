@@ -12,9 +12,8 @@ import msgspec
 
 from cube.api.bodies import Duration, read_json, within
 from cube.api.call import Call, Reply
-from cube.api.errors import Problem, invalid, refused
+from cube.api.errors import Problem, invalid
 from cube.data.explain.failures import describe_failure
-from cube.data.standby_rules import INTERVAL_MS_MAX
 from cube.model import commands
 from cube.model.cluster import (
     FINISHED_FOR_MS_MIN,
@@ -47,7 +46,6 @@ from cube.model.storage.repository import (
     PASSWORD_SECRET,
     address_error,
 )
-from cube.model.storage.standbys import INTERVAL_MS_MIN
 from cube.model.storage.stored_values import StoredKind, StoredRef
 from cube.model.units import (
     exact_duration,
@@ -57,8 +55,8 @@ from cube.model.units import (
     parse_size_bytes,
 )
 from cube.model.views.cluster import SettingsChanged, SettingsView
+from cube.scheduler import weakenings
 from cube.sites.core.floating_status import address_findings, holder_of
-from cube.statemachine.handlers.standby_options import setting_refusal
 
 # values of the `level` setting; `hold` keeps the cluster at its current feature level
 AUTO = "auto"
@@ -105,7 +103,6 @@ class SettingsBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     volume_bandwidth: str | int | None = None
     volume_password_saved: bool | None = None
     volume_backups: bool | None = None
-    volume_standby: Duration | None = None
 
 
 async def show_settings(call: Call) -> Reply[SettingsView]:
@@ -132,10 +129,6 @@ async def change_settings(call: Call) -> Reply[SettingsChanged]:
     repository_id = ""
     if body.volume_repository not in (None, "", OFF):
         await call.catch_up()  # the secrets may have just been set through another node
-        # The check may initialise the repository, so nothing may be rejected after it.
-        volumes = _command(call.state.settings, body).volumes
-        if volumes and (refusal := setting_refusal(call.state, volumes.standby_ms)):
-            raise refused(refusal)
         repository_id = await _check_repository(call, str(body.volume_repository))
     # Related settings are written together, so catch up with the log first to avoid overwriting
     # other users' changes.
@@ -398,19 +391,7 @@ def _volumes(
     if body.volume_password_saved is not None:
         is_unsaved = not body.volume_password_saved
         changed = msgspec.structs.replace(changed, is_password_unsaved=is_unsaved)
-    if body.volume_standby is not None:
-        changed = msgspec.structs.replace(changed, standby_ms=_standby_ms(body.volume_standby))
     return None if changed == current else changed
-
-
-def _standby_ms(value: str | float) -> int:
-    if value == OFF:
-        return 0
-    standby_ms = _duration_ms("volume_standby", value) or 0
-    if not INTERVAL_MS_MIN <= standby_ms <= INTERVAL_MS_MAX:
-        least, most = map(format_duration, (INTERVAL_MS_MIN, INTERVAL_MS_MAX))
-        raise invalid("volume_standby", f"must be between {least} and {most}, or {OFF}")
-    return standby_ms
 
 
 def _hold_level(level: str | None) -> bool | None:
@@ -450,11 +431,11 @@ def _view(state: ClusterState) -> SettingsView:
         exact_size(settings.volumes.bandwidth_bytes_per_s),
         not settings.volumes.is_password_unsaved,
         ",".join(settings.ingress.trusted_proxies),
-        exact_duration(settings.volumes.standby_ms) if settings.volumes.standby_ms else OFF,
         not settings.volumes.is_read_only,
         ingress_address=settings.ingress.address,
         dashboard_site=settings.ingress.dashboard_site,
         dns_provider=settings.ingress.dns.provider or OFF,
         dns_zone=settings.ingress.dns.zone,
+        losses=weakenings.of_settings(state),
         dns_ttl=exact_duration(settings.ingress.dns.ttl_s * 1000),
     )

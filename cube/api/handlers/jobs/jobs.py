@@ -57,7 +57,7 @@ from cube.model.views.jobs import JobChanged, JobTree, JobValid, JobVersionView,
 from cube.model.views.why import WhyView
 from cube.network.core import service_address
 from cube.ports.cluster import Proposed
-from cube.scheduler import dependencies, ports, project_plans, standby_warnings
+from cube.scheduler import dependencies, ports, project_plans
 from cube.sites.core import proxy_job, record_status
 from cube.sites.core.proxy_config import owners as site_owners
 
@@ -359,7 +359,6 @@ def _job_of(call: Call, kind: str, data: bytes, state: ClusterState) -> _ReadJob
         *dependencies.warnings(state, spec, spelling),
         *ports.warnings(state, spec, spelling),
         *project_plans.warnings(state, spec, spelling),
-        *standby_warnings.warnings(state, spec, spelling),
         *proxy_job.warnings(state, spec, spelling),
         *record_status.warnings(state, spec, spelling),
         *service_address.warnings(state, spec, spelling),

@@ -8,7 +8,7 @@ request them.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import msgspec
 
@@ -53,10 +53,10 @@ from cube.model.views.dry_runs import (
 )
 from cube.model.views.volumes import TakeoverView
 from cube.scheduler import weakenings
-from cube.scheduler.project_plans import is_newly_protected, needed_moves
+from cube.scheduler.project_plans import must_gather, needed_moves
 from cube.statemachine.handlers.apps import free_names, not_granted, not_owned
 
-ACTIONS = ("drain", "lose")
+ACTIONS = ("drain", "lose", "cordon", "label", "remove")
 # more than the number of secrets and configs that a job can mount
 STORED_MAX = GROUPS_MAX * MOUNTS_MAX
 NOT_COMPARED = (
@@ -69,6 +69,7 @@ DRAIN_DEADLINE = "5m"  # matches the default deadline of `cube node drain`
 class NodePlanBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     action: str
     deadline: Duration = DRAIN_DEADLINE
+    labels: dict[str, str] = {}
 
 
 async def plan_job(call: Call) -> Reply[JobPlanView]:
@@ -139,7 +140,7 @@ async def prepare_job(call: Call) -> Reply[PreparedJob]:
     sites = await asyncio.to_thread(refused_sites, call, read.spec)
     spec = hidden_spec(read.spec) if call.is_viewer else read.spec
     found = _replacement(call, spec, read.spelling, read.checkout)
-    if is_newly_protected(call.state, spec) and is_operator(call.whole_state.trust, call.actor):
+    if must_gather(call.state, spec) and is_operator(call.whole_state.trust, call.actor):
         found = msgspec.structs.replace(found, moves=needed_moves(call.state, spec))
     return call.json(msgspec.structs.replace(found, refused_sites=sites, takeover=takeover))
 
@@ -173,11 +174,12 @@ def _replacement(
         inputs_changed=inputs_changed,
         unchanged=unchanged,
     )
-    losses = (*prepared.losses, *accounts, *weakenings.of_deploy(state, spec, spelling))
+    weakened = tuple(weakenings.of_deploy(state, spec, spelling))
+    losses = (*prepared.losses, *accounts, *weakened)
     # A viewer's specs look alike even if their values differ.
     if checkout and (spec != job.spec or inputs_changed or call.is_viewer):
         losses += tuple(emptied_variables(job.spec, job.versions[-1].checkout, spec, checkout))
-    return msgspec.structs.replace(prepared, losses=losses)
+    return msgspec.structs.replace(prepared, losses=losses, weakenings=weakened)
 
 
 def _with_new_names(call: Call, state: ClusterState, spec: JobSpec) -> ClusterState:
@@ -305,7 +307,10 @@ def _newer_values(state: ClusterState, old: Job | None, spec: JobSpec) -> tuple[
 
 
 async def plan_node(call: Call) -> Reply[NodePlanView]:
-    """Show which tasks would move if a node were drained or lost. Nothing is changed."""
+    """Show which tasks would move if a node were drained or lost. Nothing is changed.
+
+    The actions `cordon`, `label` and `remove` show only the protection that data would lose.
+    """
     node = find_node(call.state, call.path("node"))
     body, _ = await read_json(call, NodePlanBody)
     if body.action not in ACTIONS:
@@ -313,6 +318,9 @@ async def plan_node(call: Call) -> Reply[NodePlanView]:
     state = call.state
     if body.action == "lose":
         return await _plan_loss(call, call.api.local_view.of(state, call.api.now_ms()), node)
+    if body.action != "drain":
+        empty = _node_plan(state, node, body.action, (), "")
+        return call.json(msgspec.structs.replace(empty, losses=tuple(_losses(state, node, body))))
     try:
         deadline_ms = parse_duration_ms(body.deadline)
     except ValueError as error:
@@ -326,6 +334,14 @@ async def plan_node(call: Call) -> Reply[NodePlanView]:
         return msgspec.structs.replace(plan, volumes=volumes, warnings=warnings, losses=losses)
 
     return await _dry_run_reply(call, state, commands.SetDrain(node.id, deadline_ms), view)
+
+
+def _losses(state: ClusterState, node: Node, body: NodePlanBody) -> Iterator[str]:
+    if body.action == "remove":
+        return weakenings.of_removal(state, node)
+    if body.action == "cordon":
+        return weakenings.of_node_change(state, msgspec.structs.replace(node, eligible=False))
+    return weakenings.of_node_change(state, msgspec.structs.replace(node, labels=body.labels))
 
 
 async def _plan_loss(call: Call, state: ClusterState, node: Node) -> Reply[NodePlanView]:

@@ -116,10 +116,6 @@ def _copy_to_use(
         target = "NODE" if standby is None else state.name_of_node(standby.target)
         hint = f"cube volume move {reference} {target}    (loses nothing)"
         detail = f"its node {home} is {node.status.value}, and a failover would lose writes"
-        if standby is not None and standby.in_sync:
-            detail = (
-                f"its node {home} is {node.status.value}, so it can swap roles with its standby"
-            )
         if node.engine_down_at_ms:
             detail = f"Docker on {home} is down, but the volume's tasks may still be running there"
             hint = (
@@ -158,6 +154,8 @@ def _consequences(state: ClusterState, volume_set: VolumeSet, copy: StandbyCopy)
     home = node_name(state, volume_set.node_id, name)
     target = state.nodes[copy.node_id]
     lines = [f"all writes after {format_time(copy.at_ms)} are abandoned"]
+    if in_sync := state.storage.in_sync(volume_set.node_id, volume_set.names):
+        lines[0] += f", except for the commits in {listed(in_sync, NAMES_SHOWN_MAX)}"
     if added := [name for name in volume_set.names if name not in copy.names]:
         lines.append(f"{listed(added, NAMES_SHOWN_MAX)} did not exist then, and will start empty")
     if copy.in_sync or is_last_copy(state, volume_set.node_id, copy):

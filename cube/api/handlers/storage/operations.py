@@ -32,7 +32,7 @@ from cube.api.render_volumes import (
     snapshot_view,
 )
 from cube.data.explain.failures import describe_failure
-from cube.data.explain.standbys import failovers_of, watched_set
+from cube.data.explain.standbys import failovers_of, watched_members
 from cube.data.project_backups import backups_of, is_project, project_sets
 from cube.data.volume_claims import node_name, records_named
 from cube.data.volume_options import archives_wal
@@ -83,7 +83,7 @@ class RestoreBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     The path may then name data that was set aside, which is copied instead of a backup.
 
     `at`, an RFC 3339 time, chooses the newest backup that is not after it. A database with
-    `standby = "postgres"` is restored to exactly that time, or by default to its last archived
+    archived WAL is restored to exactly that time, or by default to its last archived
     commit. `snapshot` takes precedence, and replays no WAL.
 
     If the path names a project, all of its volumes are restored, and `as_name` is a new project.
@@ -283,8 +283,9 @@ async def show_history(call: Call) -> Reply[VolumeHistory]:
     # Other nodes may have a separate volume with the same name. Exclude their history.
     others = {record.node_id for record in records_named(state, name)} - {data.node_id}
     series = {state.storage.data_of(node_id, name).series for node_id in others}
-    watched = watched_set(state, volume_set, now_ms)
-    standbys = await standby_views(call, [watched] if watched else [], now_ms)
+    members = watched_members(state, volume_set, now_ms)
+    watched = [member for member in members if name in member.names]
+    standbys = await standby_views(call, watched, now_ms)
     history = VolumeHistory(
         name=name,
         node_name=node,

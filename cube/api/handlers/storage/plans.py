@@ -29,7 +29,7 @@ from cube.data.failovers import is_gone, is_stranded, usable_copy
 from cube.data.migrations import describe_rerun, migrations_of, migrations_since
 from cube.data.project_backups import is_project, project_sets
 from cube.data.volume_claims import node_name, unassigned_copies
-from cube.data.volume_options import archives_wal, options_of_set
+from cube.data.volume_options import archives_wal, backup_options
 from cube.data.volume_sets import VolumeSet, jobs_of_set, set_or_alone, sets_on
 from cube.model.cluster import TIME_OFF_MS, ClusterState, Node
 from cube.model.diagnostics.dry_run import JobEffect
@@ -113,7 +113,8 @@ async def plan_move(
     check_start(state, request)
     check_fit(state, volume_set, target, f"cube volume move {reference}")
     copy = usable_copy(state, volume_set)
-    is_swap = copy is not None and copy.in_sync and copy.node_id == target.id
+    is_in_sync = copy is not None and copy.in_sync and copy.node_id == target.id
+    is_swap = is_in_sync and len(names) == 1
     fault = describe_fault(state, state.storage.standby_of(source.id, data.name))
     if fault and copy is not None and copy.in_sync and not is_swap:
         hint = f"cube volume failover {reference}    (uses its standby; then move it)"
@@ -340,7 +341,7 @@ def wal_warnings(state: ClusterState, volume_set: VolumeSet, wal: WalSpan) -> It
         if wal.last_ms:
             yield (
                 f"commits up to {format_time(wal.last_ms)} are archived; to get them, first run "
-                "the job with backups and a postgres standby"
+                "the job with backups and max_loss, and with no other volume in that service"
             )
     elif wal.is_cut:
         yield "later commits cannot be restored, because the archived WAL has a gap"
@@ -604,7 +605,7 @@ def _why_it_stays(state: ClusterState, volume_set: VolumeSet) -> str:
     command = f"cube volume move {reference} {'NODE' if target is None else target.name}"
     if all(job.deleted for job in jobs_of_set(state, volume_set)):
         return f"no job uses the data; to keep it: {command}"
-    if not options_of_set(state, volume_set).move:
+    if not backup_options(state, volume_set).move:
         return f"the job sets move = false; to move it anyway: {command}"
     if target is None:
         return "no other node can run the tasks"

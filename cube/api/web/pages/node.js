@@ -34,12 +34,23 @@ async function drain(node) {
   });
 }
 
+const setEligible = (node, eligible) => api.put(`/v1/nodes/${node.name}/eligibility`, { eligible });
+
+async function cordon(node) {
+  const { losses = [] } = await api.post(`/v1/nodes/${node.name}/plan`, { action: "cordon" });
+  const done = `${node.name} is cordoned.`;
+  const run = () => setEligible(node, false);
+  if (!losses.length) return act(done, run);
+  const text = losses.map((line) => html`<p class="bad">${line}</p>`);
+  ask({ title: `Cordon ${node.name}`, text, button: "Cordon", danger: true, done, command: `cube node cordon ${node.name}`, run });
+}
+
 const Actions = ({ node }) => {
   if (!may("operator") || node.status === "down") return null;
   const undrain = () => act(`${node.name} accepts tasks again.`, () => api.put(`/v1/nodes/${node.name}/drain`, null));
-  const cordon = () => act(node.eligible ? `${node.name} is cordoned.` : `${node.name} accepts tasks again.`, () => api.put(`/v1/nodes/${node.name}/eligibility`, { eligible: !node.eligible }));
+  const uncordon = () => act(`${node.name} accepts tasks again.`, () => setEligible(node, true));
   if (node.draining) return html`<button class="main" onClick=${undrain}>Accept tasks again</button>`;
-  return html`<button onClick=${cordon}>${node.eligible ? "Cordon" : "Uncordon"}</button><button class="danger" onClick=${() => act("", () => drain(node))}>Drain…</button>`;
+  return html`<button onClick=${node.eligible ? () => cordon(node).catch((problem) => act("", () => Promise.reject(problem))) : uncordon}>${node.eligible ? "Cordon" : "Uncordon"}</button><button class="danger" onClick=${() => act("", () => drain(node))}>Drain…</button>`;
 };
 
 const Volumes = ({ volumes }) => html`<${Panel} title="Volumes" id="volumes" note=${volumes.length}><ul class="lines">

@@ -16,6 +16,7 @@ from cube.cli.commands.cluster.join_token import join_token
 from cube.cli.commands.cluster.raft_snapshot import restore
 from cube.cli.commands.cluster.recover import recover
 from cube.cli.commands.cluster.rotate_ca import rotate_ca
+from cube.cli.confirm import announce_and_confirm, yes_option
 from cube.cli.context import Settings, command, group
 from cube.cli.exits import CONFLICT, FAILED, USAGE, CommandError
 from cube.cli.output import note, out, print_json_result, raw, table
@@ -48,7 +49,8 @@ def rotate_keys(settings: Settings) -> None:
 
 @command("settings")
 @click.argument("changes", nargs=-1, metavar="[KEY=VALUE]...")
-def cluster_settings(settings: Settings, changes: tuple[str, ...]) -> None:
+@yes_option
+def cluster_settings(settings: Settings, changes: tuple[str, ...], yes: bool) -> None:
     """Show or change the cluster's settings.
 
     Scheduling: policy, preemption=on|off and rebalance=on|off.
@@ -77,9 +79,8 @@ def cluster_settings(settings: Settings, changes: tuple[str, ...]) -> None:
     Volumes: volume_repository=ADDRESS enables backups to a restic repository, using the credentials
     in the secret backup/credentials (off disables backups). volume_bandwidth=SIZE limits each
     transfer to SIZE per second (0 means no limit). volume_password_saved=on confirms that you have
-    saved the generated password elsewhere. volume_standby=DURATION copies every volume to another
-    host at that interval, unless its job sets standby (off disables this). A restored cluster
-    writes nothing to the repository until you set volume_backups=on.
+    saved the generated password elsewhere. A restored cluster writes nothing to the repository
+    until you set volume_backups=on.
 
     Upgrades: level=auto enables a release's new features once every node has run that release for
     10 minutes. After that, nodes cannot be downgraded. level=hold postpones this step.
@@ -92,6 +93,9 @@ def cluster_settings(settings: Settings, changes: tuple[str, ...]) -> None:
     if not given:
         table(["SETTING", "VALUE"], _rows(before))
         return
+    for key, loss in before.losses.items():
+        if given.get(key) in (False, OFF, ""):
+            announce_and_confirm(f"turn {key} off", [loss], yes=yes)
     changed = change_settings(settings, given)
     print_json_result(settings, changed)
     if settings.output == "json":
@@ -147,7 +151,6 @@ def _rows(shown: SettingsView) -> list[list[str]]:
         ["volume_bandwidth", shown.volume_bandwidth],
         ["volume_password_saved", saved if shown.volume_password_saved else "off"],
         ["volume_backups", "on" if shown.volume_backups else "off"],
-        ["volume_standby", shown.volume_standby],
         ["level", f"{shown.level} ({shown.feature_level})"],
     ]
 
@@ -181,7 +184,6 @@ _EXAMPLES = (
     "volume_bandwidth=50M",
     "volume_password_saved=on",
     "volume_backups=on",
-    "volume_standby=1m",
     "level=auto",
 )
 _KEYS = tuple(example.partition("=")[0] for example in _EXAMPLES)
@@ -189,6 +191,9 @@ _KEYS = tuple(example.partition("=")[0] for example in _EXAMPLES)
 
 def _setting(assignment: str) -> tuple[str, str | bool | int]:
     key, equals, value = assignment.partition("=")
+    if key == "volume_standby":
+        hint = "add x-cube: {max_loss: 1h, failover: manual} to each compose file"
+        raise CommandError(USAGE, f"{key} is no longer a setting", "", hint)
     if key not in _KEYS or not equals:
         near = difflib.get_close_matches(key, _KEYS, n=1)
         what = f"expected {key}=VALUE" if key in _KEYS else f"unknown setting: {assignment}"
@@ -199,7 +204,7 @@ def _setting(assignment: str) -> tuple[str, str | bool | int]:
     number = whole_number(value, NUMBER_CHARS_MAX)
     if key == "finished_per_slot" and number is None:
         raise CommandError(USAGE, f"{key} must be a number, not {value or 'nothing'}")
-    if key.startswith(("finished_", "volume_standby", "dns_ttl")) and number is not None:
+    if key.startswith(("finished_", "dns_ttl")) and number is not None:
         return key, number
     if key not in ("preemption", "rebalance", "network", "volume_password_saved", "volume_backups"):
         return key, value

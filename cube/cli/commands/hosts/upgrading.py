@@ -14,8 +14,7 @@ from cube.cli.context import Settings
 from cube.cli.exits import FAILED, TIMED_OUT, USAGE, CommandError
 from cube.cli.job_state import spec_of
 from cube.cli.output import note
-from cube.data.leases import PROJECT_LOST_AFTER_MS
-from cube.model.units import format_duration, listed, plural
+from cube.model.units import listed, plural
 from cube.model.views.jobs import JobView
 from cube.model.views.nodes import NodeView
 
@@ -109,11 +108,6 @@ def interruptions(jobs: Sequence[JobView]) -> Iterator[str]:
         yield (
             "  these groups will be stopped if a restart takes longer than their lost_after: "
             f"{listed(leased, NAMED_MAX)}"
-        )
-    if projects := [job.name for job in jobs if job.spec.get("max_loss")]:
-        yield (
-            "  these projects' services with data may be stopped if a restart takes longer than "
-            f"{format_duration(PROJECT_LOST_AFTER_MS)}: {listed(projects, NAMED_MAX)}"
         )
 
 

@@ -1,19 +1,20 @@
-"""Follow a job's PostgreSQL databases through a deploy: their upgrades and their standbys."""
+"""Look after a job's data during a change: its protection, upgrades and standbys."""
 
 from __future__ import annotations
 
 import contextlib
+import json
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 import msgspec
 
+from cube.cli.confirm import announce_and_confirm
 from cube.cli.context import Settings
 from cube.cli.exits import FAILED, CommandError, clean
 from cube.cli.output import note
 from cube.client.client import Client
-from cube.client.errors import ClientError
-from cube.jobfile.volumes import POSTGRES
+from cube.client.errors import ApiProblem, ClientError
 from cube.model.deployment import deployment_id
 from cube.model.views.jobs import JobChanged, JobView
 from cube.model.views.volumes import OperationView, StandbyView
@@ -64,14 +65,32 @@ def _old_copy(client: Client, upgrade: OperationView) -> str:
     return name
 
 
+def _has_max_loss(job: JobView) -> bool:
+    volumes = job.spec.get("volumes")
+    options = volumes.values() if isinstance(volumes, dict) else ()
+    return any(table.get("max_loss") for table in (job.spec, *options))
+
+
+def confirm_edit(client: Client, job: JobView, tree: Mapping[str, object], *, yes: bool) -> None:
+    """Ask before a protected job gets the spec `tree`, if the agent expects a loss."""
+    if not _has_max_loss(job):
+        return
+    try:
+        prepared = client.prepare_job(json.dumps(tree).encode(), format_=job.format)
+    except ApiProblem as problem:
+        if problem.code != "invalid":
+            raise
+        return  # the change itself gets the better message
+    if prepared.weakenings:
+        announce_and_confirm(f"change {job.name}", prepared.weakenings, yes=yes)
+
+
 def check_databases(client: Client, job: JobView) -> list[str]:
     """Return a status line for each protected database, without waiting for seeding.
 
     Raise CommandError if a database's home node finds the server unsuitable for streaming.
     """
-    volumes = job.spec.get("volumes")
-    options = volumes.values() if isinstance(volumes, dict) else ()
-    if not (job.spec.get("max_loss") or any(one.get("standby") == POSTGRES for one in options)):
+    if not _has_max_loss(job):
         return []
     began = time.monotonic()
     try:

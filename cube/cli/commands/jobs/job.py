@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 
 import click
 
+from cube.cli.commands.jobs.databases import confirm_edit
 from cube.cli.commands.jobs.job_init import job_init
 from cube.cli.commands.jobs.job_runs import job_runs, job_trigger
 from cube.cli.commands.jobs.purge import belongings_of, kept_lines, purge
@@ -34,6 +35,7 @@ from cube.cli.output import (
 from cube.cli.waiting.rollout import lost_tasks, tasks_gone, wait_until
 from cube.cli.waiting.watching import retry_during_outages
 from cube.client.client import Client
+from cube.jobfile.update import GroupUpdate, updated
 from cube.model.units import listed, plural, whole_number
 from cube.model.views.jobs import JobVersionView, JobView
 from cube.model.views.nodes import DriverView
@@ -47,13 +49,16 @@ STOP_WAIT_S = 60.0
 @command("scale", waits=True)
 @click.argument("targets", nargs=-1, required=True, metavar="JOB/GROUP=N...")
 @click.option("--detach", is_flag=True, help="Return immediately.")
-def scale(settings: Settings, targets: tuple[str, ...], detach: bool) -> None:
+@yes_option
+def scale(settings: Settings, targets: tuple[str, ...], detach: bool, yes: bool) -> None:
     """Set the number of tasks in a group."""
     client = settings.client
     wanted = [_target(client, name, number) for name, number in read_targets(targets)]
-    for job_name, group_name, count in wanted:
+    for job, group_name, count in wanted:
+        confirm_edit(client, job, updated(job.spec, group_name, GroupUpdate(count=count)), yes=yes)
+    for job, group_name, count in wanted:
         started_at = time.monotonic()
-        changed = client.scale(job_name, group_name, count)
+        changed = client.scale(job.name, group_name, count)
         verb = f"scales {group_name} to {count}"
         follow(settings, client, changed, verb, began=started_at, detach=detach)
 
@@ -81,18 +86,19 @@ def read_targets(arguments: Sequence[str]) -> list[tuple[str, int]]:
     return targets
 
 
-def _target(client: Client, name: str, count: int) -> tuple[str, str, int]:
+def _target(client: Client, name: str, count: int) -> tuple[JobView, str, int]:
     if names_group(name):
         found, group = find_group(client, name)
-        return found.name, group, count
-    groups = sorted(find_job(client, name).groups)
+        return found, group, count
+    found = find_job(client, name)
+    groups = sorted(found.groups)
     if len(groups) != 1:
         raise CommandError(
             USAGE,
             f"{name} has {len(groups)} groups; choose one",
             hint="\n".join(f"cube scale {name}/{g}={count}" for g in groups),
         )
-    return name, groups[0], count
+    return found, groups[0], count
 
 
 @command("stop")

@@ -200,7 +200,7 @@ def ask_about_mistyped(found: TakeoverView | None, again: str, *, yes: bool) -> 
 def ask_about_moves(
     client: Client, new: Submission, again: str, *, yes: bool
 ) -> tuple[NeededMove, ...]:
-    """Return the moves that the job's new `max_loss` needs, once the user has agreed to them."""
+    """Return the moves that the job's `max_loss` needs, once the user has agreed to them."""
     if not _tree(new).get("max_loss"):
         return ()
     moves = client.prepare_job(new.data, new.content_type, project=new.project).moves

@@ -8,8 +8,10 @@ import time
 
 import click
 
+from cube.cli.commands.jobs.databases import confirm_edit
 from cube.cli.commands.jobs.run import files_and_command, follow
 from cube.cli.commands.jobs.run_submission import retry_on_conflict
+from cube.cli.confirm import yes_option
 from cube.cli.context import Settings, command
 from cube.cli.exits import NOT_FOUND, USAGE, CommandError
 from cube.cli.job_state import spec_of
@@ -48,6 +50,7 @@ EXAMPLES = (
 )
 @click.option("--detach", is_flag=True, help="Return immediately.")
 @click.option("--check-version", type=int, metavar="N", help="Fail unless the job is at version N.")
+@yes_option
 @click.pass_context
 def update(
     ctx: click.Context,
@@ -66,6 +69,7 @@ def update(
     plan: bool,
     detach: bool,
     check_version: int | None,
+    yes: bool,
 ) -> None:
     """Roll out a change to a running group's image, variables, resources, command or count.
 
@@ -96,12 +100,12 @@ def update(
         again = shlex.join([f"{found.name}/{group}", *_options(change)])
         ctx.exit(plan_update(settings, found, tree, again, change.image or ""))
     started_at = time.monotonic()
-    changed = _change(settings.client, names[0], change, check_version)
+    changed = _change(settings.client, names[0], change, check_version, yes=yes)
     follow(settings, settings.client, changed, "submitted", began=started_at, detach=detach)
 
 
 def _change(
-    client: Client, name: str, change: GroupUpdate, check_version: int | None
+    client: Client, name: str, change: GroupUpdate, check_version: int | None, *, yes: bool
 ) -> JobChanged:
     """Apply the change to the job.
 
@@ -112,6 +116,7 @@ def _change(
     def read_and_write() -> JobChanged:
         found, group = _target(client, name, change)
         tree = updated(found.spec, group, change)
+        confirm_edit(client, found, tree, yes=yes)
         version = found.version if check_version is None else check_version
         changed = client.update(tree, version, change.image or "")
         _warn_about_surprises(found, group, change)

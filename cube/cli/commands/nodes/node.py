@@ -10,7 +10,7 @@ import msgspec
 from cube.cli.backup_time import diverged_warnings, restore_hints
 from cube.cli.commands.nodes.drain import node_drain, node_undrain
 from cube.cli.commands.nodes.gc import node_gc
-from cube.cli.confirm import confirm, yes_option
+from cube.cli.confirm import announce_and_confirm, confirm, yes_option
 from cube.cli.context import Settings, command, group
 from cube.cli.exits import USAGE, CommandError, clean
 from cube.cli.output import Style, age, listing, note, out, print_json_result, raw, table
@@ -138,11 +138,14 @@ def _is_low_on_disk(node: NodeView) -> bool:
 
 @command("cordon")
 @click.argument("name", metavar="NODE")
-def node_cordon(settings: Settings, name: str) -> None:
+@yes_option
+def node_cordon(settings: Settings, name: str, yes: bool) -> None:
     """Stop placing tasks on a node.
 
     Existing tasks keep running.
     """
+    if losses := settings.client.losses_of(name, "cordon"):
+        announce_and_confirm(f"cordon {name}", losses, yes=yes)
     changed = settings.client.set_eligible(name, False)
     print_json_result(settings, changed)
     for volume in settings.client.volumes():
@@ -166,7 +169,8 @@ def node_uncordon(settings: Settings, name: str) -> None:
 @command("label")
 @click.argument("name", metavar="NODE")
 @click.argument("labels", nargs=-1, required=True, metavar="K=V... K-")
-def node_label(settings: Settings, name: str, labels: tuple[str, ...]) -> None:
+@yes_option
+def node_label(settings: Settings, name: str, labels: tuple[str, ...], yes: bool) -> None:
     """Set labels (K=V) or remove them (K-)."""
     client = settings.client
     wanted = dict(client.node(name).labels)
@@ -182,6 +186,8 @@ def node_label(settings: Settings, name: str, labels: tuple[str, ...]) -> None:
                 f"{text!r} is not a valid label; expected K=V or K-",
                 hint=f"cube node label {name} zone=a",
             )
+    if losses := client.losses_of(name, "label", labels=wanted):
+        announce_and_confirm(f"change the labels of {name}", losses, yes=yes)
     changed = client.set_labels(name, wanted)
     print_json_result(settings, changed)
     note(
@@ -225,7 +231,7 @@ def node_rm(
     view = client.node(name)
     losses = [*_volume_loss_warnings(client, view), *_unused_data_warnings(client, view)]
     last_copies, spare_copies = _standby_warnings(client, view)
-    losses += last_copies
+    losses += [*last_copies, *map(clean, client.losses_of(view.id, "remove"))]
     consequences = [
         *losses,
         *(["the cluster's CA and keys will be replaced"] if compromised else []),

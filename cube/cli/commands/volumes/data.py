@@ -115,7 +115,7 @@ def volume_backup(settings: Settings, name: str) -> None:
     """Back up a project now, or a volume and the others of its tasks.
 
     The tasks are frozen briefly, so that the backup captures a single point in time. If VOLUME
-    has a standby, its node makes the backup. With `standby: postgres`, nothing is frozen.
+    has a standby, its node makes the backup. A lone streamed database is not frozen.
     """
     with explaining(f"cannot back up {name}"):
         operation = _start_backup(settings, name)
@@ -153,7 +153,7 @@ def _start_backup(settings: Settings, name: str) -> OperationView:
     "--at",
     metavar="TIME",
     help="Use the newest backup made at or before this time (02:00, '2026-01-31 02:00', or 2h "
-    "for two hours ago), or the backup with this id. With standby: postgres, restore to "
+    "for two hours ago), or the backup with this id. For a streamed database, restore to "
     "the exact second instead of the last archived commit.",
 )
 @click.option(

@@ -87,9 +87,9 @@ async def test_plan_of_an_update_hides_both_passwords_but_no_change(tmp_path: Pa
 @pytest.mark.parametrize(
     ("old", "new", "expected"),
     [
-        ("db: {}", "db: {x-cube: {standby: postgresql}}", 'use "postgres", "off", or an interval'),
-        ("volumes: [", "x-cube: {standby: postgres}\n    volumes: [", "to volumes.NAME.x-cube"),
-        ("volumes: [", "x-cube: {max_loss: 1m}\n    volumes: [", "at the top of the file"),
+        ("db: {}", "db: {x-cube: {standby: postgres}}", "has been replaced by max_loss"),
+        ("volumes: [", "x-cube: {backup: 1h}\n    volumes: [", "to volumes.NAME.x-cube"),
+        ("volumes: [", "x-cube: {backup: 1h}\n    volumes: [", "at the top of the file"),
         ("name: notes", "x-cube: {backup: 1h}", "to volumes.NAME.x-cube"),
         ('expose: ["8000"]', "", 'add expose: ["PORT"]'),
         ('["8000"]', '["8000", "9000"]', "list only the site's port in expose"),

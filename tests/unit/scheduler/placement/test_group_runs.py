@@ -10,7 +10,7 @@ import pytest
 from cube.api.attention import findings
 from cube.api.render import run_views
 from cube.api.slots import JobStatus, SlotsOfJobs, slots_of_job
-from cube.data.volume_options import options_of_set
+from cube.data.protection import protection_of
 from cube.data.volume_sets import sets_on
 from cube.manager.dry_run import dry_run
 from cube.model import commands as c
@@ -24,6 +24,7 @@ from cube.scheduler.why.explain import explain
 from tests.fakes.cron_cluster import HOUR_MS, MINUTE_MS
 from tests.support.builders import START_MS
 from tests.support.compose_cluster import LINE, ComposeCluster, Tree, service
+from tests.support.failovers import report_leases
 from tests.support.volume_operations import (
     advance,
     assign_standby,
@@ -406,12 +407,13 @@ def test_sharing_the_volume_of_scattered_replicas_is_not_an_update_in_place() ->
 
 def names_by_host(shop: Shop) -> dict[str, tuple[str, ...]]:
     sets = [one for node_id in shop.state.nodes for one in sets_on(shop.state, node_id)]
-    assert all(options_of_set(shop.state, one).max_loss_ms == MINUTE_MS for one in sets)
+    assert all(protection_of(shop.state, one).max_loss_ms == MINUTE_MS for one in sets)
     return {shop.state.name_of_node(one.node_id): one.names for one in sets}
 
 
 def test_volume_of_the_scheduled_service_joins_the_protected_data() -> None:
     shop = Shop({"web": WEB, "clean": scheduled("tables:/dumps")}, **LINE)
+    shop.fill_standbys()
     shop.do(c.TriggerJob("shop"))
     shop.settle()
     assert shop.running()[0].has_project_lease
@@ -430,6 +432,7 @@ def test_run_follows_its_volume_through_a_failover(others: Tree) -> None:
     home = shop.host_of_run()
     target = "c" if home != "c" else "b"
     record_round(shop, assign_standby(shop, home, target, "shop_uploads").id)
+    report_leases(shop)
     shop.down(home)
     shop.plan()
     shop.do(c.TriggerJob("shop"))

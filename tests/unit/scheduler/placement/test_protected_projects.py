@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cube.compose.project import Composed, parse_compose
-from cube.data.volume_options import options_of_set
+from cube.data.protection import protection_of
 from cube.data.volume_sets import sets_on
 from cube.model import commands as c
 from cube.model.commands.storage import ReportVolumes, SeenVolume
@@ -26,6 +26,8 @@ SQL = "sql: {image: mariadb, volumes: ['rows:/var/lib/mysql']}"
 POSTGRES = "sql: {image: own, volumes: ['rows:/var/lib/postgresql/data']}"
 CACHE = "cache: {image: redis}"
 ETCD = [f"etcd{n}: {{image: etcd, volumes: ['v{n}:/data']}}" for n in (1, 2, 3)]
+UNRELATED = [f"db{n}: {{image: mongo, volumes: ['v{n}:/data']}}" for n in (1, 2, 3)]
+LEFT_OUT = {"files": "loses 60s", "v1": "waits", "v2": "waits", "v3": "waits"}
 JOINED = {"files rows": "loses 60s"}
 STREAMED = {"files": "loses 60s", "rows": "streams"}
 
@@ -67,10 +69,12 @@ class Hosts(Cluster):
         """Map the volumes of each set to what happens when its host dies."""
         found = {}
         for one in (one for node_id in self.state.nodes for one in sets_on(self.state, node_id)):
-            options = options_of_set(self.state, one)
-            outcome = f"loses {options.max_loss_ms // 1000}s" if options.max_loss_ms else "waits"
-            names = " ".join(name.removeprefix("wiki_") for name in one.names)
-            found[names] = "streams" if options.is_postgres else outcome
+            protection = protection_of(self.state, one)
+            for names in protection.standbys or [one.names]:
+                label = " ".join(name.removeprefix("wiki_") for name in names)
+                found[label] = "streams" if protection.standbys else "waits"
+                if names == protection.copied:
+                    found[label] = f"loses {protection.max_loss_ms // 1000}s"
         return found
 
     def warnings(self, spec: JobSpec) -> str:
@@ -108,9 +112,8 @@ class Hosts(Cluster):
         ([with_keys(SQL, "depends_on: [web]")], "", JOINED, ""),
         ([SQL], "backup: 1h", JOINED, ""),
         ([SQL], "max_loss: 30s", {"files rows": "loses 30s"}, ""),
-        ([SQL], "standby: 'off'", {"files": "loses 60s", "rows": "waits"}, ""),
-        ([SQL], "standby: 1h", {"files": "loses 60s", "rows": "waits"}, "its own options"),
-        ([SQL], "max_loss: 5m", {"files": "loses 60s", "rows": "loses 300s"}, "its own options"),
+        ([SQL], "max_loss: 'off'", {"files": "loses 60s", "rows": "waits"}, ""),
+        ([SQL], "max_loss: 5m", {"files": "loses 60s", "rows": "loses 300s"}, "its own max_loss"),
         (
             [with_keys(SQL, "x-cube: {disposable: true}")],
             "",
@@ -118,12 +121,15 @@ class Hosts(Cluster):
             "",
         ),
         ([POSTGRES], "", STREAMED, ""),
-        ([POSTGRES], "standby: postgres", STREAMED, ""),
-        ([POSTGRES], "standby: 10s", JOINED, ""),
+        ([POSTGRES], "max_loss: 1h", STREAMED, ""),
         ([with_keys(SQL, "environment: {PGDATA: /var/lib/mysql/x}")], "", STREAMED, ""),
         ([with_keys(POSTGRES, "command: -c fsync=off")], "", JOINED, "fsync=off"),
-        ([POSTGRES, "dump: {image: x, volumes: ['rows:/r']}"], "", JOINED, "may lose commits"),
-        (ETCD, "", {"files": "loses 60s", "v1": "waits", "v2": "waits", "v3": "waits"}, "quorum"),
+        ([POSTGRES, "dump: {image: x, volumes: ['rows:/r']}"], "", STREAMED, ""),
+        ([POSTGRES, POSTGRES.replace("sql:", "twin:", 1)], "", JOINED, "which of sql, twin"),
+        (UNRELATED, "", {"files v1 v2 v3": "loses 60s"}, ""),
+        ([with_keys(db, "command: --replSet rs") for db in UNRELATED], "", LEFT_OUT, "quorum"),
+        ([with_keys(db, "command: db1 db2 db3") for db in UNRELATED], "", LEFT_OUT, "quorum"),
+        (ETCD, "", LEFT_OUT, "quorum"),
         (ETCD[:2], "", {"files v1 v2": "loses 60s"}, ""),
     ],
 )
@@ -151,7 +157,7 @@ def test_application_with_workers_is_no_quorum() -> None:
 
 
 @pytest.mark.parametrize("sidecars", [[], ["dump: {image: x, volumes: ['files:/f']}"]])
-def test_database_streams_once_no_sidecar_mounts_it(sidecars: list[str]) -> None:
+def test_database_streams_after_a_sidecar_has_stopped_mounting_it(sidecars: list[str]) -> None:
     hosts = Hosts(project(WEB, POSTGRES, "dump: {image: x, volumes: ['rows:/r', 'files:/f']}"))
     hosts.deploy(project(WEB, POSTGRES, *sidecars))
     assert hosts.protection() == STREAMED
@@ -273,12 +279,18 @@ def test_host_path_without_data_is_accepted(mount: str) -> None:
     assert project(WEB.replace("files:/files", mount), SQL).max_loss_ms
 
 
-def test_line_needs_three_nodes_although_one_may_be_down() -> None:
+def test_two_nodes_copy_a_database_and_imply_a_manual_failover() -> None:
     hosts = Hosts()
     hosts.down("c")
     assert not hosts.obstacle(project(WEB, SQL))
     assert hosts.do(c.RemoveNode(hosts.node("c"))) == Done()
-    assert "needs 3 nodes" in hosts.obstacle(project(WEB, SQL))
+    spec = project(WEB, POSTGRES)
+    assert not hosts.obstacle(spec)
+    assert "an automatic failover needs 3 nodes" in hosts.warnings(spec)
+    hosts.deploy(spec)
+    assert hosts.protection() == {"files": "loses 60s", "rows": "loses 60s"}
+    sets = sets_on(hosts.state, hosts.node(hosts.host_of("web")))
+    assert not protection_of(hosts.state, sets[0]).is_automatic
 
 
 @pytest.mark.parametrize(
@@ -290,5 +302,5 @@ def test_line_needs_three_nodes_although_one_may_be_down() -> None:
 )
 def test_set_that_two_hosts_cannot_run_is_refused_with_a_way_out(services: list[str]) -> None:
     hosts = Hosts()
-    assert 'volumes.rows.x-cube.standby: "off"' in hosts.obstacle(project(*services))
-    assert not hosts.obstacle(project(*services, rows="standby: 'off'"))
+    assert 'volumes.rows.x-cube.max_loss: "off"' in hosts.obstacle(project(*services))
+    assert not hosts.obstacle(project(*services, rows="max_loss: 'off'"))

@@ -131,7 +131,6 @@ def test_preview_gives_way_to_a_replacement(order: UpdateOrder, event: str) -> N
 @pytest.mark.parametrize("kind", ["move", "failover"])
 def test_preview_gives_way_to_a_volume(kind: str) -> None:
     cluster = with_previews("a", "b")
-    cluster.do(c.ChangeSettings(volumes=VolumeSettings(standby_ms=60_000)))
     deploy(cluster, "shop", resources=WHOLE, mounts=volumes("data"), **DOCKER)
     deploy(cluster, "pr-1", resources=WHOLE)
     home, other = cluster.where("shop")[0], cluster.where("pr-1")[0]
@@ -141,6 +140,7 @@ def test_preview_gives_way_to_a_volume(kind: str) -> None:
     if kind == "move":
         complete(cluster, "move", home, other)
     else:
+        cluster.submit(replace(state.jobs[state.job_names["shop"]].spec, max_loss_ms=60_000))
         record_round(cluster, assign_standby(cluster, home, other).id)
         cluster.down(home)
         assert start(cluster, "failover", home, other) == Done()
@@ -258,8 +258,7 @@ def database(name: str, **options: object) -> JobSpec:
 PROTECTIONS = [
     {},
     {"project": "1m"},
-    {"standby": "postgres"},
-    {"standby": "10s", "max_loss": "1m", "failover_after": "20s", "backup": "1h"},
+    {"max_loss": "1m", "backup": "1h"},
 ]
 
 
@@ -267,7 +266,7 @@ PROTECTIONS = [
 @pytest.mark.parametrize("fate", [c.Noop(), c.StopJob("pr-1"), c.DeleteJob("pr-1")])
 def test_preview_has_no_backup_standby_or_lease(options: dict[str, str], fate: c.Body) -> None:
     cluster = with_previews("a", "b", "c")
-    settings = VolumeSettings(repository="/backups", standby_ms=60_000)
+    settings = VolumeSettings(repository="/backups")
     cluster.do(c.ChangeSettings(volumes=settings))
     cluster.submit(database("pr-1", **options))
     cluster.roll()

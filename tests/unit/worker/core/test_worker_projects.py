@@ -7,6 +7,9 @@ from typing import Any
 
 import pytest
 
+from cube.data.protection import protection_of
+from cube.data.volume_sets import sets_on
+from cube.model import commands as c
 from cube.model.ids import TaskId
 from cube.model.job import RESTARTS_UNLIMITED, DriverName, RestartCondition, RestartPolicy
 from cube.model.launch import LeasedAttempt, RunState
@@ -14,8 +17,8 @@ from cube.model.lifecycle import Health, TaskState
 from tests.fakes import worker_world
 from tests.fakes.driver import FakeDriver
 from tests.fakes.worker_world import NODE, World, in_world
-from tests.support.builders import group, job
-from tests.support.volume_operations import volumes
+from tests.support.builders import Machine, facts, group, job
+from tests.support.volume_operations import assign_standby, record_round, volumes
 
 DOCKER_TIMING = RestartPolicy(attempts=RESTARTS_UNLIMITED, delay_ms=100)
 CRASHES = {"FAKE_RUN_FOR_MS": "50", "FAKE_EXIT_CODE": "1"}
@@ -55,10 +58,24 @@ def submit(world: World, max_loss_ms: int = 60_000, **changes: Any) -> None:
     world.states.submit(job("wiki", groups, max_loss_ms=max_loss_ms))
 
 
+def copy_data(machine: Machine) -> None:
+    """Give the project a fresh copy on another node, without which it needs no lease."""
+    for name in {"b", "c"}.difference(machine.state.node_names):
+        machine.do(c.RegisterNode(facts(name)))
+    for volume_set in sets_on(machine.state, NODE):
+        for names in protection_of(machine.state, volume_set).standbys:
+            standby = machine.state.storage.standby_of(NODE, names[0])
+            if standby is None or standby.names != names:
+                standby = assign_standby(machine, "a", "b", *names)
+            record_round(machine, standby.id)
+
+
 async def renew(world: World, seconds: int) -> None:
     """Let time pass with a leader, which grants a lease only on request."""
     for _ in range(seconds):
         await world.pass_ms(1_000)
+        if world.leader:
+            copy_data(world.states)
         if world.loop is not None and world.loop.wants_lease:
             world.lease()
 

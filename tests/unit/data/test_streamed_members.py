@@ -1,0 +1,110 @@
+"""Tests of a database that is streamed although its set has other volumes."""
+
+from __future__ import annotations
+
+import pytest
+
+from cube.data.protection import protection_of
+from cube.data.standby_tasks import database_task, standby_spec
+from cube.manager.host_loss import HostLoss
+from cube.model.outcome import Done
+from cube.model.storage.operations import (
+    FailureCode,
+    OperationKind,
+    StartVolumeOperation,
+    VolumeFailure,
+)
+from cube.model.storage.standbys import FenceFailover
+from cube.model.storage.streams import ReleaseCommits
+from cube.model.storage.volumes import volumes_of
+from cube.scheduler.failovers import Blocker, failover_outlook
+from cube.scheduler.project_plans import must_gather, needed_moves
+from tests.support.compose_cluster import LINE, VOTERS, ComposeCluster, Tree, service
+from tests.support.volume_operations import complete
+from tests.unit.data.test_joined_sets import WEB, protected, set_with
+from tests.unit.manager.test_project_verdicts import POSTGRES
+
+
+def database(mount: str, **keys: object) -> Tree:
+    return {"db": POSTGRES | {"volumes": [*POSTGRES["volumes"], mount], **keys}}
+
+
+def edited(services: Tree) -> ComposeCluster:
+    cluster = protected()
+    cluster.deploy({"web": WEB, "db": POSTGRES} | services, volumes={"more": {}}, **LINE)
+    cluster.fill_standbys()
+    return cluster
+
+
+@pytest.mark.parametrize(
+    "services",
+    [
+        database("more:/dumps"),
+        database("uploads:/import"),
+        database("more:/var/lib/postgresql"),
+        database("./app.conf:/etc/pg.conf", command="-c config_file=/etc/pg.conf"),
+        database("./code:/scripts"),
+        {"archive": service("tar", "tables:/in", "more:/out")},
+        {"archive": POSTGRES | {"command": "wal-g", "volumes": [*POSTGRES["volumes"], "more:/o"]}},
+    ],
+)
+def test_database_keeps_its_stream_and_fails_over_with_the_other_data(services: Tree) -> None:
+    [before] = [standby for standby in protected().state.storage.standbys if standby.stream]
+    cluster = edited(services)
+    volume_set = set_with(cluster)
+    stream, rounds = cluster.state.storage.standbys_of(volume_set.node_id, volume_set.names)
+    assert (stream.id, stream.names, rounds.target) == (before.id, before.names, before.target)
+    assert database_task(cluster.state, stream.source, "shop_tables") == cluster.tasks_of("db")[0]
+    [project] = cluster.forecast().projects
+    assert "is protected: a dead host loses no commit in tables, and at most 1m" in project.verdict
+
+    after = HostLoss(cluster.state, cluster.now_ms, VOTERS).without(stream.source).state.storage
+    [failover] = after.failovers
+    assert (failover.names, failover.in_sync) == (volume_set.names, stream.names)
+    for standby in stream, rounds:
+        assert standby.copy
+        assert after.data_of(standby.target, standby.names[0]).copy_id == standby.copy.copy_id
+    assert {copy.name for copy in after.set_aside if copy.abandoned} == set(rounds.names)
+
+
+def test_recent_copy_does_not_excuse_a_stream_that_is_out_of_sync() -> None:
+    cluster = edited(database("more:/dumps"))
+    volume_set = set_with(cluster)
+    node_id = volume_set.node_id
+    cluster.do(ReleaseCommits(node_id=node_id, name="shop_tables", copy_id="", has_waited=True))
+    cluster.down("a")
+    assert (
+        failover_outlook(cluster.state, volume_set, cluster.now_ms).blocker is Blocker.NOT_IN_SYNC
+    )
+    request = StartVolumeOperation(
+        id="first1",
+        kind=OperationKind.FAILOVER,
+        names=volume_set.names,
+        source=node_id,
+        target=cluster.state.storage.standbys[0].target,
+        is_automatic=True,
+    )
+    assert cluster.do(request) == Done()
+    cluster.do(FenceFailover(term=cluster.term, id="first1", silent_ms=30_000))
+    assert cluster.state.storage.operations[-1].failure == VolumeFailure(FailureCode.NEEDS_CONSENT)
+
+
+def test_standby_gets_the_projects_files_but_no_other_volume() -> None:
+    cluster = edited({"db": service("postgres", *POSTGRES["volumes"], "more:/m", "./app.conf:/c")})
+    group = standby_spec(cluster.shop.spec, "db", "shop_tables", "1:1").groups["db"]
+    assert volumes_of(group) == ("shop_tables",)
+    assert [mount.read_only for mount in group.mounts if mount.target == "/c"] == [True]
+
+
+def test_database_is_copied_if_its_settings_are_in_another_named_volume() -> None:
+    cluster = edited(database("more:/etc/pg", command="-c config_file=/etc/pg/pg.conf"))
+    assert "shop_tables" in protection_of(cluster.state, set_with(cluster)).copied
+
+
+def test_database_on_another_host_is_moved_before_it_mounts_the_projects_data() -> None:
+    cluster = protected()
+    complete(cluster, "move", "a", "c", ("shop_tables",))
+    for services, is_needed in ({"db": POSTGRES}, False), (database("uploads:/import"), True):
+        spec = cluster.command({"web": WEB} | services, **LINE).spec
+        assert must_gather(cluster.state, spec) == is_needed
+        assert bool(needed_moves(cluster.state, spec)) == is_needed
