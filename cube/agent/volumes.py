@@ -152,7 +152,7 @@ class NodeVolumes:
         await until(feed, lambda state: _has_databases(state.storage.data))
         async with asyncio.TaskGroup() as group:
             group.create_task(self.databases.health.run())
-            group.create_task(self.databases.home.run())
+            group.create_task(self.databases.primaries.run())
             group.create_task(self.databases.target.run())
 
     @functools.cached_property
@@ -373,7 +373,7 @@ def _has_databases(data: dict[str, VolumeData]) -> bool:
 
 @once_per_change
 def _has_archives(data: dict[str, VolumeData]) -> bool:
-    return any(one.lineage for one in data.values())
+    return any(one.timeline for one in data.values())
 
 
 def _transfer_tls(base: Base) -> TransferTls | None:

@@ -26,7 +26,7 @@ from cube.data.explain.standbys import (
     describe_loss,
     describe_return,
     freeze_hint,
-    present_home,
+    present_primary,
     remaining_names,
     watched_sets,
 )
@@ -470,7 +470,7 @@ def _of_failovers(state: ClusterState, now_ms: int) -> Iterator[Finding]:
         subject = data_label(state, failover.names) or "it"
         why = f"{subject} moved{how} {route} at {format_time(failover.at_ms)}; {loss}"
         name = main_volume(names)
-        volume = volume_reference(state, present_home(state, failover, name), name)
+        volume = volume_reference(state, present_primary(state, failover, name), name)
         finding = FailedOver(volume, failover.id, failover.is_lossless, detail=why)
         key = finding.record().key
         is_recent = now_ms - failover.at_ms < ANNOUNCE_FAILOVER_MS

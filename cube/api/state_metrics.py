@@ -407,7 +407,7 @@ def _standby_samples(
     state: ClusterState, now_ms: int
 ) -> dict[str, Mapping[tuple[str, ...], float]]:
     sets: dict[tuple[str, ...], WatchedSet] = {
-        (name, one.home): one for one in watched_sets(state, now_ms) for name in one.names
+        (name, one.primary): one for one in watched_sets(state, now_ms) for name in one.names
     }
     copies = {key: one.copy for key, one in sets.items() if one.copy}
     return {

@@ -81,7 +81,7 @@ def written_originals(state: ClusterState, spec: JobSpec) -> list[Volume]:
 def is_replayable(state: ClusterState, volume_set: VolumeSet) -> bool:
     """Return True if the set is a database that can be recovered to any instant."""
     data = state.storage.data_of(volume_set.node_id, volume_set.names[0])
-    return bool(data.lineage) and archives_wal(state, volume_set)
+    return bool(data.timeline) and archives_wal(state, volume_set)
 
 
 def scheduled_with(state: ClusterState, due: VolumeSet) -> tuple[str, list[VolumeSet]]:

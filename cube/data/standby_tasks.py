@@ -93,7 +93,7 @@ def newest_task(state: ClusterState, volume_set: VolumeSet, name: str) -> Task |
 
 
 def is_checked(state: ClusterState, standby: Standby) -> bool:
-    """Return True if the home has accepted or refused the server that is running now, or ran last."""
+    """Return True if the primary has accepted or refused the server that is running now, or ran last."""
     stream = standby.stream
     if stream is None or not (stream.database or stream.refusal):
         return False

@@ -114,6 +114,6 @@ def is_wal_archived(state: ClusterState, data: VolumeData) -> bool:
     """Return True if the volume's commits since its backup have been uploaded every minute."""
     # A restored cluster makes no backups, but the one that had the volume did.
     is_on = state.settings.volumes.makes_backups or data.node_id not in state.nodes
-    if not (is_on and data.backup and data.lineage) or data.archive_failure:
+    if not (is_on and data.backup and data.timeline) or data.archive_failure:
         return False
     return archives_wal(state, set_or_alone(state, data.node_id, data.name))

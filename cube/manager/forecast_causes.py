@@ -274,16 +274,16 @@ def _of_sharing(after: HostLoss, job: Job, group_name: str, volume: Volume) -> C
 def _of_volume(after: HostLoss, job: Job, group_name: str, volume: Volume) -> Cause:
     """Return why the volume does not move to another node."""
     state = after.state
-    home = state.name_of_node(volume.node_id)
+    primary = state.name_of_node(volume.node_id)
     volume_set = set_or_alone(state, volume.node_id, volume.name)
     if protection_of(state, volume_set).standbys:
         return _of_standby(after, job, group_name, volume, volume_set)
     if volume_set.names != volume_set.named_volumes:
-        reason = f"it needs a host directory on {home}, which cannot have a standby"
+        reason = f"it needs a host directory on {primary}, which cannot have a standby"
         advice = after.adviser.of(job)
         fix = "copy it into a named volume with cube volume import, and mount that instead"
         return Cause(reason, advice.fix if group_name in advice.groups else fix)
-    reason = f"{_subject(after, job, volume.name)} is only on {home}"
+    reason = f"{_subject(after, job, volume.name)} is only on {primary}"
     return Cause(reason, _protection_fix(after, job, group_name, volume))
 
 
@@ -343,11 +343,11 @@ def _of_no_standby(
         return Cause(
             f"{problem}: {limit}, which is the limit", f'set {key} to "off" for some volumes'
         )
-    home = state.nodes[volume_set.node_id].facts.advertise
+    primary = state.nodes[volume_set.node_id].facts.advertise
     obstacles = {
         node.name: move_obstacles(state, volume_set, node, after.now_ms)
         for node in state.nodes.values()
-        if node.facts.advertise != home
+        if node.facts.advertise != primary
     }
     if not obstacles:
         return Cause(f"{problem}: there is no other host", "add a node on another host")

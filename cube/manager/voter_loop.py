@@ -290,9 +290,9 @@ class VoterLoop:
             one.source for one in state.storage.standbys if one.in_sync and one.target == leader
         )
         return any(
-            heard.silent_ms >= BROKEN_LINK_MS and self._is_alive(home.id)
-            for home in filter(None, map(state.nodes.get, sources))
-            if (heard := progress.get(home.facts.member))
+            heard.silent_ms >= BROKEN_LINK_MS and self._is_alive(primary.id)
+            for primary in filter(None, map(state.nodes.get, sources))
+            if (heard := progress.get(primary.facts.member))
         )
 
     async def _apply_step(self, step: Step) -> bool:

@@ -50,7 +50,7 @@ class Promoter(Protocol):
     All methods raise only VolumeFailed.
     """
 
-    async def prepare_swap(self, standby: Standby) -> None:
+    async def prepare_switchover(self, standby: Standby) -> None:
         """Copy the latest changes to the primary's own files, such as its settings."""
         ...
 

@@ -134,11 +134,11 @@ class ArchiveLoop:
         settings = state.settings.volumes
         return {
             data.name: (
-                (data.copy_id, data.lineage, settings.identity, archives_wal(state, found)),
+                (data.copy_id, data.timeline, settings.identity, archives_wal(state, found)),
                 (data.series, backup_owner(state, data.name)),  # a new owner needs a base backup
             )
             for data in state.storage.data.values()
-            if data.lineage and data.node_id == self.node_id and settings.makes_backups
+            if data.timeline and data.node_id == self.node_id and settings.makes_backups
             if (found := set_of(state, self.node_id, data.name)) is not None
         }
 
@@ -163,7 +163,7 @@ class _Archiver:
         self._name = name
         self._store = store
         state = loop.states.state
-        self._lineage = state.storage.data_of(loop.node_id, name).lineage
+        self._timeline = state.storage.data_of(loop.node_id, name).timeline
         volume_set = set_of(state, loop.node_id, name)
         self._is_on = volume_set is not None and archives_wal(state, volume_set)
         self._archive: Archive | None = None
@@ -188,7 +188,7 @@ class _Archiver:
                 if is_first:
                     pause_s = FIRST_BASE_S if position else STARTING_S
                 elif position is not None:
-                    await self._ensure_base(position.chain(self._lineage))
+                    await self._ensure_base(position.chain(self._timeline))
                 if position is not None or not self._is_on:
                     await self._loop.on_up_to_date(self._name)
             except VolumeFailed as error:
@@ -210,7 +210,7 @@ class _Archiver:
             position = await self._store.position(unless) if self._is_on else None
             if position is not None and position.activity != unless:
                 archive = self._archive or await self._store.read()
-                piece, files = next_piece(archive, self._lineage, position)
+                piece, files = next_piece(archive, self._timeline, position)
                 await self._store.upload(piece, files)
                 self._archive = Archive(archive.bases, [*archive.pieces, piece])
                 self._uploaded = position

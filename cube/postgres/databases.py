@@ -35,7 +35,7 @@ from cube.postgres.core.archive import Position
 from cube.postgres.core.commits import standby_name
 from cube.postgres.core.servers import backup_refusal, depth_in_volume, path_in_volume
 from cube.postgres.health_loop import HealthLoop
-from cube.postgres.home_loop import Examine, Hold, HomeLoop
+from cube.postgres.primary_loop import Examine, Hold, PrimaryLoop
 from cube.postgres.target_loop import TargetLoop
 from cube.trust.stored_values import StoredValues
 from cube.volumes.adapters.archives import unpack
@@ -88,7 +88,7 @@ class NodeDatabases:
             probe=lambda task: ShellProbe(self.shell(task)),
             supervisor=self.supervisor,
         )
-        self.home = HomeLoop(
+        self.primaries = PrimaryLoop(
             node_id=self.node_id,
             states=self.states,
             clock=self.clock,
@@ -268,6 +268,6 @@ class NodeDatabases:
         """Return the tags that let a restore replay archived WAL on top of a base backup."""
         state = self.states.state
         data = state.storage.data_of(self.node_id, name)
-        chain = before.chain(data.lineage)
+        chain = before.chain(data.timeline)
         base = archive.Base(chain, before.timeline, before.flushed, before.at_ms, after.at_ms)
         return archive.owner_tag(name, data.series, backup_owner(state, name)), base.tag

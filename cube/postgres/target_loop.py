@@ -114,7 +114,7 @@ class TargetLoop:
         await until(self.states, lambda now: facts(now, now.storage.standby(before.id)) != known)
 
     def _primary_task(self, standby: Standby) -> Task | None:
-        """Return the database's task if it is running, and its home has no objection."""
+        """Return the database's task if it is running, and its primary has no objection."""
         state = self.states.state
         if is_gone(state, standby.source) or standby.stream is None or standby.stream.refusal:
             return None
@@ -243,7 +243,7 @@ class TargetLoop:
         body = RecordStream(id=id_, step=StreamStep.WORKING, failure=failure)
         await is_accepted(self.propose, self.node_id, body)
 
-    async def prepare_swap(self, standby: Standby) -> None:
+    async def prepare_switchover(self, standby: Standby) -> None:
         replica = await self._started(standby)
         if self._primary_task(standby) is not None:
             # The primary may have just failed. Its settings were copied a few seconds ago.
@@ -257,7 +257,7 @@ class TargetLoop:
     async def would_lose_files(self, standby: Standby) -> bool:
         if self._primary_task(standby) is None:
             return False  # its disk may be at fault, and the old copy keeps the files
-        try:  # the home's last look may be a few seconds old
+        try:  # the primary's last look may be a few seconds old
             return await (await self._started(standby)).lacks_files()
         except VolumeFailed:
             return bool(standby.beside)

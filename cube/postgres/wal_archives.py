@@ -167,7 +167,7 @@ class NodeArchives:
             current = operation.state.storage.data_of(request.source, name)
             copy = ToolMount(engine_name(name, request.id), "data")
             try:
-                if current.databases or current.lineage:
+                if current.databases or current.timeline:
                     await self._image_for(operation, name, copy)
             except VolumeFailed as error:
                 if error.failure.code is FailureCode.OTHER_MAJOR:

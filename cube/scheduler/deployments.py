@@ -45,7 +45,7 @@ NO_END_MS = 1 << 62  # a far-future time, used to suspend a deployment's progres
 # and reports a stalled pull.
 PULL_MS_MAX = 3_600_000
 BLOCKED_MS = 10_000  # the progress deadline of an update whose next task has no place
-DATABASE_POLL_MS = 1_000  # a home's verdict on its server does not wake the scheduler
+DATABASE_POLL_MS = 1_000  # a primary's verdict on its server does not wake the scheduler
 
 
 def evaluate_deployment(draft: WorkDraft, passes: Sequence[GroupPass], has_leftovers: bool) -> None:
@@ -148,7 +148,7 @@ def _find_failure(
 def _are_databases_accepted(
     draft: WorkDraft, deployment: Deployment, passes: Sequence[GroupPass]
 ) -> bool:
-    """Return True if the homes have accepted the servers that have replaced protected databases.
+    """Return True if the primaries have accepted the servers that have replaced protected databases.
 
     Otherwise, wait or fail. A new major version can seem healthy, because it starts an empty database.
     """

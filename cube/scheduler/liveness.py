@@ -76,7 +76,7 @@ def heartbeat_stretch(state: ClusterState) -> int:
 def heartbeat_stretch_of(state: ClusterState, node_id: NodeId) -> int:
     """Return the factor by which this node lengthens its heartbeat interval if it needs no lease.
 
-    The home of a standby keeps the short interval, because a failover measures the lost writes up
+    The primary of a standby keeps the short interval, because a failover measures the lost writes up
     to its last heartbeat.
     """
     stretch = heartbeat_stretch(state)

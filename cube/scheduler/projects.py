@@ -121,6 +121,6 @@ def project_host(state: ClusterState, job: Job) -> Node | None:
     """Return the node that has the project's data, or is about to get it."""
     if not (sets := joined_sets(state, job)):
         return best_host(state, job, sets)
-    home = sets[0].node_id
+    primary = sets[0].node_id
     copy = usable_copy(state, sets[0])
-    return state.nodes.get(copy.node_id if copy and is_gone(state, home) else home)
+    return state.nodes.get(copy.node_id if copy and is_gone(state, primary) else primary)

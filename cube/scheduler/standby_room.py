@@ -111,8 +111,8 @@ def _claims(
 
 def _waiting(state: ClusterState) -> Iterator[Claim]:
     for claim in _claims(state.storage.standbys, state.volumes, state.jobs):
-        home = claim.volume_set.node_id
-        if not (is_gone(state, home) or state.nodes[home].engine_down_at_ms):
+        primary = claim.volume_set.node_id
+        if not (is_gone(state, primary) or state.nodes[primary].engine_down_at_ms):
             yield claim
         elif copy := usable_copy(state, claim.volume_set):
             yield Claim(claim.volume_set, copy.node_id, claim.need, is_due=True)
@@ -137,15 +137,15 @@ def _arrived(state: ClusterState) -> Iterator[Claim]:
 
 def _by_node(claims: Iterable[Claim]) -> dict[NodeId, Resources]:
     due: dict[NodeId, Resources] = {}
-    by_home: dict[tuple[NodeId, NodeId], Resources] = {}
+    by_primary: dict[tuple[NodeId, NodeId], Resources] = {}
     for claim in claims:
         if claim.is_due:
             due[claim.target] = due.get(claim.target, NOTHING) + claim.need
         else:
             key = claim.target, claim.volume_set.node_id
-            by_home[key] = by_home.get(key, NOTHING) + claim.need
+            by_primary[key] = by_primary.get(key, NOTHING) + claim.need
     kept = dict(due)
-    for (target, _), need in by_home.items():
+    for (target, _), need in by_primary.items():
         kept[target] = _most(kept.get(target, NOTHING), due.get(target, NOTHING) + need)
     return kept
 

@@ -107,8 +107,8 @@ def standby_target(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> N
     standbys = state.storage.standbys_of(volume_set.node_id, volume_set.names)
     standby = standbys[0] if standbys else None  # the others follow it
     present = None if standby is None else state.nodes.get(standby.target)
-    if old_home := _rewindable(state, volume_set, standby, now_ms):
-        return old_home
+    if old_primary := _rewindable(state, volume_set, standby, now_ms):
+        return old_primary
     worse: set[NodeId] = set()
     is_good = present is not None and all(
         _is_good(state, volume_set, other, present, now_ms)
@@ -144,7 +144,7 @@ def standby_target(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> N
 def _rewindable(
     state: ClusterState, volume_set: VolumeSet, standby: Standby | None, now_ms: int
 ) -> Node | None:
-    """Return an earlier home whose copy can be rewound, unless the standby is further along."""
+    """Return an earlier primary whose copy can be rewound, unless the standby is further along."""
     if not protection_of(state, volume_set).is_lone_database:
         return None
     data = state.storage.data_of(volume_set.node_id, volume_set.names[0])

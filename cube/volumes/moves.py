@@ -76,7 +76,7 @@ class MoveRunner:
         )
         volume_set = _checked_set(operation.state, request)
         is_alone = len(request.names) == 1
-        if is_alone and self._promoter and await self._swap(operation, self._promoter):
+        if is_alone and self._promoter and await self._switch_over(operation, self._promoter):
             return
         disk = self._disk()
         transfer = self._transfer(request)
@@ -99,7 +99,9 @@ class MoveRunner:
         await operation.hold()
         await transfer.copy_final(operation.report)
 
-    async def _swap(self, operation: RunningOperation, promoter: Callable[[], Promoter]) -> bool:
+    async def _switch_over(
+        self, operation: RunningOperation, promoter: Callable[[], Promoter]
+    ) -> bool:
         """Promote this node's streaming standby instead of copying. Return False if it cannot."""
         request = operation.request
 
@@ -125,8 +127,8 @@ class MoveRunner:
         await pull_images(self._pull_image, operation.state, find_set(operation.state, request))
         while self._must_wait(operation):  # noqa: ASYNC110 - it depends on the time too
             await asyncio.sleep(HOLD_CHECK_INTERVAL_S)
-        await promoter().prepare_swap(here(operation.state) or standby)
-        await operation.hold(is_swap=True)
+        await promoter().prepare_switchover(here(operation.state) or standby)
+        await operation.hold(is_switchover=True)
         await let_server_stop(operation, moves.stop_max_ms(operation.state, request) / 1000)
         await promoter().promote(here(operation.state) or standby)
         if await promoter().would_lose_tables(standby):

@@ -88,9 +88,11 @@ class RunningOperation:
     def report(self, progress: CopyProgress) -> None:
         self.progress = progress
 
-    async def hold(self, *, is_swap: bool = False) -> None:
+    async def hold(self, *, is_switchover: bool = False) -> None:
         """Advance a move to HOLDING. Raise VolumeFailed if the move has failed instead."""
-        body = AdvanceVolumeOperation(self.request.id, OperationStep.HOLDING, is_swap=is_swap)
+        body = AdvanceVolumeOperation(
+            self.request.id, OperationStep.HOLDING, is_switchover=is_switchover
+        )
         if not await self._steps.advance(body):
             raise VolumeFailed(FailureCode.CANCELLED)
 

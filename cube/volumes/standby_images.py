@@ -27,34 +27,34 @@ async def fetch_image(pull: PullImage, copy: CopyImage, state: ClusterState, tas
     known. Raise DriverFailed if it could not start on this node, or only with another image.
     """
     group = state.group_of(task)
-    home = state.nodes.get(task.node_id)
+    primary = state.nodes.get(task.node_id)
 
-    async def copy_from_home() -> None:
+    async def copy_from_primary() -> None:
         # A copy would lose its digest, and only a tag may be used in place of one.
-        if group and home and group.image and not digest_in(group.image):
+        if group and primary and group.image and not digest_in(group.image):
             try:
-                await copy(home.facts.http_address, task.id, canonical(group.image))
+                await copy(primary.facts.http_address, task.id, canonical(group.image))
             except DriverFailed as error:
                 if error.code == IMAGE_DIFFERS:
                     raise
-                # A home that does not answer neither shows a difference nor disproves one.
+                # A primary that does not answer neither shows a difference nor disproves one.
                 if _is_known_to_differ(state, task, group.image):
                     raise DriverFailed(IMAGE_DIFFERS, error.message, transient=True) from None
                 _log.info("standby_image_not_copied task=%s cause=%r", task.name, str(error))
 
-    # The image was built or loaded on the home. A registry's image of that name would be another.
+    # The image was built or loaded on the primary. A registry's image of that name would be another.
     is_local = not state.digest_for(task)
     if is_local:
-        await copy_from_home()
+        await copy_from_primary()
     try:
         digest = await pull(state, task)
     except DriverFailed:
         if is_local:
             raise
-        await copy_from_home()
+        await copy_from_primary()
         return await pull(state, task) or ""
     if not is_local and digest != state.digest_for(task):
-        await copy_from_home()  # no registry has the digest, so the task would run by its tag
+        await copy_from_primary()  # no registry has the digest, so the task would run by its tag
     return digest or ""
 
 

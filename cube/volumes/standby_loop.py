@@ -254,7 +254,9 @@ class StandbyLoop:
             began_ms, at_ms = self._read_clocks()
             result = await transfer.fill(copy_id)
         if not result.size_bytes and rounds.must_have_files(self._states.state, standby):
-            raise VolumeFailed(FailureCode.NO_DATA, standby.names[0])  # the home has lost its data
+            raise VolumeFailed(
+                FailureCode.NO_DATA, standby.names[0]
+            )  # the primary has lost its data
         copy = StandbyCopy(
             node_id=self._node_id,
             copy_id=copy_id,
@@ -344,7 +346,7 @@ class StandbyLoop:
                     due_ms[key] = self._clock.monotonic_ms() + PULL_AGAIN_MS
                     missing.pop(key, None)
             missing = {key: image for key, image in missing.items() if key in tasks}
-            # A difference must outlast the home's tasks, because a failover is then at hand.
+            # A difference must outlast the primary's tasks, because a failover is then at hand.
             if tasks or standby is None or not standby.image_differs:
                 pace.image_differs, pace.missing_image = max(missing.values(), default=(False, ""))
             await asyncio.sleep(IMAGE_POLL_S)

@@ -39,7 +39,7 @@ from cube.postgres.archive_loop import ArchiveLoop
 from cube.postgres.core import scripts
 from cube.postgres.core.archive import Archive, Piece, Position, archive_of
 from cube.postgres.core.commits import standby_name
-from cube.postgres.home_loop import HomeLoop
+from cube.postgres.primary_loop import PrimaryLoop
 from cube.postgres.target_loop import TargetLoop
 from cube.postgres.workers import Workers
 from cube.volumes.adapters.tool_shell import numbers_of
@@ -191,7 +191,7 @@ async def watch_home(odd: dict[str, bytes]) -> Streaming:
     cluster = Streaming()
     access, name = FakeCluster(cluster, "a"), standby_name(cluster.standby.id).encode()
     answers = {key: text.replace(b"NAME", name) for key, text in (HOME | odd).items()}
-    loop = HomeLoop(
+    loop = PrimaryLoop(
         node_id=cluster.node("a"),
         states=cluster,
         clock=VirtualClock(),

@@ -18,7 +18,7 @@ from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import OperationKind
 from cube.model.storage.state import Storage
 from cube.model.storage.streams import StreamStep
-from cube.postgres import home_loop
+from cube.postgres import primary_loop
 from cube.postgres.core import commits
 from cube.postgres.target_loop import TargetLoop
 from cube.scheduler import failovers as failover_decisions
@@ -47,29 +47,29 @@ def skip_catching_up(patch: pytest.MonkeyPatch) -> None:
 
 def release_before_the_commit(patch: pytest.MonkeyPatch) -> None:
     """Stop waiting for the standby, whether or not the log has accepted that."""
-    release = home_loop._Watch._release
+    release = primary_loop._Watch._release
 
     async def clear_and_release(watch: Any, **options: bool) -> bool:
         await watch.primary.wait_for("")
         return await release(watch, **options)
 
-    patch.setattr(home_loop._Watch, "_release", clear_and_release)
+    patch.setattr(primary_loop._Watch, "_release", clear_and_release)
 
 
 def release_on_a_read(patch: pytest.MonkeyPatch) -> None:
     """Stop waiting without a proposal if the state already says that the standby is not in sync."""
-    release = home_loop._Watch._release
+    release = primary_loop._Watch._release
 
     async def read_or_release(watch: Any, **options: bool) -> bool:
         is_out = watch._standby is not None and not watch._standby.in_sync
         return is_out or await release(watch, **options)
 
-    patch.setattr(home_loop._Watch, "_release", read_or_release)
+    patch.setattr(primary_loop._Watch, "_release", read_or_release)
 
 
 def release_when_the_record_is_gone(patch: pytest.MonkeyPatch) -> None:
     """Stop waiting once the standby's record is gone, although a failover may have removed it."""
-    run = home_loop._Watch.run
+    run = primary_loop._Watch.run
 
     async def run_and_clear(watch: Any) -> None:
         try:
@@ -79,7 +79,7 @@ def release_when_the_record_is_gone(patch: pytest.MonkeyPatch) -> None:
                 with contextlib.suppress(VolumeFailed):
                     await watch.primary.wait_for("")
 
-    patch.setattr(home_loop._Watch, "run", run_and_clear)
+    patch.setattr(primary_loop._Watch, "run", run_and_clear)
 
 
 def no_round_numbers(patch: pytest.MonkeyPatch) -> None:
@@ -101,8 +101,8 @@ def accept_records_during_a_failover(patch: pytest.MonkeyPatch) -> None:
     sync. And a home learns of its release from the log, where it first reads that its task is lost,
     so it stops watching the database before it can clear the setting.
     """
-    change, release = streams.change, home_loop._Watch._release
-    promotion_of, swap_failure = Storage.promotion_of, volume_operations._swap_failure
+    change, release = streams.change, primary_loop._Watch._release
+    promotion_of, swap_failure = Storage.promotion_of, volume_operations._switchover_failure
 
     def change_at_any_time(draft: Any, body: Any) -> Any:
         with patch.context() as briefly:
@@ -128,8 +128,8 @@ def accept_records_during_a_failover(patch: pytest.MonkeyPatch) -> None:
             raise
 
     patch.setattr(streams, "change", change_at_any_time)
-    patch.setattr(volume_operations, "_swap_failure", check_only_swaps)
-    patch.setattr(home_loop._Watch, "_release", release_to_the_end)
+    patch.setattr(volume_operations, "_switchover_failure", check_only_swaps)
+    patch.setattr(primary_loop._Watch, "_release", release_to_the_end)
 
 
 def refill_on_a_read(patch: pytest.MonkeyPatch) -> None:
@@ -151,7 +151,7 @@ def promote_a_stale_copy(patch: pytest.MonkeyPatch) -> None:
 
     for module in (failovers, failover_decisions, failover_handlers):
         patch.setattr(module, "usable_copy", any_copy)
-    patch.setattr(volume_operations, "_swap_failure", lambda *_: None)
+    patch.setattr(volume_operations, "_switchover_failure", lambda *_: None)
 
 
 PLANTED_IN_POSTGRES = (

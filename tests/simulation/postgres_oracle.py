@@ -21,7 +21,7 @@ from cube.model.task import Task
 from cube.ports.standbys import Promoter
 from cube.postgres.core.commits import standby_name
 from cube.postgres.health_loop import HealthLoop
-from cube.postgres.home_loop import HomeLoop
+from cube.postgres.primary_loop import PrimaryLoop
 from cube.postgres.target_loop import TargetLoop
 from cube.volumes.moves import PullImage
 from tests.simulation.agent import Agent
@@ -73,7 +73,7 @@ class Databases(Servers):
             propose=node.proposer.propose,
             probe=lambda task: FakeProbe(self, host, task),
         )
-        home = HomeLoop(
+        home = PrimaryLoop(
             node_id=node.id,
             states=outside.feed,
             clock=outside.clock,
@@ -97,7 +97,7 @@ class Databases(Servers):
             pull_image=pull_image,
         )
 
-        async def when_caught_up(loop: HealthLoop | HomeLoop | TargetLoop) -> None:
+        async def when_caught_up(loop: HealthLoop | PrimaryLoop | TargetLoop) -> None:
             await outside.feed.caught_up.wait()
             await loop.run()
 

@@ -201,8 +201,8 @@ async def standby_views(
     voters = voters_of(call.api.cluster)
 
     def keeps_quorum(one: WatchedSet) -> bool:
-        home = state.nodes.get(one.volume_set.node_id)
-        return home is None or voters.keeps_quorum(home.facts.member)
+        primary = state.nodes.get(one.volume_set.node_id)
+        return primary is None or voters.keeps_quorum(primary.facts.member)
 
     # The forecast begins with the same two checks. They are all there is for a host that it lacks.
     possible = {
@@ -216,7 +216,7 @@ async def standby_views(
 
     def is_automatic(one: WatchedSet) -> bool:
         key = one.volume_set.node_id, one.volume_set.names[0]
-        return one.volume_set in possible and (one.home not in checked or key in found.failovers)
+        return one.volume_set in possible and (one.primary not in checked or key in found.failovers)
 
     return [
         standby_view(

@@ -59,7 +59,7 @@ class StandbyStatus(enum.StrEnum):
 
 
 class WatchedSet(msgspec.Struct, frozen=True, kw_only=True):
-    """The volumes `names` of a set, which share a standby or should. `home` names their node."""
+    """The volumes `names` of a set, which share a standby or should. `primary` names their node."""
 
     volume_set: VolumeSet
     names: tuple[str, ...]
@@ -67,8 +67,8 @@ class WatchedSet(msgspec.Struct, frozen=True, kw_only=True):
     standby: Standby | None
     copy: StandbyCopy | None  # None unless it has all of these volumes
     status: StandbyStatus
-    home: str
-    is_home_gone: bool  # see is_stranded
+    primary: str
+    is_primary_gone: bool  # see is_stranded
     is_used: bool  # False once its jobs have been removed
     forced_age_ms: int  # see cube.data.freeze_budget
 
@@ -95,7 +95,7 @@ class WatchedSet(msgspec.Struct, frozen=True, kw_only=True):
 
     def awaits_budget(self, now_ms: int) -> bool:
         """Return True if the standby is late only because the freeze budget delays its rounds."""
-        if self.copy is None or self.is_home_gone or self.status is not StandbyStatus.LATE:
+        if self.copy is None or self.is_primary_gone or self.status is not StandbyStatus.LATE:
             return False
         return max(0, now_ms - self.copy.at_ms) < 2 * self.forced_age_ms
 
@@ -147,8 +147,8 @@ def watched_set(
         protection=protection,
         standby=standby,
         status=_status(state, volume_set, standby, copy, protection, now_ms, is_used=is_used),
-        home=node_name(state, node_id, volume_set.named_volumes[0]),
-        is_home_gone=is_stranded(state, volume_set),
+        primary=node_name(state, node_id, volume_set.named_volumes[0]),
+        is_primary_gone=is_stranded(state, volume_set),
         is_used=is_used,
         forced_age_ms=0 if standby is None else forced_age_ms(state, volume_set, standby),
     )
@@ -168,7 +168,7 @@ def _status(
         return StandbyStatus.NO_NODE
     if is_gone(state, standby.target):
         return StandbyStatus.FAILING
-    # No rounds are run if the standby is about to end, or is kept after its job or home has gone.
+    # No rounds are run if the standby is about to end, or is kept after its job or primary has gone.
     is_paused = not (protection.standbys and is_used)
     if standby.failure and not (is_paused and standby.failure.code is FailureCode.JOB_CHANGED):
         return StandbyStatus.FAILING
@@ -301,7 +301,7 @@ def absent_part(state: ClusterState, node_id: NodeId, name: str) -> str:
 
 
 def describe_return(state: ClusterState, node_id: NodeId, name: str) -> str:
-    """Say whether an absent home is worth waiting for."""
+    """Say whether an absent primary is worth waiting for."""
     node = state.nodes.get(node_id)
     if node is None:
         return f"{name} was removed from the cluster, so do not wait for it"
@@ -317,7 +317,7 @@ def describe_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> s
     protection = watched.protection
     if not watched.is_troubled:
         return ""
-    if absent := absent_part(state, watched.volume_set.node_id, watched.home):
+    if absent := absent_part(state, watched.volume_set.node_id, watched.primary):
         salvage = describe_salvage(state, standby)
         return f"{absent} is down, so no copy can be made" + (salvage and f"; {salvage}")
     if standby is None and (limit := standby_limit(state, watched.volume_set, watched.names)):
@@ -327,7 +327,7 @@ def describe_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> s
         )
     if standby is None:
         return (
-            f"its tasks can run only on {watched.home}'s host; add a node, free up resources "
+            f"its tasks can run only on {watched.primary}'s host; add a node, free up resources "
             'on another node, or set max_loss to "off" for the volume (under x-cube in a compose file)'
         )
     if watched.awaits_budget(now_ms):
@@ -382,7 +382,7 @@ def describe_long_freezes(watched: WatchedSet) -> str:
 
 
 def lacks_data(standby: Standby | None) -> bool:
-    """Return True if the standby's last round found a volume missing or empty on its home."""
+    """Return True if the standby's last round found a volume missing or empty on its primary."""
     failure = None if standby is None else standby.failure
     return failure is not None and failure.code is FailureCode.NO_DATA
 
@@ -438,12 +438,12 @@ def was_lossless(state: ClusterState, copy: SetAsideCopy) -> bool:
     return any((one.source, one.at_ms) == (copy.node_id, copy.at_ms) for one in failovers)
 
 
-def present_home(state: ClusterState, failover: Failover, name: str) -> NodeId:
+def present_primary(state: ClusterState, failover: Failover, name: str) -> NodeId:
     """Return the node that now has the failover's volume, or its target if the volume is gone."""
     series = dict(zip(failover.names, failover.series, strict=False)).get(name)
     nodes = {record.node_id for record in records_named(state, name)}
-    homes = (one for one in nodes if state.storage.data_of(one, name).series == series)
-    return min(homes, default=failover.target)
+    primaries = (one for one in nodes if state.storage.data_of(one, name).series == series)
+    return min(primaries, default=failover.target)
 
 
 def describe_loss(failover: Failover) -> str:

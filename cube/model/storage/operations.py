@@ -214,7 +214,7 @@ class VolumeData(msgspec.Struct, frozen=True, kw_only=True):
     - `is_suspicious`: True if that was the first time, and the data was older than a spool's.
     - `is_unchanged`: True if it holds only a project's files (see cube.data.unchanged_files).
     - `is_replicated`: True while its database may have Cube's settings for a streaming standby.
-    - `lineage`: an id of the database's history, which changes when a restore, import or undo
+    - `timeline`: an id of the database's history, which changes when a restore, import or undo
       replaces the data. It is empty if the volume has never had a streaming standby.
     - `archive_failure`: why the database's WAL is not being uploaded, or None.
     - `databases`: the data directories that the node last found in the Docker volume.
@@ -234,7 +234,7 @@ class VolumeData(msgspec.Struct, frozen=True, kw_only=True):
     may_be_empty: bool = False
     is_unchanged: bool = False
     is_replicated: bool = False
-    lineage: str = ""
+    timeline: str = ""
     archive_failure: VolumeFailure | None = None
     identity: str = ""
     contents_at_ms: int = 0
@@ -441,14 +441,14 @@ class AdvanceVolumeOperation(msgspec.Struct, frozen=True, tag="volume_step"):
     The COPYING step hands a backup from the standby's node back to the volumes' own node. Unlike a
     failure, it does no harm if it is repeated after that node has taken over.
 
-    With `is_swap`, the HOLDING step makes a move promote its target's standby instead of copying.
+    With `is_switchover`, the HOLDING step makes a move promote its target's standby instead of copying.
     """
 
     id: str
     step: OperationStep
     failure: VolumeFailure | None = None
     backup: BackupRecord | None = None
-    is_swap: bool = False
+    is_switchover: bool = False
 
 
 class ForgetVolumeCopy(msgspec.Struct, frozen=True, tag="volume_forget"):

@@ -113,7 +113,7 @@ class Storage(msgspec.Struct, frozen=True, kw_only=True):
         return None
 
     def promotion_of(self, node_id: NodeId, name: str) -> VolumeOperation | None:
-        """Return the active failover or swap that relies on the volume's standby staying as it is."""
+        """Return the active failover or switchover that relies on the volume's standby staying as it is."""
         for one in self.active():
             is_promotion = one.is_lossless or one.request.kind is OperationKind.FAILOVER
             if is_promotion and one.request.source == node_id and name in one.request.names:

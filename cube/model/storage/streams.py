@@ -20,7 +20,7 @@ LAST_ERROR = f"{RUN_DIRECTORY}/error"  # the last line of that log that may expl
 
 
 class Database(msgspec.Struct, frozen=True, kw_only=True):
-    """A running PostgreSQL server, as its home has found it.
+    """A running PostgreSQL server, as its primary has found it.
 
     `system_id` is set by initdb, and is the same in all copies. `directory` is the data directory in
     the container, and `owner` its `UID:GID`. `version` is that of the job whose task runs the server.
@@ -38,7 +38,7 @@ class Database(msgspec.Struct, frozen=True, kw_only=True):
 class ProjectDatabase(msgspec.Struct, frozen=True, kw_only=True):
     """A data directory that was found in a volume of a job with `max_loss`.
 
-    `version` is 0 until the home has checked the server, and then that server's job version. With a
+    `version` is 0 until the primary has checked the server, and then that server's job version. With a
     `refusal`, the volume is copied in rounds, together with the project's other data.
     """
 
@@ -63,15 +63,15 @@ class ServerFault(enum.StrEnum):
 class Stream(msgspec.Struct, frozen=True, kw_only=True):
     """The part of a Standby that only a streaming one has.
 
-    - `copy_id`: the suffix of its Docker volume, which an earlier home left behind if it `is_reused`.
+    - `copy_id`: the suffix of its Docker volume, which an earlier primary left behind if it `is_reused`.
     - `since_ms`: when the standby last came into sync or, if it is not, when protection ended.
-    - `database`: None until the home has prepared the server for this standby or an earlier one.
-    - `refusal`: why the home's server cannot have a standby. Standby.failure is the target's.
-    - `checked_version`: the version of the job whose server the home last accepted or refused.
+    - `database`: None until the primary has prepared the server for this standby or an earlier one.
+    - `refusal`: why the primary's server cannot have a standby. Standby.failure is the target's.
+    - `checked_version`: the version of the job whose server the primary last accepted or refused.
     - `fills`: how often the target has begun to rewind or seed its copy.
     - `percent`: the progress of the seeding.
     - `lag_bytes`: the WAL that the standby has yet to replay, which delays a failover.
-    - `fault`: what has been wrong with the home's server since `fault_since_ms`.
+    - `fault`: what has been wrong with the primary's server since `fault_since_ms`.
     """
 
     copy_id: str
@@ -91,10 +91,10 @@ class Stream(msgspec.Struct, frozen=True, kw_only=True):
 class StreamStep(enum.StrEnum):
     """The kinds of RecordStream. The comments describe its other fields."""
 
-    # From the home
+    # From the primary
     PREPARED = "prepared"  # `database`
     REFUSED = "refused"  # `failure`, and `number` is Stream.checked_version
-    IN_SYNC = "in_sync"  # `number` is Standby.round + 1, as read before the home began to join
+    IN_SYNC = "in_sync"  # `number` is Standby.round + 1, as read before the primary began to join
     LAGGING = "lagging"  # `number` is Stream.lag_bytes
     PROBED = "probed"  # `fault`, or None if it is over; `number` is its age in milliseconds
     # From the target
@@ -117,7 +117,7 @@ class RecordStream(msgspec.Struct, frozen=True, kw_only=True, tag="stream_record
 
 
 class ReleaseCommits(msgspec.Struct, frozen=True, kw_only=True, tag="stream_release"):
-    """A home's request to let its database commit without a standby.
+    """A primary's request to let its database commit without a standby.
 
     It is accepted only if `copy_id` is the volume's current copy, and its standby, if it has one, is
     not being promoted. `has_waited` means that commits have waited for the standby until now.
@@ -140,7 +140,7 @@ class StartStandbyTask(msgspec.Struct, frozen=True, kw_only=True, tag="stream_ta
 
 
 class RecordArchive(msgspec.Struct, frozen=True, kw_only=True, tag="stream_archive"):
-    """A home's command to set VolumeData.archive_failure."""
+    """A primary's command to set VolumeData.archive_failure."""
 
     node_id: NodeId
     name: str

@@ -331,7 +331,7 @@ class MovePlan(msgspec.Struct, frozen=True, kw_only=True):
     `volumes` lists all volumes that move together, and `tasks` the tasks that restart. `free_bytes`
     is the free space on the target. `interruption_max` is the estimated delay that copying adds to
     the restart if every file changes. A value is null if it could not be measured in time.
-    `costs_majority` is true if a quorum would stop working while the tasks restart. In a `swap`, the
+    `costs_majority` is true if a quorum would stop working while the tasks restart. In a `switchover`, the
     database's standby takes over, and nothing is copied unless there are unlogged tables.
     """
 
@@ -344,7 +344,7 @@ class MovePlan(msgspec.Struct, frozen=True, kw_only=True):
     interruption_max: float | None
     warnings: tuple[str, ...] = ()
     costs_majority: bool = False
-    swap: bool = False
+    switchover: bool = False
     label: str = ""
 
 

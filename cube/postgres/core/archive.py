@@ -46,8 +46,8 @@ class Position(msgspec.Struct, frozen=True, kw_only=True):
     # a new segment, so the archive must get that far even if the database is idle.
     activity: str = ""
 
-    def chain(self, lineage: str) -> str:
-        return f"{lineage}.{self.system_id}"
+    def chain(self, volume_timeline: str) -> str:
+        return f"{volume_timeline}.{self.system_id}"
 
 
 class Piece(NamedTuple):
@@ -140,10 +140,12 @@ def with_pins(archive: Archive, backups: Sequence[VolumeSnapshot]) -> Archive:
     return archive._replace(pinned_ms=pinned_ms)
 
 
-def next_piece(archive: Archive, lineage: str, position: Position) -> tuple[Piece, list[str]]:
+def next_piece(
+    archive: Archive, volume_timeline: str, position: Position
+) -> tuple[Piece, list[str]]:
     """Return the piece to upload and the names of its files, oldest first."""
     size = position.segment_bytes
-    chain = position.chain(lineage)
+    chain = position.chain(volume_timeline)
     on_disk = {  # where two timelines have a segment, the later one's replaces the other
         (int(name[8:16], 16) << 32) + int(name[16:], 16) * size: name
         for name in sorted(position.files)

@@ -3,17 +3,17 @@
 Invariant: while the state says `in_sync`, the standby has flushed every acknowledged commit, and
 the primary cannot acknowledge another without it. It rests on five rules.
 
-1. Joining. The home reads the standby's round, makes commits wait for a name that only this standby
+1. Joining. The primary reads the standby's round, makes commits wait for a name that only this standby
    has, sees it listed as synchronous, and runs two checkpoints, because commits wait only once the
    checkpointer has read the setting. It then waits until the standby has flushed all WAL, and
    proposes IN_SYNC for the next round. Any release or refill in between has used up that round.
-2. Leaving. The home stops waiting only after *its own* ReleaseCommits has been accepted. Reading
+2. Leaving. The primary stops waiting only after *its own* ReleaseCommits has been accepted. Reading
    "not in sync" is not enough, because an earlier IN_SYNC may be on its way. Nor is a missing
    record, because a failover removes it too.
 3. Fencing. A failover is automatic only while `in_sync` is true, and no release is accepted during
    one. The log therefore decides between leaving and fencing.
 4. Refilling. The target changes its copy only after its own REFILLING has been accepted.
-5. Promoting. The target stops the promoted server before any client can reach it, so a home that
+5. Promoting. The target stops the promoted server before any client can reach it, so a primary that
    returns can still abandon the failover.
 
 No rule depends on a clock. Time decides only when a slow standby is given up, and when a server that
@@ -90,7 +90,7 @@ class _Mark(NamedTuple):
 
 
 class Gate:
-    """The home's part in the rules, for one run of a server and one standby or none.
+    """The primary's part in the rules, for one run of a server and one standby or none.
 
     Carry out each step before asking for the next. Times are monotonic.
     """

@@ -11,7 +11,7 @@ from cube.data.explain.standbys import (
     describe_fault,
     describe_problem,
     describe_return,
-    present_home,
+    present_primary,
     remaining_names,
     watched_sets,
 )
@@ -58,9 +58,9 @@ def describe_outlook(
     Return "" unless there is a copy, and the set's node is gone or its server has a fault.
     """
     copy = watched.copy
-    home = watched.home
+    primary = watched.primary
     fault = describe_fault(state, watched.standby)
-    if copy is None or not (watched.is_home_gone or fault):
+    if copy is None or not (watched.is_primary_gone or fault):
         return ""
     holder = state.name_of_node(copy.node_id)
     parts = [f"{holder} has a copy that is {describe_copy(copy)}"]
@@ -69,7 +69,7 @@ def describe_outlook(
     if fault:
         parts.insert(0, fault)
     elif not copy.in_sync:
-        parts.append(describe_return(state, watched.volume_set.node_id, home))
+        parts.append(describe_return(state, watched.volume_set.node_id, primary))
     if failure := _last_failure(state, watched):
         parts.append(f"the last failover failed, because {failure}")
     operation = running_failover(state, watched)
@@ -78,7 +78,7 @@ def describe_outlook(
     elif operation is None:
         parts.append(_describe_automatic(state, watched, now_ms))
     elif operation.step is OperationStep.COPYING and not copy.in_sync:
-        parts.append(f"a failover has begun and is waiting for the tasks on {home} to stop")
+        parts.append(f"a failover has begun and is waiting for the tasks on {primary} to stop")
     else:
         parts.append(f"a failover to {holder} is finishing")
     return "; ".join(parts)
@@ -143,7 +143,7 @@ def standby_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> st
 def _describe_unfit(state: ClusterState, watched: WatchedSet, now_ms: int) -> str:
     standby = watched.standby
     volume_set = watched.volume_set
-    if standby is None or watched.is_home_gone or not any(slots_in_use(state, volume_set)):
+    if standby is None or watched.is_primary_gone or not any(slots_in_use(state, volume_set)):
         return ""
     target = state.nodes[standby.target]
     if standby.image_differs:
@@ -155,7 +155,7 @@ def _describe_unfit(state: ClusterState, watched: WatchedSet, now_ms: int) -> st
             f"pull or load it there, or store it in the cluster with cube image push {image}"
         )
     reasons = lasting_obstacles(state, volume_set, target, now_ms)
-    # If another node can have the standby, the home is about to choose it.
+    # If another node can have the standby, the primary is about to choose it.
     if not reasons or standby_target(state, volume_set, now_ms) is not target:
         return ""
     remedy = " and ".join(reopening_commands(target)) or f"make room on {target.name}"
@@ -166,11 +166,11 @@ def _describe_unfit(state: ClusterState, watched: WatchedSet, now_ms: int) -> st
 
 
 def describe_other_image(state: ClusterState, standby: Standby) -> tuple[str, str]:
-    """Say that the standby's node has another image than the home, and what to do about it."""
-    home, target = state.name_of_node(standby.source), state.name_of_node(standby.target)
+    """Say that the standby's node has another image than the primary, and what to do about it."""
+    primary, target = state.name_of_node(standby.source), state.name_of_node(standby.target)
     return (
-        f"the image {standby.missing_image} on {target} differs from the one on {home}",
-        f"run docker rmi {standby.missing_image} on {target}; Cube then copies the image from {home}",
+        f"the image {standby.missing_image} on {target} differs from the one on {primary}",
+        f"run docker rmi {standby.missing_image} on {target}; Cube then copies the image from {primary}",
     )
 
 
@@ -180,11 +180,11 @@ def reopening_commands(node: Node) -> list[str]:
     return [f"cube node {verb} {node.name}" for verb, is_needed in needed.items() if is_needed]
 
 
-def _home_status(state: ClusterState, watched: WatchedSet) -> str:
+def _primary_status(state: ClusterState, watched: WatchedSet) -> str:
     node_id = watched.volume_set.node_id
     if node_id not in state.nodes:
         return "has been removed"
-    if not watched.is_home_gone:
+    if not watched.is_primary_gone:
         return "is up"
     return "is down" if is_gone(state, node_id) else "cannot reach Docker Engine"
 
@@ -204,15 +204,15 @@ def standby_warnings(state: ClusterState, now_ms: int) -> list[str]:
                 f"the standby of {describe_data(state, names)} has a problem: {problem}"
             )
     warnings = [
-        f"the node of {describe_data(state, one.volume_set.named_volumes)}, {one.home}, "
-        f"{_home_status(state, one)}; {outlook}; "
+        f"the node of {describe_data(state, one.volume_set.named_volumes)}, {one.primary}, "
+        f"{_primary_status(state, one)}; {outlook}; "
         f"next: {', which '.join(failover_hint(state, one))}"
         for one, outlook in waiting[:WARNINGS_MAX]
     ]
     unseen = [one for one in state.storage.failovers if not one.is_acknowledged]
     for failover in unseen[-WARNINGS_MAX:]:
         name = main_volume(remaining_names(failover) or failover.names)
-        reference = volume_reference(state, present_home(state, failover, name), name)
+        reference = volume_reference(state, present_primary(state, failover, name), name)
         warnings.append(
             f"{describe_failover(state, failover)}; to dismiss this: cube volume ack {reference}"
         )

@@ -72,7 +72,7 @@ def _server_key(job: Job, name: str, version: int) -> object:
 
 
 def note_verdict(draft: Draft, standby: Standby, stream: Stream) -> None:
-    """Record whether the home node has accepted a project's database server for streaming.
+    """Record whether the primary node has accepted a project's database server for streaming.
 
     A refused database is joined to the project's other data. Only the first verdict counts.
     Otherwise, any database user could silently void the guarantee that no commit is lost.

@@ -74,7 +74,7 @@ def _assign(draft: Draft, body: AssignStandby) -> Outcome:
             _set_aside(draft, untouched, ())
         others.append(_narrowed(old, set(old.names) - names) if is_replaced else old)
         if is_replaced and (part := _narrowed(old, names)) and part.copy is not None:
-            # Commits wait for the old standby only until the home has heard of the new one.
+            # Commits wait for the old standby only until the primary has heard of the new one.
             copies.append(out_of_sync(part.copy, draft.now_ms))
     standby = Standby(
         id=body.id,
@@ -166,8 +166,8 @@ def _streaming(draft: Draft, standby: Standby, earlier: Standby | None) -> Stand
     if earlier is not None and earlier.stream is not None and standby.copy is not None:
         stream = msgspec.structs.replace(stream, database=earlier.stream.database)
     data = draft.storage.data_of(standby.source, name)
-    lineage = data.lineage if data.is_replicated else standby.id
-    put_data(draft, msgspec.structs.replace(data, is_replicated=True, lineage=lineage))
+    timeline = data.timeline if data.is_replicated else standby.id
+    put_data(draft, msgspec.structs.replace(data, is_replicated=True, timeline=timeline))
     if earlier is None and (old := reusable_copies(draft.storage, data).get(standby.target)):
         stream = msgspec.structs.replace(stream, since_ms=old.at_ms)
     if stream.database is not None:
@@ -296,7 +296,7 @@ def _emptied_below_top(
 ) -> list[VolumeData]:
     """Return the volumes in which a round has found no files, because their tasks left none.
 
-    The home does not report this if directories remain, as they do in a mail queue.
+    The primary does not report this if directories remain, as they do in a mail queue.
     """
     if body.failure is None or body.failure.code is not FailureCode.NO_DATA or body.deleted:
         return []
@@ -405,7 +405,7 @@ def count_failed_failover(
 
 
 def _without_copies(standby: Standby, deleted: Collection[str]) -> Standby:
-    """Stop offering copies that were deleted by hand as a reason to give up the home."""
+    """Stop offering copies that were deleted by hand as a reason to give up the primary."""
     if (copy := standby.copy) is None:
         return standby
     names = tuple(name for name in copy.names if name not in deleted)
@@ -456,7 +456,7 @@ def _salvage(draft: Draft, standby: Standby) -> StandbyCopy | None:
 
 
 def _untouched(draft: Draft, standby: Standby) -> StandbyCopy | None:
-    """Return the earlier home's copy that a streaming standby has taken, but not yet changed."""
+    """Return the earlier primary's copy that a streaming standby has taken, but not yet changed."""
     stream = standby.stream
     if stream is None or stream.fills or standby.has_own_copy or not draft.node(standby.target):
         return None
@@ -544,7 +544,7 @@ def _store(draft: Draft, standbys: Collection[Standby]) -> None:
             for other in standbys
         ):
             data = draft.storage.data_of(one.source, one.names[0])
-            put_data(draft, msgspec.structs.replace(data, is_replicated=False, lineage=""))
+            put_data(draft, msgspec.structs.replace(data, is_replicated=False, timeline=""))
         if (
             one.stream
             and one.stream.task_id not in kept
@@ -558,7 +558,7 @@ def _has_found_no_postgres(draft: Draft, standby: Standby) -> bool:
     stream = standby.stream
     if stream is None or stream.database is not None or stream.refusal is None:
         return False
-    is_first = draft.storage.data_of(standby.source, standby.names[0]).lineage == standby.id
+    is_first = draft.storage.data_of(standby.source, standby.names[0]).timeline == standby.id
     return is_first and stream.refusal.code is FailureCode.NOT_POSTGRES
 
 

@@ -80,7 +80,7 @@ def _release(draft: Draft, body: ReleaseCommits) -> Outcome:
 
 def _record_archive(draft: Draft, body: RecordArchive) -> Outcome:
     data = draft.storage.data_of(body.node_id, body.name)
-    if not data.lineage:
+    if not data.timeline:
         return Rejected(RejectReason.NOT_FOUND, f"the node has no database in {body.name}")
     put_data(draft, replace(data, archive_failure=_shortened(body.failure)))
     return Done()
@@ -112,7 +112,7 @@ def _after(draft: Draft, standby: Standby, stream: Stream, body: RecordStream) -
                 failed_failovers=0,
             )
         case StreamStep.LAGGING:
-            # The home is at work again, so its next outage gets new attempts to fail over.
+            # The primary is at work again, so its next outage gets new attempts to fail over.
             stream = replace(stream, lag_bytes=body.number)
             return replace(standby, stream=stream, failed_failovers=0)
         case StreamStep.PROBED:
@@ -149,7 +149,7 @@ def _after(draft: Draft, standby: Standby, stream: Stream, body: RecordStream) -
 
 
 def _prepared(draft: Draft, standby: Standby, stream: Stream, found: Database) -> Stream:
-    """Record the home's server, and stop a task that was made for another container."""
+    """Record the primary's server, and stop a task that was made for another container."""
     known = stream.database
     stream = replace(stream, checked_version=found.version)
     if known is not None and standby.copy is not None and known.system_id != found.system_id:

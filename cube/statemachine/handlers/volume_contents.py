@@ -156,7 +156,7 @@ def _note_conversion(draft: Draft, node_id: NodeId, name: str) -> None:
         draft.put_job(msgspec.structs.replace(job, versions=versions), "")
         standbys.start_over(draft, node_id, name)
         data = draft.storage.data_of(node_id, name)
-        put_data(draft, msgspec.structs.replace(data, lineage=data.lineage and f"{draft.index}"))
+        put_data(draft, msgspec.structs.replace(data, timeline=data.timeline and f"{draft.index}"))
         version = job.deployment.from_version or max(earlier)
         copies = tuple(
             msgspec.structs.replace(copy, job_id=job.id, job_version=version)

@@ -375,10 +375,12 @@ def _advance(draft: Draft, body: AdvanceVolumeOperation) -> Outcome:
     elif request.kind is OperationKind.BACKUP:
         _record_backup(draft, request, backup=body.backup)
         set_step(draft, operation, OperationStep.DONE)
-    elif failure := late_failure(draft.base, request) or _swap_failure(draft.base, operation, body):
+    elif failure := late_failure(draft.base, request) or _switchover_failure(
+        draft.base, operation, body
+    ):
         fail(draft, operation, failure)
     else:
-        if body.is_swap:
+        if body.is_switchover:
             operation = msgspec.structs.replace(operation, is_lossless=True)
         if body.step is OperationStep.DONE:
             switch(draft, operation, body.backup)
@@ -387,14 +389,14 @@ def _advance(draft: Draft, body: AdvanceVolumeOperation) -> Outcome:
     return Done()
 
 
-def _swap_failure(
+def _switchover_failure(
     state: ClusterState, operation: VolumeOperation, body: AdvanceVolumeOperation
 ) -> VolumeFailure | None:
     """Return a failure if the operation counts on a standby that is not in sync on its target."""
     request = operation.request
     copy = usable_copy(state, set_or_alone(state, request.source, request.names[0]))
     is_ready = copy is not None and copy.in_sync and copy.node_id == request.target
-    if (body.is_swap or operation.is_lossless) and not is_ready:
+    if (body.is_switchover or operation.is_lossless) and not is_ready:
         return VolumeFailure(FailureCode.REPLICATION, "the standby is not in sync")
     return None
 
@@ -412,7 +414,7 @@ def _may_follow(operation: VolumeOperation, body: AdvanceVolumeOperation) -> boo
         return False
     if body.step is OperationStep.FAILED:
         return True
-    if body.is_swap and (kind, body.step) != (OperationKind.MOVE, OperationStep.HOLDING):
+    if body.is_switchover and (kind, body.step) != (OperationKind.MOVE, OperationStep.HOLDING):
         return False
     has_backup = body.backup is not None
     if kind is not OperationKind.RESTORE and (kind is OperationKind.BACKUP) != has_backup:
@@ -488,7 +490,7 @@ def _switch(draft: Draft, operation: VolumeOperation) -> None:
     ids = dict.fromkeys(request.names, request.id)
     if request.kind is OperationKind.FAILOVER or operation.is_lossless:
         copy = usable_copy(draft.base, volume_set)
-        assert copy is not None, "checked by late_failure and _swap_failure"
+        assert copy is not None, "checked by late_failure and _switchover_failure"
         ids = copy_ids(draft.base, volume_set, copy)
         if request.kind is OperationKind.FAILOVER:
             _record_failover(draft, operation, draft.now_ms if copy.in_sync else copy.at_ms)
@@ -501,9 +503,9 @@ def _switch(draft: Draft, operation: VolumeOperation) -> None:
         _replace_copy(draft, operation, name, ids[name], is_mounted=bool(volume_set.records))
     for record in volume_set.records:
         draft.put_volume(msgspec.structs.replace(record, node_id=request.target, lost_with=""))
-    is_swap = operation.is_lossless and request.kind is OperationKind.MOVE
+    is_switchover = operation.is_lossless and request.kind is OperationKind.MOVE
     is_broken = _leaves_fault(draft.base, request) or (
-        is_swap and _has_stopped_badly(draft.base, volume_set)
+        is_switchover and _has_stopped_badly(draft.base, volume_set)
     )
     if is_broken:
         for name in request.names:
@@ -513,12 +515,12 @@ def _switch(draft: Draft, operation: VolumeOperation) -> None:
         _abandon_tasks(draft, volume_set)
         return
     replace_tasks(draft, volume_set, _STOP_REASONS[request.kind])
-    if is_swap:
+    if is_switchover:
         swap_roles(draft, request)
 
 
 def _has_stopped_badly(state: ClusterState, volume_set: VolumeSet) -> bool:
-    """Return True if a swap's database has failed or does not stop, before any fault is recorded."""
+    """Return True if a switchover's database has failed or does not stop, before any fault is recorded."""
     task = newest_task(state, volume_set, volume_set.names[0])
     has_failed = task is not None and task.state is TaskState.FAILED and task.desired is Desired.RUN
     return has_failed or not have_stopped(state, volume_set)
@@ -598,7 +600,7 @@ def _replace_copy(
         end_reuse(draft, name)
     if request.kind not in (OperationKind.MOVE, OperationKind.FAILOVER):
         keep_moved_copies(draft, name)
-        old = msgspec.structs.replace(old, lineage=old.lineage and request.id)
+        old = msgspec.structs.replace(old, timeline=old.timeline and request.id)
     if _relocates(request):
         # A later task that mounts this name on the source must not find the outdated data.
         put_placeholder(draft, request.source, name, request.id)

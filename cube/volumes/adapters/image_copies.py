@@ -1,6 +1,6 @@
-"""Copy an image that no registry has from a volume's home to its standby, with save and load.
+"""Copy an image that no registry has from a volume's primary to its standby, with save and load.
 
-A copy gets a second tag, which marks it as Cube's. Only such an image is replaced when the home's
+A copy gets a second tag, which marks it as Cube's. Only such an image is replaced when the primary's
 changes, because any other image of that name may be there for a reason.
 """
 

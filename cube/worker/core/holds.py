@@ -4,7 +4,7 @@ A hold ends the running attempt without counting it as a failure, and delays the
 the move succeeds, a single log entry both lifts the hold and stops the tasks, so they never start
 again. If the move fails, the hold is lifted and the tasks resume. See cube/volumes/DESIGN.md.
 A host that shuts down holds its tasks in the same way (cube.volumes.shutdown), and so does the
-home of a database that is cut off (cube.postgres.home_loop).
+home of a database that is cut off (cube.postgres.primary_loop).
 """
 
 from __future__ import annotations

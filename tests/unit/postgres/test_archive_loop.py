@@ -38,8 +38,8 @@ SEGMENT = 16 << 20
 class Store:
     """A server that keeps only its last segments, and a repository."""
 
-    def __init__(self, lineage: str) -> None:
-        self.clock, self.chain = VirtualClock(), f"{lineage}.7"
+    def __init__(self, timeline: str) -> None:
+        self.clock, self.chain = VirtualClock(), f"{timeline}.7"
         self.segment, self.commits = 1, 0
         self.kept_segments = 1
         self.is_busy, self.is_down, self.is_locked = True, False, False
@@ -83,7 +83,7 @@ async def archiving(cluster: Streaming | None = None) -> AsyncIterator[Store]:
     cluster = cluster or Streaming()
     settings = replace(cluster.state.settings, volumes=VolumeSettings(repository="/backups"))
     cluster.state = replace(cluster.state, settings=settings)
-    store = Store(data_on(cluster, "a").lineage)
+    store = Store(data_on(cluster, "a").timeline)
     loop = ArchiveLoop(
         node_id=cluster.node("a"),
         states=cluster,
@@ -214,8 +214,8 @@ async def test_idle_database_is_uploaded_every_quarter_of_an_hour() -> None:
         assert len(store.pieces) == 4
 
 
-def test_restore_begins_a_new_lineage() -> None:
+def test_restore_begins_a_new_timeline() -> None:
     cluster = Streaming()
-    before = data_on(cluster, "a").lineage
+    before = data_on(cluster, "a").timeline
     complete(cluster, "restore", "a", "a")
-    assert "" != before != data_on(cluster, "a").lineage != ""
+    assert "" != before != data_on(cluster, "a").timeline != ""

@@ -99,7 +99,7 @@ class Streaming(StandbyCluster):
 
     def hold_swap(self) -> None:
         assert start(self, "move", "a", "b") == Done()
-        self.do(AdvanceVolumeOperation("first1", OperationStep.HOLDING, is_swap=True))
+        self.do(AdvanceVolumeOperation("first1", OperationStep.HOLDING, is_switchover=True))
 
     def swap(self) -> None:
         self.hold_swap()

@@ -32,12 +32,12 @@ def see(cluster: StandbyCluster, *found: DataDirectory) -> None:
 def test_standby_is_set_aside_and_the_update_succeeds() -> None:
     cluster = Streaming()
     see(cluster, OLD)
-    lineage = data_on(cluster, "a").lineage
+    timeline = data_on(cluster, "a").timeline
     see(updated(cluster), NEW)
     assert cluster.standby.copy is None
     assert cluster.set_aside() - cluster.discarded() == {"data.cube-standbyb-a on id-b"}
     assert cluster.state.storage.set_aside[0].job_version == 1
-    assert data_on(cluster, "a").lineage not in ("", lineage)
+    assert data_on(cluster, "a").timeline not in ("", timeline)
     cluster.roll(1_000)
     assert cluster.deployment("db").is_open
     cluster.prepare("2", version=2)

@@ -16,7 +16,7 @@ from cube.data.explain.standbys import (
     absent_part,
     describe_salvage,
     failovers_of,
-    present_home,
+    present_primary,
 )
 from cube.data.failovers import (
     is_gone,
@@ -109,24 +109,26 @@ def _copy_to_use(
     state: ClusterState, data: VolumeData, volume_set: VolumeSet, reference: str
 ) -> StandbyCopy:
     """Return the copy to fail over to. Raise Problem if there is none, or no need for it."""
-    home = node_name(state, data.node_id, data.name)
+    primary = node_name(state, data.node_id, data.name)
     standby = state.storage.standby_of_any(data.node_id, volume_set.names)
     if not may_fail_over(state, data.node_id, volume_set.names, is_automatic=False):
         node = state.nodes[data.node_id]
         target = "NODE" if standby is None else state.name_of_node(standby.target)
         hint = f"cube volume move {reference} {target}    (loses nothing)"
-        detail = f"its node {home} is {node.status.value}, and a failover would lose writes"
+        detail = f"its node {primary} is {node.status.value}, and a failover would lose writes"
         if node.engine_down_at_ms:
-            detail = f"Docker on {home} is down, but the volume's tasks may still be running there"
+            detail = (
+                f"Docker on {primary} is down, but the volume's tasks may still be running there"
+            )
             hint = (
-                f"start Docker on {home}    (loses nothing)\n"
+                f"start Docker on {primary}    (loses nothing)\n"
                 f"try again in {format_duration(GIVE_UP_MS)}    (if the tasks have stopped)\n"
-                f"turn {home} off, and try again    (if they have not)"
+                f"turn {primary} off, and try again    (if they have not)"
             )
         elif not node.accepts_tasks:
-            hint += f"\ncube node show {home}    (a failover is possible once it is down)"
+            hint += f"\ncube node show {primary}    (a failover is possible once it is down)"
         raise Problem("refused", detail, hint=hint)
-    absent = absent_part(state, data.node_id, home)
+    absent = absent_part(state, data.node_id, primary)
     other = f"bring {absent} back    (loses nothing)"
     if not absent and not state.storage.missing(data.node_id, volume_set.names):
         other = f"cube volume history {reference}    (lists its backups)"
@@ -151,7 +153,7 @@ def _copy_to_use(
 
 def _consequences(state: ClusterState, volume_set: VolumeSet, copy: StandbyCopy) -> tuple[str, ...]:
     name = main_volume(volume_set.named_volumes)
-    home = node_name(state, volume_set.node_id, name)
+    primary = node_name(state, volume_set.node_id, name)
     target = state.nodes[copy.node_id]
     lines = [f"all writes after {format_time(copy.at_ms)} are abandoned"]
     if in_sync := state.storage.in_sync(volume_set.node_id, volume_set.names):
@@ -159,22 +161,22 @@ def _consequences(state: ClusterState, volume_set: VolumeSet, copy: StandbyCopy)
     if added := [name for name in volume_set.names if name not in copy.names]:
         lines.append(f"{listed(added, NAMES_SHOWN_MAX)} did not exist then, and will start empty")
     if copy.in_sync or is_last_copy(state, volume_set.node_id, copy):
-        moved = f"the data on {home} is set aside, and the tasks restart on {target.name}"
+        moved = f"the data on {primary} is set aside, and the tasks restart on {target.name}"
         warnings = plans.bind_mount_warnings(state, volume_set, target)
-        kept = f"nothing is lost, because {home} sent a last copy when it shut down"
+        kept = f"nothing is lost, because {primary} sent a last copy when it shut down"
         if copy.in_sync:
             kept = "no acknowledged commit is lost, because the standby is in sync"
         if not is_out_of_reach(state, volume_set.node_id, volume_set.names):
             warnings += (
-                f"Cube has found no fault on {home}, and a failover empties unlogged tables; "
+                f"Cube has found no fault on {primary}, and a failover empties unlogged tables; "
                 f"for a planned change, use cube volume move {name}",
             )
         return (kept, moved, *(f"warning: {one}" for one in warnings))
     if (node := state.nodes.get(volume_set.node_id)) and not node.is_left_behind:
         if not state.storage.missing(volume_set.node_id, volume_set.names):
-            absent = absent_part(state, volume_set.node_id, home) or "the server"
+            absent = absent_part(state, volume_set.node_id, primary) or "the server"
             lines.append(f"if you wait and {absent} comes back, nothing is lost")
-        lines.append(f"the data on {home} is set aside, not deleted")
+        lines.append(f"the data on {primary} is set aside, not deleted")
     data = state.storage.data_of(volume_set.node_id, name)
     if is_wal_archived(state, data):
         lines.append(f"warning: a restore may lose less; to compare: cube volume history {name}")
@@ -189,7 +191,7 @@ def _consequences(state: ClusterState, volume_set: VolumeSet, copy: StandbyCopy)
         unleased = listed(tasks, NAMES_SHOWN_MAX)
     if unleased:
         lines.append(
-            f"warning: {unleased} may still be running on {home} and "
+            f"warning: {unleased} may still be running on {primary} and "
             "accepting writes, because no lease stops it; turn that host off if you can"
         )
     lines += [f"warning: {one}" for one in plans.bind_mount_warnings(state, volume_set, target)]
@@ -207,19 +209,19 @@ def _find_failovers(state: ClusterState, name: str, node: str) -> list[Failover]
         places = {(record.node_id, record.name) for record in project_records(state, name)}
         ids = {failover.id for place in places for failover in failovers_of(state, *place)}
         return [failover for failover in state.storage.failovers if failover.id in ids]
-    homes = [
-        (one, present_home(state, one, name))
+    primaries = [
+        (one, present_primary(state, one, name))
         for one in state.storage.failovers
         if name in one.names
     ]
-    if not homes:
+    if not primaries:
         return []
     nodes = {one.node_id for one in records_named(state, name) if not one.is_retired}
-    nodes |= {home for one, home in homes if not one.is_acknowledged}
+    nodes |= {primary for one, primary in primaries if not one.is_acknowledged}
     if node or not nodes:  # a removed volume's acknowledged failovers make no name ambiguous
-        nodes |= {home for _, home in homes}
+        nodes |= {primary for _, primary in primaries}
     chosen = choose_node(name, node, {one: node_name(state, one, name) for one in nodes})
-    return [one for one, home in homes if home == chosen]
+    return [one for one, primary in primaries if primary == chosen]
 
 
 async def acknowledge_failovers(call: Call) -> Reply[Acknowledged]:

@@ -114,9 +114,9 @@ async def plan_move(
     check_fit(state, volume_set, target, f"cube volume move {reference}")
     copy = usable_copy(state, volume_set)
     is_in_sync = copy is not None and copy.in_sync and copy.node_id == target.id
-    is_swap = is_in_sync and len(names) == 1
+    is_switchover = is_in_sync and len(names) == 1
     fault = describe_fault(state, state.storage.standby_of(source.id, data.name))
-    if fault and copy is not None and copy.in_sync and not is_swap:
+    if fault and copy is not None and copy.in_sync and not is_switchover:
         hint = f"cube volume failover {reference}    (uses its standby; then move it)"
         raise Problem("refused", fault, hint=hint)
     copies = {state.storage.data_of(source.id, name).engine_name: name for name in names}
@@ -124,7 +124,7 @@ async def plan_move(
         space_of(call, source, list(copies)), space_of(call, target, [])
     )
     size_bytes = sum(used.sizes.values())
-    if not is_swap:
+    if not is_switchover:
         check_free_space(space, size_bytes)
     last_pass_s = (
         size_bytes * LAST_PASS_S_PER_BYTE + sum(used.files.values()) * LAST_PASS_S_PER_FILE
@@ -149,11 +149,11 @@ async def plan_move(
         size_bytes=None if used.unmeasured else size_bytes,
         free_bytes=space.free_bytes,
         interruption_max=None
-        if used.unmeasured or is_swap
+        if used.unmeasured or is_switchover
         else round(max(LAST_PASS_S, last_pass_s), 1),
         warnings=warnings,
         costs_majority=risk is not None,
-        swap=is_swap,
+        switchover=is_switchover,
         label=data_label(state, names),
     )
 

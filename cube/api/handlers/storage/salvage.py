@@ -73,16 +73,20 @@ async def _salvage(call: Call, *, is_dry_run: bool) -> Reply[SalvageView]:
             raise Problem(
                 "refused", f"node {name} is down", hint=f"bring {name} back, then: {again}"
             )
-    home = state.nodes[copy.current.node_id]
+    primary = state.nodes[copy.current.node_id]
     try:
-        if forwarding.is_here(call, home):
-            return call.json(await local_volumes_of(call, home).salvage(old, is_dry_run=is_dry_run))
+        if forwarding.is_here(call, primary):
+            return call.json(
+                await local_volumes_of(call, primary).salvage(old, is_dry_run=is_dry_run)
+            )
         request = call.request
-        async with forwarding.opened(call, home, request.path, request.method, lasts=True) as reply:
+        async with forwarding.opened(
+            call, primary, request.path, request.method, lasts=True
+        ) as reply:
             return await forwarding.relay_response(reply)
     except VolumeFailed as error:
-        why, hint = describe_command_failure(error.failure, old.name, home.name, again)
+        why, hint = describe_command_failure(error.failure, old.name, primary.name, again)
         hint += f"\ncube volume export {reference} DIRECTORY    (to pick the files yourself)"
         raise Problem("driver_failed", why, hint=hint) from None
     except aiohttp.ClientError as error:
-        raise forwarding.unreachable(home, error) from None
+        raise forwarding.unreachable(primary, error) from None

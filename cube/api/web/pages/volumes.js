@@ -38,7 +38,7 @@ async function confirmMove(volume, node) {
   const delay = plan.interruption_max == null ? "" : ` Copying should add at most ${duration(Math.max(1, plan.interruption_max))} to that.`;
   ask({
     title: `Move ${volume.name} to ${plan.target}`, button: "Move", danger: true, done: `${volume.name} is being moved.`, command: `cube volume move ${volume.reference} ${plan.target}`,
-    text: html`<div class="bones"><p><b>${plan.label || list(plan.volumes)}</b>${plan.size_bytes != null && ` (${size(plan.size_bytes)})`} will ${plan.swap ? "move" : "be copied"} from ${plan.source} to ${plan.target}.${plan.swap && " The standby takes over, so nothing is copied unless the database has unlogged tables."}</p>
+    text: html`<div class="bones"><p><b>${plan.label || list(plan.volumes)}</b>${plan.size_bytes != null && ` (${size(plan.size_bytes)})`} will ${plan.switchover ? "move" : "be copied"} from ${plan.source} to ${plan.target}.${plan.switchover && " The standby takes over, so nothing is copied unless the database has unlogged tables."}</p>
       ${plan.tasks.length > 0 && html`<p><b>${list(plan.tasks)}</b> will restart there.${delay}</p>`}<${Warnings} plan=${plan} /></div>`,
     run: () => api.post(pathOf(volume, "move"), { node }),
   });

@@ -20,7 +20,7 @@ from cube.model.views.jobs import JobChanged, JobView
 from cube.model.views.volumes import OperationView, StandbyView
 
 NODE_WAIT_S = 10.0  # how long to wait until each standby has a node
-CHECK_WAIT_S = 120.0  # and until the homes have accepted or refused the servers
+CHECK_WAIT_S = 120.0  # and until the primaries have accepted or refused the servers
 POLL_S = 0.5
 
 
@@ -88,7 +88,7 @@ def confirm_edit(client: Client, job: JobView, tree: Mapping[str, object], *, ye
 def check_databases(client: Client, job: JobView) -> list[str]:
     """Return a status line for each protected database, without waiting for seeding.
 
-    Raise CommandError if a database's home node finds the server unsuitable for streaming.
+    Raise CommandError if a database's primary node finds the server unsuitable for streaming.
     """
     if not _has_max_loss(job):
         return []

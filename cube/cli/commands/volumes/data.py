@@ -32,7 +32,7 @@ from cube.model.views.volumes import (
 volume_argument = click.argument("name", metavar="VOLUME")
 data_argument = click.argument("name", metavar="PROJECT|VOLUME")
 
-_SWAP = "the standby takes over, so nothing is copied unless the database has unlogged tables"
+_SWITCHOVER = "the standby takes over, so nothing is copied unless the database has unlogged tables"
 
 
 @contextlib.contextmanager
@@ -80,12 +80,12 @@ def volume_move(settings: Settings, name: str, node: str, dry_run: bool, yes: bo
     size = "" if plan.size_bytes is None else f" ({format_size(plan.size_bytes)})"
     what = plan.label or volumes_named(plan.volumes)
     note(f"moving {what}{size} from {plan.source} to {plan.target}")
-    if plan.swap:
-        note(_SWAP)
+    if plan.switchover:
+        note(_SWITCHOVER)
     wait_for(settings, operation, plan.tasks)
     moved = f"moved {what} to {plan.target}"
     settings.report.done(moved)
-    kept = "" if plan.swap else f"; {plan.source} keeps the old data for a day"
+    kept = "" if plan.switchover else f"; {plan.source} keeps the old data for a day"
     note(f"{moved}{kept}. next: cube volume ls")
 
 
@@ -104,8 +104,8 @@ def _print_move_plan(plan: MovePlan, apply_command: str) -> None:
     out(f"  size:          {unknown if plan.size_bytes is None else format_size(plan.size_bytes)}")
     out(f"  space:         {free_text} on {plan.target}")
     out(f"  interruption:  {interruption}")
-    if plan.swap:
-        out(f"  {_SWAP}")
+    if plan.switchover:
+        out(f"  {_SWITCHOVER}")
     out(f"next: {apply_command}")
 
 

@@ -19,7 +19,7 @@ from cube.model.storage.operations import (
 )
 from cube.model.storage.streams import RecordStream, StreamStep
 from cube.postgres.core.commits import Replication, standby_name
-from cube.postgres.home_loop import HomeLoop
+from cube.postgres.primary_loop import PrimaryLoop
 from cube.scheduler.failovers import failover_outlook
 from tests.fakes.cluster import FakeCluster
 from tests.support.postgres import health, server
@@ -32,7 +32,7 @@ async def watch_for_a_while(
     cluster: Streaming, primary: AsyncMock, *, has_fault: bool = False
 ) -> None:
     primary.inspect.return_value = server(data_directory="/data")
-    loop = HomeLoop(
+    loop = PrimaryLoop(
         node_id=cluster.node("a"),
         states=cluster,
         clock=VirtualClock(),
@@ -122,7 +122,7 @@ async def test_database_without_a_leader_is_stopped_only_if_it_has_lost_its_stan
         yield
         held.remove(name)
 
-    loop = HomeLoop(
+    loop = PrimaryLoop(
         node_id=cluster.node("a"),
         states=cluster,
         clock=VirtualClock(),

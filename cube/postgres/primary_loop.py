@@ -57,7 +57,7 @@ _log = logging.getLogger(__name__)
 
 
 @dataclass(kw_only=True)
-class HomeLoop:
+class PrimaryLoop:
     """A loop that watches each of this node's databases that has Cube's settings or needs them.
 
     `primary` takes a task and the path of its volume. `password` takes a standby's id.
@@ -129,7 +129,7 @@ class _Watch:
     """One connection to a server, for one standby or none."""
 
     def __init__(
-        self, loop: HomeLoop, name: str, task: Task, primary: Primary, mounted_at: str
+        self, loop: PrimaryLoop, name: str, task: Task, primary: Primary, mounted_at: str
     ) -> None:
         self._loop = loop
         self._name = name
