@@ -33,7 +33,7 @@ def needs_lease(state: ClusterState, volume_set: VolumeSet) -> bool:
     """Return True if the set's copied data could fail over automatically if its node fell silent."""
     node = state.nodes.get(volume_set.node_id)
     copy = usable_copy(state, volume_set)
-    if node is None or node.has_waived_leases or copy is None or is_gone(state, copy.node_id):
+    if node is None or node.has_waived_leases or copy is None or _is_absent(state, copy.node_id):
         return False
     protection = protection_of(state, volume_set)
     if not (protection.copied and protection.is_automatic):
@@ -44,7 +44,15 @@ def needs_lease(state: ClusterState, volume_set: VolumeSet) -> bool:
         return False
     # The state does not say who votes, but the standby's node alone is never a quorum of three.
     third_nodes = (node_id for node_id in state.nodes if node_id not in (node.id, copy.node_id))
-    return not all(is_gone(state, node_id) for node_id in third_nodes)
+    return not all(_is_absent(state, node_id) for node_id in third_nodes)
+
+
+def _is_absent(state: ClusterState, node_id: NodeId) -> bool:
+    """Return True if the node is gone, or its agent has stayed stopped beyond its restart."""
+    if is_gone(state, node_id):
+        return True
+    node = state.nodes[node_id]
+    return node.has_waived_leases and not node.restarting_until_ms
 
 
 def needing_project_lease(state: ClusterState, tasks: Iterable[Task]) -> frozenset[TaskId]:

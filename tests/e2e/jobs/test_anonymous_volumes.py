@@ -50,9 +50,10 @@ def test_only_a_written_volume_that_is_not_disposable_ends_overlapping_rollouts(
     cluster = docker_cluster
     form_cluster(cluster, 1)
     services = {"db": (WRITE, ""), "cache": (WRITE, ", disposable: true"), "web": ("true", "")}
-    notes = deploy(cluster, "kinds", 1, **services)
+    deploy(cluster, "kinds", 1, **services)
+    wait_for("the volume is listed", lambda: cluster.nodes[0].get("/v1/volumes")["items"])
+    notes = deploy(cluster, "kinds", 2, **services)
     assert "keeps the data of db (/data) in volumes" in notes and "disposable" in notes
-    deploy(cluster, "kinds", 2, **services)
 
     assert (log_of(cluster, "kinds.db.0"), log_of(cluster, "kinds.cache.0")) == (["1", "2"], ["2"])
     tasks = cluster.cube_json("ps", "kinds", "--all")["items"]

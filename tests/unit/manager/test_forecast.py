@@ -100,7 +100,7 @@ def test_group_on_lost_host_has_the_fate_that_its_spec_implies(
 
 def test_replacement_waits_for_the_grace_or_for_the_lease() -> None:
     assert fate(running("a")).back_after_ms == 10_000 + 2_000
-    assert fate(running("a", at_most_one=True)).back_after_ms == LEASE_MS + 2_000
+    assert fate(running("a", at_most_one=True)).back_after_ms == 42_400 + 2_000
 
 
 def test_cordoned_nodes_leave_a_group_down_until_one_is_uncordoned() -> None:

@@ -76,7 +76,6 @@ def test_verdict_names_the_moves_for_data_on_several_hosts() -> None:
 @pytest.mark.parametrize(
     ("nodes", "more", "words"),
     [
-        ("ab", {}, "add a third host"),
         ("abc", {"deploy": {"placement": {"constraints": ["node.hostname == a"]}}}, "two hosts"),
         ("abc", {"deploy": {"replicas": 0}, "volumes": ["/srv/a:/a"]}, "cube volume import"),
         ("abc", {"deploy": {"replicas": 0}, "volumes": ["/run/docker.sock:/s"]}, "socket"),
@@ -86,6 +85,11 @@ def test_line_that_would_be_refused_is_not_advised(nodes: str, more: Tree, words
     [project] = ComposeCluster(nodes).preview({"web": WEB, "db": MARIADB | more}).projects
     assert words in project.fix
     assert ADVICE not in project.fix
+
+
+def test_advice_for_two_nodes_includes_a_third() -> None:
+    [project] = ComposeCluster("ab").preview({"web": WEB}).projects
+    assert project.fix.startswith(f"{ADVICE}, and add a third host")
 
 
 @pytest.mark.parametrize("options", [{"max_loss": "5m"}])

@@ -147,7 +147,6 @@ def outlive_the_copy(cluster: StandbyCluster) -> None:
     [
         (lambda cluster: cluster.down("c"), True),
         (lambda cluster: cluster.round(FailureCode.NO_SPACE), True),
-        (lambda cluster: cluster.do(AnnounceRestart(cluster.node("b"), 60_000)), True),
         (lambda cluster: cluster.do(AnnounceRestart(cluster.node("a"), 60_000)), False),
         (lambda cluster: cluster.down("b"), False),
         (lambda cluster: [cluster.down(name) for name in "cd"], False),

@@ -103,7 +103,9 @@ def check_databases(client: Client, job: JobView) -> list[str]:
     for name, standby in standbys.items():
         if standby.refused and standby.streaming:
             what = f"{job.name} is running, but volume {name} cannot have a standby"
-            raise CommandError(FAILED, what, standby.reason, f"cube status {job.name}")
+            raise CommandError(
+                FAILED, what, standby.reason or standby.problem, f"cube status {job.name}"
+            )
     return list(dict.fromkeys(clean(_describe(*item)) for item in standbys.items()))
 
 

@@ -413,7 +413,8 @@ def names_by_host(shop: Shop) -> dict[str, tuple[str, ...]]:
 
 def test_volume_of_the_scheduled_service_joins_the_protected_data() -> None:
     shop = Shop({"web": WEB, "clean": scheduled("tables:/dumps")}, **LINE)
-    shop.fill_standbys()
+    record_round(shop, assign_standby(shop, shop.hosts()[0], shop.other_host(), "shop_uploads").id)
+    report_leases(shop)
     shop.do(c.TriggerJob("shop"))
     shop.settle()
     assert shop.running()[0].has_project_lease

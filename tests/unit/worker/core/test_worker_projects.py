@@ -42,6 +42,8 @@ def guards(monkeypatch: pytest.MonkeyPatch) -> Guards:
             return guards.can_start and guards.terms.get(task_id) == attempt
 
     monkeypatch.setattr(worker_world, "FakeDriver", GuardedDriver)
+    # With rounds, the worker would run the checks whose verdicts the tests set.
+    monkeypatch.setattr("cube.worker.worker_loop.has_rounds", lambda *_: False)
     return guards
 
 
