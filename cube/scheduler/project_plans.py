@@ -29,7 +29,7 @@ from cube.data.protection import (
     has_two_hosts,
     protecting_jobs,
 )
-from cube.data.volume_claims import NAMES_SHOWN_MAX, records_named, volume_reference
+from cube.data.volume_claims import NAMES_SHOWN_MAX, node_name, records_named, volume_reference
 from cube.data.volume_sets import jobs_of_set, set_or_alone, tasks_of_set
 from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.ids import JobId
@@ -148,7 +148,7 @@ def needed_moves(state: ClusterState, spec: JobSpec) -> tuple[NeededMove, ...]:
         NeededMove(
             reference=volume_reference(state, one.node_id, one.names[-1]),
             data=data_names(state, job, one.named_volumes),
-            source=state.name_of_node(one.node_id),
+            source=node_name(state, one.node_id, one.names[0]),
             target=host.name,
             tasks=tuple(sorted(task.name for task in tasks_of_set(state, one) if task.live)),
         )

@@ -43,7 +43,8 @@ class Networked(FaultCluster):
 
     def add(self, name: str = "") -> Agent:
         agent = super().add(name)
-        if (root := self.network.root(agent.number)).is_mount():
+        has_disks = isinstance(self.network, HostsWithEngines)  # some tests pass plain Hosts
+        if has_disks and (root := self.network.root(agent.number)).is_mount():
             agent.directory.parent.symlink_to(root)
         return agent
 

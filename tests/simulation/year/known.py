@@ -5,11 +5,7 @@ from __future__ import annotations
 import re
 
 # The violations that each fault causes.
-KNOWN = {
-    "returning-volume-stops-the-database": (
-        "(?s)add a volume: a command fails .*(are on different nodes|was lost with node).*"
-    ),
-}
+KNOWN: dict[str, str] = {}
 
 
 def name_of_known(violation: str) -> str | None:

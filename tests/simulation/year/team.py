@@ -31,6 +31,7 @@ RUN_S = 10.0  # long enough for a scheduled service to run
 _REWINDS = {"restore": RESTORE, "undo": UNDO, "failover": FAILOVER}
 _PROBLEM = re.compile(r"^! .*|^ +try: .*|; fix: .*", re.MULTILINE)
 _NEXT_STEP = re.compile(r"^next: .*", re.MULTILINE)
+_LOST_VOLUME = re.compile(r"lost with the former node .*\n +try: (cube .*?)  ")
 _LOOKS = re.compile(r"cube (status|why|ps|logs|plan|events|\w+ (ls|show|history|runs))\b")
 
 
@@ -91,7 +92,11 @@ class Team:
         for service in (project.compose()["services"] | GUEST["services"]).values():
             self._world.registry[service["image"]] = _digest(service["image"])
         _write("compose.yaml", json.dumps(revisions[-1].compose()))
-        await self.cube("run compose.yaml")
+        result = await self.cube("run compose.yaml")
+        if remedy := _LOST_VOLUME.search(result.output):  # the deploy has changed nothing
+            self.failures.remove(result.output)
+            await self._obey(remedy[1])
+            await self.cube("run compose.yaml")
 
     async def _edit(self, project: Project, **changes: Any) -> None:
         await self._deploy(dataclasses.replace(project, **changes))
