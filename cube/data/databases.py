@@ -43,15 +43,15 @@ def server_options(group: GroupSpec) -> tuple[str, ...] | None:
     return words if not words or words[0].startswith("-") else None
 
 
-def likely_database(group: GroupSpec) -> str:
-    """Return the innermost volume that the group mounts where PostgreSQL keeps its data, or ""."""
+def likely_databases(group: GroupSpec) -> list[str]:
+    """Return the volumes that the group mounts where PostgreSQL keeps its data, innermost first."""
     paths = {
         clean_path(mount.target): mount.source
         for mount in group.mounts
         if mount.is_sticky and not mount.read_only
         if is_database_path(group, clean_path(mount.target))
     }
-    return paths[max(paths, key=len)] if paths else ""
+    return [paths[path] for path in sorted(paths, key=len, reverse=True)]
 
 
 def servers_of(spec: JobSpec, volume: str) -> list[str]:
@@ -63,7 +63,7 @@ def servers_of(spec: JobSpec, volume: str) -> list[str]:
     def evidence(group: GroupSpec) -> tuple[bool, ...]:
         return (
             not (group.one_shot or group.cron),
-            likely_database(group) == volume,
+            volume in likely_databases(group),
             server_options(group) is not None and not group.entrypoint,
             bool(postgres_major(group.image)),
         )

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from cube.data.databases import likely_database, servers_of, stream_obstacle
+from cube.data.databases import likely_databases, servers_of, stream_obstacle
 from cube.data.peers import replicating_groups
 from cube.model.cluster import ClusterState, Job
 from cube.model.derived import once_per_object
@@ -108,8 +108,8 @@ def database_of(job: Job, group: str) -> str:
     found = job.databases.get(group)
     if found and found.is_anonymous:
         return found.volume
-    volume = found.volume if found else likely_database(job.spec.groups[group])
-    return volume if volume and group in servers_of(job.spec, volume) else ""
+    volumes = [found.volume] if found else likely_databases(job.spec.groups[group])
+    return volumes[0] if volumes and group in servers_of(job.spec, volumes[0]) else ""
 
 
 def streamed_volume(job: Job, group: str) -> str:

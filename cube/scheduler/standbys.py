@@ -151,9 +151,8 @@ def _rewindable(
     copies = reusable_copies(state.storage, data)
     if standby is not None and (stream := standby.stream) is not None:
         will_reuse = stream.database is None and standby.target in copies
-        if (standby.has_own_copy or stream.is_reused or will_reuse) and not is_gone(
-            state, standby.target
-        ):
+        is_ahead = standby.has_own_copy or stream.is_reused or will_reuse
+        if is_ahead and not is_gone(state, standby.target):
             return None
     nodes = map(state.nodes.get, copies)
     usable = (one for one in nodes if one and not move_obstacles(state, volume_set, one, now_ms))

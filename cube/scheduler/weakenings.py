@@ -38,7 +38,7 @@ from cube.model.storage.streams import STREAM_REPLACE_AFTER_MS
 from cube.model.storage.volumes import Volume, volumes_of
 from cube.model.units import exact_duration, listed
 from cube.scheduler.filters import is_suitable_for
-from cube.scheduler.move_targets import best_target
+from cube.scheduler.move_targets import best_target, move_obstacles
 from cube.scheduler.project_plans import describe_few_nodes, lack_of_hosts, with_spec
 
 _ADD_HOST = "to avoid that, first add a host that can run its services"
@@ -260,7 +260,9 @@ def of_drain(state: ClusterState, node: Node) -> Iterator[str]:
 def of_node_change(state: ClusterState, changed: Node) -> Iterator[str]:
     """Describe the data that no host could take over after a cordon, or a change of labels."""
     after = replace(state, nodes=state.nodes.set(changed.id, changed))
-    for _, volume_set in _protected_sets(state):
+    for standby, volume_set in _protected_sets(state):
+        if not move_obstacles(after, volume_set, after.nodes[standby.target], state.now_ms):
+            continue
         if _has_target(state, volume_set) and not _has_target(after, volume_set):
             yield f"{describe_data(state, volume_set.names)} could not fail over; {_ADD_HOST}"
 

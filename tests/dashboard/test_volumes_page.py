@@ -29,7 +29,7 @@ from tests.fakes.local_volumes import FakeLocalVolumes
 from tests.support.builders import job_spec
 from tests.support.failovers import PROTECTED
 from tests.support.shown_databases import join, seed
-from tests.support.volume_operations import assign_standby, finish_failover, record_round
+from tests.support.volume_operations import assign_standby, finish_failover, protect, record_round
 
 pytestmark = [pytest.mark.root]
 HOUR_MS = 3_600_000
@@ -159,6 +159,7 @@ async def test_page_shows_a_database_unprotected_until_its_standby_is_in_sync(
 async def test_user_can_fail_over_and_acknowledge_from_the_dashboard(tmp_path: Path) -> None:
     world = sample.Sample({"office": 2})
     world.run("shop", db={"mounts": [{"type": "volume", "source": "shop_db", "target": "/data"}]})
+    protect(world, "shop")
     world.assign("shop", "db", [0], "off-2")
     world.settle(60)
     record_round(world, assign_standby(world, "off-2", "off-1", "shop_db").id)

@@ -124,7 +124,7 @@ def specs() -> st.SearchStrategy[JobSpec]:
         if name != "c":
             if h.count and h.resources.cpu_milli and not h.forbids_overlap:
                 h = msgspec.structs.replace(h, autoscale=Autoscale(h.count, 4))
-            return job(name, {"g": g, "h": h})
+            return job(name, {"g": g, "h": h}, max_loss_ms=60_000 if minute else 0)
         cron = CronSpec(f"{minute} * * * *", overlap=overlap)
         return job(name, {"g": g, "h": h}, type=JobType.CRON, cron=cron)
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from cube.model.ids import NodeId
-from cube.model.job import MountSpec, MountType
+from cube.model.job import FailoverMode, MountSpec, MountType
 from cube.model.outcome import Done, Outcome, Rejected
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
@@ -80,6 +82,12 @@ def complete(
     operation = machine.state.storage.operation(id_)
     assert operation is not None
     assert operation.step is OperationStep.DONE, operation
+
+
+def protect(machine: Machine, name: str) -> None:
+    """Give the job a `max_loss` with manual failovers, so that its volumes may have standbys."""
+    spec = machine.state.jobs[machine.state.job_names[name]].spec
+    machine.submit(replace(spec, max_loss_ms=60_000, failover=FailoverMode.MANUAL))
 
 
 def assign_standby(machine: Machine, source: str, target: str, *names: str) -> Standby:

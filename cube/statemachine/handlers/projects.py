@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from cube.data.databases import likely_database, postgres_major
+from cube.data.databases import likely_databases, postgres_major
 from cube.data.plan import is_joined, parts_of, streamed_volume
 from cube.data.volume_sets import set_or_alone
 from cube.model.cluster import Job
@@ -56,7 +56,9 @@ def _is_current(job: Job, group: str, found: ProjectDatabase) -> bool:
     if found.refusal and not is_same:
         return False
     spec = job.spec.groups[group]
-    return not likely_database(spec) if found.is_anonymous else found.volume in volumes_of(spec)
+    if likely := likely_databases(spec):
+        return found.volume in likely  # a data directory elsewhere is probably a backup
+    return found.is_anonymous or found.volume in volumes_of(spec)
 
 
 def _server_key(job: Job, name: str, version: int) -> object:
@@ -84,7 +86,9 @@ def note_verdict(draft: Draft, standby: Standby, stream: Stream) -> None:
         return
     for record in set_or_alone(draft.base, standby.source, standby.names[0]).records:
         job = draft.job(record.job_id)
-        if job is None or not streamed_volume(job, record.group) == record.name == standby.names[0]:
+        if job is None or record.name not in standby.names:
+            continue
+        if streamed_volume(job, record.group) != record.name:
             continue
         if (known := job.databases.get(record.group)) is None or not known.version:
             found = ProjectDatabase(

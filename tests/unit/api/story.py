@@ -14,7 +14,6 @@ from typing import Any
 
 import immutables
 import msgspec
-from msgspec.structs import replace
 
 import cube
 from cube.api.openapi.document import EXAMPLES, described, name_of
@@ -26,7 +25,6 @@ from cube.model.diagnostics.explain import Explanation, ExplanationKind, NodeExp
 from cube.model.diagnostics.node_gc import Cleaned, DiskSpace, ImageVerdict, OutputVerdict, Waste
 from cube.model.ids import TaskId
 from cube.model.images.repository import Blob, PushedImage
-from cube.model.job import FailoverMode
 from cube.model.launch import DriverInfo, LogChunk
 from cube.model.lifecycle import Health, NodeStatus, TaskState
 from cube.model.network.site_traffic import SiteRequest
@@ -48,7 +46,7 @@ from tests.fakes.local_volumes import FakeLocalVolumes
 from tests.fakes.served import Served, served
 from tests.support.builders import START_MS, TERM, Machine, World, job_spec, node_facts
 from tests.support.site_traffic import attach_traffic
-from tests.support.volume_operations import assign_standby, finish_failover, record_round
+from tests.support.volume_operations import assign_standby, finish_failover, protect, record_round
 from tests.unit.api.passing import create_token
 from tests.unit.api.security.test_api_auth import IDS, bearer
 from tests.unit.api.security.test_api_ca import init_ca
@@ -265,8 +263,7 @@ def with_lost_home(api: Served) -> None:
     """Add a node that is down, with a volume whose standby is on n1."""
     api.world.do(c.RegisterNode(node_facts("n9", 9)))
     with_volume_on(api, "n9", "mail")
-    mail = api.world.state.jobs[api.world.state.job_names["mail"]].spec
-    api.world.submit(replace(mail, max_loss_ms=60_000, failover=FailoverMode.MANUAL))
+    protect(api.world, "mail")
     record_round(api.world, assign_standby(api.world, "n9", "n1", "mail_db").id)
     mark_down(api.world, "n9")
 

@@ -22,7 +22,7 @@ from cube.model.storage.operations import FailureCode, VolumeFailure
 from cube.model.storage.stored_values import StoredKind
 from tests.fakes.served import Served, served
 from tests.support.builders import START_MS, TERM, World, job_spec
-from tests.support.volume_operations import assign_standby, record_round
+from tests.support.volume_operations import assign_standby, protect, record_round
 
 Sample = tuple[str, frozenset[tuple[str, str]]]
 
@@ -50,6 +50,7 @@ async def test_leader_exports_the_last_round_of_a_standby() -> None:
     mounts = [{"type": "volume", "source": "data", "target": "/data"}]
     db: dict[str, object] = {"driver": "docker", "image": "db", "ports": {}, "mounts": mounts}
     world.running(job_spec(db=db), "n2")
+    protect(world, "shop")
     id_ = assign_standby(world, "n2", "n1").id
     record_round(world, id_)
     record_round(world, id_, VolumeFailure(FailureCode.TRANSFER))

@@ -37,7 +37,7 @@ from tests.fakes.served import Served, served
 from tests.support.builders import TERM, World, job_spec, node_facts
 from tests.support.command_line import Done, TerminalInput, cube
 from tests.support.data_dirs import make_data_dir
-from tests.support.volume_operations import assign_standby, complete, record_round
+from tests.support.volume_operations import assign_standby, complete, protect, record_round
 from tests.unit.api.passing import create_token
 from tests.unit.api.security.test_api_auth import IDS
 from tests.unit.cli.images.test_cli_images import ONE, push
@@ -87,15 +87,16 @@ DOES_NOT_ASK = {
         cluster restore, raft snapshot restore""",
     # `secret set` asks before it replaces the password of the backup repository.
     "it makes a new version, and the previous one is kept": """
-        config set, deployment fail, deployment promote, image push, restart, scale, secret set,
-        update""",
+        config set, deployment fail, deployment promote, image push, restart, secret set""",
+    "it asks only if it weakens max_loss; test_weakenings.py checks that": """
+        cluster settings, node cordon, node label, scale, update""",
     "its only purpose is to stop, move or signal tasks, and their job and volumes stay": """
         rebalance, stop, task restart, task signal, task stop, volume cancel, volume move""",
     "another command undoes it": """
         app assign, app grant, app pipeline,
         app release, app revoke,
-        cluster join-token rm, cluster settings, context use, deployment pause, deployment resume,
-        node cordon, node label, node uncordon, node undrain, raft transfer, start""",
+        cluster join-token rm, context use, deployment pause, deployment resume,
+        node uncordon, node undrain, raft transfer, start""",
     "it removes only caches and keys that Cube replaces by itself": "cluster rotate-keys, node gc",
     "it asks, but needs hosts to get that far; the tests with sshd check that": """
         host add, host reboot, host rebuild, host upgrade""",
@@ -222,6 +223,7 @@ async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
     world.running(job_spec("pad", db=database("notes")), "n1")
     world.running(job_spec("blog", db=database("posts")), "n2")
     world.running(job_spec("wiki", db=database("lost")), "n3")
+    protect(world, "blog")
     record_round(world, assign_standby(world, "n2", "n1", "posts").id)
     for name in ("n2", "n3"):
         world.do(c.SetNodeStatus(TERM, world.state.node_names[name], NodeStatus.DOWN, "gone"))

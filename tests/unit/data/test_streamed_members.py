@@ -7,8 +7,11 @@ import pytest
 from cube.data.protection import protection_of
 from cube.data.standby_tasks import database_task, standby_spec
 from cube.manager.host_loss import HostLoss
+from cube.model.commands.storage import ReportVolumes, SeenVolume
 from cube.model.outcome import Done
 from cube.model.storage.operations import (
+    Contents,
+    DataDirectory,
     FailureCode,
     OperationKind,
     StartVolumeOperation,
@@ -108,3 +111,11 @@ def test_database_on_another_host_is_moved_before_it_mounts_the_projects_data() 
         spec = cluster.command({"web": WEB} | services, **LINE).spec
         assert must_gather(cluster.state, spec) == is_needed
         assert bool(needed_moves(cluster.state, spec)) == is_needed
+
+
+def test_base_backup_in_a_second_volume_is_not_taken_for_the_database() -> None:
+    cluster = edited(database("more:/backups"))
+    found = (DataDirectory("monday", 17),)
+    seen = SeenVolume("shop_more", "shop_more", Contents.FILLED, databases=found)
+    cluster.do(ReportVolumes(cluster.node("a"), seen=(seen,)))
+    assert protection_of(cluster.state, set_with(cluster)).streamed == ("shop_tables",)

@@ -217,6 +217,7 @@ def test_task_without_a_lease_holds_its_slot_only_until_a_user_replaces_its_volu
     mounts = [{"type": "volume", "source": "data", "target": "/data"}]
     db: dict[str, object] = {"driver": "docker", "image": "db", "ports": {}, "mounts": mounts}
     [task] = world.running(job_spec("shop", db=db), "n2")
+    operations.protect(world, "shop")
     operations.record_round(world, operations.assign_standby(world, "n2", "n1").id)
     world.do(c.SetNodeStatus(TERM, task.node_id, NodeStatus.DOWN))
     world.submit(job_spec("shop", db=db | leased))

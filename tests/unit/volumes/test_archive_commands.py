@@ -18,7 +18,6 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from msgspec.structs import replace
 
 from cube.api.handlers.storage import archives
 from cube.api.routes import ROUTES
@@ -49,6 +48,7 @@ from tests.support.volume_operations import (
     complete,
     finish_failover,
     node_id,
+    protect,
     record_round,
     start,
 )
@@ -205,11 +205,6 @@ def test_progress_bar_measures_a_compressed_file_by_its_own_size(
     )
 
 
-def protect(shop: Shop) -> None:
-    [job] = shop.world.state.jobs.values()
-    shop.world.submit(replace(job.spec, max_loss_ms=60_000))
-
-
 def fail_over(shop: Shop) -> None:
     record_round(shop.world, assign_standby(shop.world, "n2", "n1", *BOTH).id)
     shop.lose_n2()
@@ -235,7 +230,7 @@ def current(shop: Shop) -> list[tuple[str, str]]:
 
 @pytest.mark.parametrize("kind", ["restore", "import", "restore elsewhere", "failover"])
 async def test_undo_swaps_all_volumes_that_were_replaced_together(shop: Shop, kind: str) -> None:
-    protect(shop)
+    protect(shop.world, "shop")
     before = current(shop)
     if kind == "failover":
         fail_over(shop)
@@ -256,7 +251,7 @@ async def test_undo_swaps_all_volumes_that_were_replaced_together(shop: Shop, ki
 
 
 async def test_undo_skips_the_copy_that_a_standby_left(shop: Shop) -> None:
-    protect(shop)
+    protect(shop.world, "shop")
     standby = assign_standby(shop.world, "n2", "n1", *BOTH)
     record_round(shop.world, standby.id)
     shop.lose_n2()

@@ -91,7 +91,7 @@ async def test_upgrade_names_the_groups_that_a_slow_restart_would_stop() -> None
     async with served(world) as api:
         lines = list(upgrading.interruptions(await ask(api, Client.jobs)))
     assert lines[1].endswith("longer than their lost_after: shop/ledger")
-    assert lines[2].endswith("longer than 22s: wiki")
+    assert "wiki" not in str(lines)
 
 
 async def test_node_that_is_down_is_taken_first_and_the_leader_last() -> None:

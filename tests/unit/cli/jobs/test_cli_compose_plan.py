@@ -89,7 +89,7 @@ async def test_plan_of_an_update_hides_both_passwords_but_no_change(tmp_path: Pa
     [
         ("db: {}", "db: {x-cube: {standby: postgres}}", "has been replaced by max_loss"),
         ("volumes: [", "x-cube: {backup: 1h}\n    volumes: [", "to volumes.NAME.x-cube"),
-        ("volumes: [", "x-cube: {backup: 1h}\n    volumes: [", "at the top of the file"),
+        ("volumes: [", "x-cube: {max_loss: 1m}\n    volumes: [", "at the top of the file"),
         ("name: notes", "x-cube: {backup: 1h}", "to volumes.NAME.x-cube"),
         ('expose: ["8000"]', "", 'add expose: ["PORT"]'),
         ('["8000"]', '["8000", "9000"]', "list only the site's port in expose"),

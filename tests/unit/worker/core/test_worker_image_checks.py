@@ -11,7 +11,7 @@ from cube.model import commands as c
 from cube.model.job import CheckSpec, JobType
 from cube.model.lifecycle import Health, TaskState
 from tests.fakes.worker_world import NODE, PORTS, World, in_world, tcp_check
-from tests.support.volume_operations import assign_standby, volumes
+from tests.support.volume_operations import assign_standby, protect, volumes
 
 S = TaskState
 CHECKED: dict[str, Any] = {"env": {"FAKE_HEALTHCHECK": "1"}}
@@ -78,6 +78,7 @@ def test_agent_runs_image_healthcheck_once_rounds_can_starve_it(
         world.host.set_health(NODE, id_, by_engine)
         await world.pass_ms(120_000)
         assert world.task(id_).health is by_engine
+        protect(world.states, world.task(id_).job)
         assign_standby(world.states, "a", "b")
         for _ in range(2):
             await world.pass_ms(120_000)
