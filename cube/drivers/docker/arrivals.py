@@ -35,6 +35,7 @@ import msgspec
 
 from cube.asyncutil.timeouts import within
 from cube.drivers.docker import image_store
+from cube.drivers.docker.engine.containerd import address_in_options
 from cube.drivers.docker.engine.engine import Client, Engine
 from cube.drivers.process.host import boot_id
 from cube.host.file_disk import sync_directory, write_atomically
@@ -53,6 +54,7 @@ DOUBT_S = 30 * 86_400  # how long to expect an interrupted download to be repeat
 TURN_WAIT_S = 15.0  # how long a stalled download may hold up the others meanwhile
 FLUSHED_MAX = 1_000  # images remembered as flushed
 REMOVAL_TIMEOUT_MS = 300_000
+REGISTRY_TIMEOUT_MS = 5_000
 CTR_TIMEOUT_S = 60
 T = TypeVar("T")
 
@@ -70,11 +72,6 @@ class Mark(msgspec.Struct, frozen=True):
     boot: str
     pid: int
     image_id: str = ""
-
-    def is_tagged_by_user(self, names: Collection[str]) -> bool:
-        """Return True if the image's `names` include a tag that the download did not give it."""
-        tags = (canonical(name) for name in names if not name.startswith(OWN_TAGS))
-        return any(tag != self.name and not digest_in(tag) for tag in tags)
 
 
 class Arrivals:
@@ -98,10 +95,12 @@ class Arrivals:
             if self._roots or self._directory is None:
                 return
             roots = store_roots(await self._engine.facts())
-            for path, mark in await asyncio.to_thread(self._read_marks):
+            marks = await asyncio.to_thread(self._read_marks)
+            names = {mark.name for _, mark in marks}  # several downloads can bring the same image
+            for path, mark in marks:
                 if mark.boot != boot_id():
                     log.warning("docker_download_interrupted_by_reboot image=%s", mark.name)
-                    await self._discard(mark)
+                    await self._discard(mark.image_id or await self._unmarked_image(mark), names)
                     is_containerd = await self._engine.has_containerd_store()
                     socket_path = self._engine.socket_path
                     are_layers_freed = is_containerd and await asyncio.to_thread(
@@ -115,6 +114,22 @@ class Arrivals:
                 elif mark.pid != os.getpid():
                     _flusher.submit(_flush_and_unmark, roots, path)
             self._roots = roots
+
+    async def _unmarked_image(self, mark: Mark) -> str:
+        """Return the id of an image that arrived just before its mark could say so, or "".
+
+        It could also have been loaded by hand, so it counts only if it can be fetched again.
+        """
+        try:
+            image_id = await self._id_of(mark.name)
+            if not image_id or image_id in mark.known_ids:
+                return ""
+            ask = partial(_is_in_registry, name=mark.name, image_id=image_id)
+            if digest_in(mark.name) or await self._engine.call(ask, REGISTRY_TIMEOUT_MS):
+                return image_id
+        except DriverFailed as failure:
+            log.warning("docker_doubtful_image_kept image=%s cause=%r", mark.name, failure.message)
+        return ""
 
     async def fetch(self, name: str, download: Callable[[], Awaitable[T]]) -> T:
         """Call `download`, which gives the engine the image with this canonical name."""
@@ -161,7 +176,7 @@ class Arrivals:
             await within(TURN_WAIT_S, stack.enter_async_context(self._turn))
             result, mark = await self._download(name, path, download)
             await stack.enter_async_context(self._repairs.setdefault(mark.image_id, asyncio.Lock()))
-            if await self._discard(mark):
+            if await self._discard(mark.image_id, {name}):
                 result, _ = await self._download(name, path, download)
         with contextlib.suppress(OSError):
             path.with_name(f"{_key(name)}.torn").unlink()
@@ -186,14 +201,15 @@ class Arrivals:
         flushing = _flusher.submit(_flush_and_unmark, self._roots, mark_path)
         await asyncio.wait([asyncio.wrap_future(flushing)], timeout=wait_s)
 
-    async def _discard(self, mark: Mark) -> bool:
-        """Remove the download's image unless a container uses it. Return True if it was removed."""
+    async def _discard(self, image_id: str, own_names: Collection[str]) -> bool:
+        """Remove a downloaded image, and return True, unless it is in use or has a user's tag."""
+        remove = partial(_remove_image, image_id=image_id, own_names=own_names)
         try:
-            return await self._engine.call(partial(_remove_image, mark=mark), REMOVAL_TIMEOUT_MS)
+            return await self._engine.call(remove, REMOVAL_TIMEOUT_MS)
         except DriverFailed as failure:
             if failure.code == "engine_down":
                 raise
-            log.warning("docker_doubtful_image_kept image=%s cause=%r", mark.name, failure.message)
+            log.warning("docker_doubtful_image_kept image=%s cause=%r", image_id, failure.message)
             return False
 
     def _read_marks(self) -> list[tuple[Path, Mark]]:
@@ -228,17 +244,27 @@ def _write_mark(path: Path, mark: Mark) -> None:
         log.warning("docker_download_not_marked image=%s cause=%s", mark.name, error)
 
 
-def _remove_image(client: Client, mark: Mark) -> bool:
-    if not mark.image_id:
+def _is_in_registry(client: Client, name: str, image_id: str) -> bool:
+    digest = client.inspect_distribution(name)["Descriptor"]["digest"]
+    listed = (image for image in client.images() if image["Id"] == image_id)
+    references = (reference for image in listed for reference in image.get("RepoDigests") or ())
+    return digest in (image_id, *map(digest_in, references))
+
+
+def _remove_image(client: Client, image_id: str, own_names: Collection[str]) -> bool:
+    if not image_id:
         return False
-    if any(found.get("ImageID") == mark.image_id for found in client.containers(all=True)):
+    if any(found.get("ImageID") == image_id for found in client.containers(all=True)):
         return False
     # Prefer the list, because the engine may be unable to inspect a torn image.
-    listed = (image for image in client.images() if image["Id"] == mark.image_id)
-    image = next(listed, None) or image_store.inspect(client, mark.image_id)
-    if image is None or mark.is_tagged_by_user(names := image_store.names_of(image)):
+    listed = (image for image in client.images() if image["Id"] == image_id)
+    if (image := next(listed, None) or image_store.inspect(client, image_id)) is None:
         return False
-    for name in (*names, mark.image_id):
+    names = image_store.names_of(image)
+    tags = (canonical(name) for name in names if not name.startswith(OWN_TAGS))
+    if any(tag not in own_names and not digest_in(tag) for tag in tags):
+        return False
+    for name in (*names, image_id):
         image_store.remove_reference(client, name)
     return True
 
@@ -250,8 +276,12 @@ def _drop_leases(socket_path: str) -> bool:
     those that are older than the engine's socket have ended.
     """
 
+    ctr = ["ctr", "--namespace", "moby"]
+    if address := address_in_options(socket_path):
+        ctr += ["--address", address]
+
     def leases(*args: str) -> str:
-        command = ["ctr", "--namespace", "moby", "leases", *args]
+        command = [*ctr, "leases", *args]
         return subprocess.run(
             command, check=True, capture_output=True, text=True, timeout=CTR_TIMEOUT_S
         ).stdout
@@ -263,7 +293,8 @@ def _drop_leases(socket_path: str) -> bool:
             if datetime.datetime.fromisoformat(created).timestamp() <= started_s:
                 leases("delete", "--sync", lease)
     except (OSError, ValueError, subprocess.SubprocessError) as error:
-        log.warning("docker_doubtful_layers_kept cause=%s", error)
+        hint = f"as root, delete the leases that expire: {' '.join(ctr)} leases list"
+        log.warning("docker_doubtful_layers_kept cause=%s hint=%r", error, hint)
         return False
     return True
 

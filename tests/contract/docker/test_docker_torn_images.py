@@ -11,6 +11,7 @@ import tarfile
 import threading
 import uuid
 from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
 from unittest import mock
 
 import msgspec
@@ -40,7 +41,6 @@ class Host(DockerRig):
     def __init__(self, hosts: HostsWithEngines, patch: pytest.MonkeyPatch) -> None:
         self.hosts = hosts
         self._patch = patch
-        patch.setenv("CONTAINERD_ADDRESS", str(hosts.containerd(1)))
         self.versions_after_cut: list[str] = []
         settings = DockerSettings(host=hosts.engine(1), data_dir=str(hosts.root(1)))
         super().__init__(hosts.engine(1), settings)
@@ -57,7 +57,14 @@ class Host(DockerRig):
 
     def layer_count(self) -> int:
         """Count the complete layers in either kind of image store."""
-        command = ["ctr", "--namespace", "moby", "snapshots", "list"]
+        command = [
+            "ctr",
+            f"--address={self.hosts.containerd(1)}",
+            "--namespace",
+            "moby",
+            "snapshots",
+            "list",
+        ]
         snapshots = subprocess.check_output(command, text=True).count("Committed")
         return snapshots + len(list(self.hosts.engine_data(1).glob("image/*/layerdb/sha256/*")))
 
@@ -144,6 +151,30 @@ async def test_images_that_were_pulled_just_before_a_power_cut_are_pulled_again(
     await host.reboot()
     assert host.versions_after_cut == [""]
     assert [await host.version_of(*image) for image in images] == ["shared", "shared"]
+
+
+async def test_torn_image_with_two_tags_or_an_unfinished_mark_is_pulled_again(
+    host: Host, origin: Registry
+) -> None:
+    versions = {"web:1": "twice", "web:latest": "twice", "late:1": "late"}
+    for name, version in versions.items():
+        repository, tag = name.split(":")
+        origin.push(repository, tag, version)
+    *twins, late = (host.asking(f"{origin.address}/{name}") for name in versions)
+    write = arrivals._write_mark
+
+    def write_only_before_the_pull(path: Path, mark: arrivals.Mark) -> None:
+        if not mark.image_id:
+            write(path, mark)
+
+    with host.never_flushing():
+        await asyncio.gather(*map(host.driver.prepare, twins))
+        with mock.patch.object(arrivals, "_write_mark", write_only_before_the_pull):
+            await host.driver.prepare(late)
+    await host.reboot()
+    assert set(host.versions_after_cut) == {""}
+    for name, version in versions.items():
+        assert await host.version_of(f"{origin.address}/{name}") == version
 
 
 async def test_layer_of_a_pull_that_a_power_cut_interrupted_is_not_reused_by_another_image(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import signal
 import time
 from pathlib import Path
 
@@ -131,7 +130,7 @@ def test_database_with_further_volumes_outlives_its_agent_and_loses_no_commit(
             bank.wait("the project is protected", is_protected)
             assert "no commit in db" in team.cube("plan", "lose")
             started = bank.sql("select pg_postmaster_start_time()")
-            primary.signal(signal.SIGTERM)
+            primary.terminate()
             expires_at = time.monotonic() + LEASE_S
             bank.wait("a lease would have expired", lambda: time.monotonic() > expires_at)
             assert third.get(f"/v1/nodes/{primary.name}")["status"] != "down"

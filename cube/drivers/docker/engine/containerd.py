@@ -26,7 +26,7 @@ def containerd_root(engine_socket: str, address: str, proc: Path = Path("/proc")
     `address` is containerd's socket, which engines report since version 27. An engine that starts
     its own containerd keeps that root inside its own.
     """
-    address = address or _address_in_options(proc, engine_socket) or DEFAULT_ADDRESS
+    address = address or address_in_options(engine_socket, proc) or DEFAULT_ADDRESS
     for argv in _command_lines(proc, "containerd"):
         try:
             text = Path(_option(argv, "--config", "-c") or DEFAULT_CONFIG).read_text()
@@ -41,7 +41,8 @@ def containerd_root(engine_socket: str, address: str, proc: Path = Path("/proc")
     return ""
 
 
-def _address_in_options(proc: Path, engine_socket: str) -> str:
+def address_in_options(engine_socket: str, proc: Path = Path("/proc")) -> str:
+    """Return the socket of containerd that the engine's command line names, or ""."""
     for argv in _command_lines(proc, "dockerd"):
         if any(word.endswith(f"unix://{engine_socket}") for word in argv):
             return _option(argv, "--containerd")

@@ -92,7 +92,7 @@ _TRANSIENT = re.compile(
 _REGISTRY_UNAVAILABLE = re.compile(
     "no such host|server misbehaving|name resolution|no route to host|network is unreachable"
     "|unexpected http status:? (5|429)|internal server error|bad gateway|service unavailable"
-    "|gateway time-?out|: eof$"
+    r"|gateway time-?out|: eof$|unexpected status.*: (5\d\d|429)\b"
 )
 
 

@@ -84,6 +84,7 @@ GET = 'Get "https://registry.example/v2/": '
         (f"{GET}dial tcp 127.0.0.1:1: connect: connection refused", "pull_failed"),
         (f"{GET}net/http: TLS handshake timeout", "pull_failed"),
         (f"{GET}EOF", "pull_failed"),
+        ("unexpected status from HEAD request to https://r/v2/a/manifests/1: 522", "pull_failed"),
         ("received unexpected HTTP status: 503 Service Unavailable", "pull_failed"),
         ("toomanyrequests: You have reached your pull rate limit.", "pull_failed"),
         (f"{GET}x509: certificate signed by unknown authority", "pull_refused"),
