@@ -27,10 +27,7 @@ from tests.support.servers.receivers import webhook
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark.timeout(1200)]
 
 VOLUME = "notes_pgdata"
-UNSTREAMED = """
-services: {db: {command: -c wal_level=minimal -c max_wal_senders=0}}
-volumes: {pgdata: {x-cube: {max_loss: 90s}}}
-"""
+UNSTREAMED = "services: {db: {command: postgres -c wal_level=minimal -c max_wal_senders=0}}"
 RESCUE = f"""
 name: rescue
 services:

@@ -125,7 +125,7 @@ class Arrivals:
             if not image_id or image_id in mark.known_ids:
                 return ""
             ask = partial(_is_in_registry, name=mark.name, image_id=image_id)
-            if digest_in(mark.name) or await self._engine.call(ask, REGISTRY_TIMEOUT_MS):
+            if bool(digest_in(mark.name)) or await self._engine.call(ask, REGISTRY_TIMEOUT_MS):
                 return image_id
         except DriverFailed as failure:
             log.warning("docker_doubtful_image_kept image=%s cause=%r", mark.name, failure.message)
@@ -245,10 +245,17 @@ def _write_mark(path: Path, mark: Mark) -> None:
 
 
 def _is_in_registry(client: Client, name: str, image_id: str) -> bool:
-    digest = client.inspect_distribution(name)["Descriptor"]["digest"]
+    found = client.inspect_distribution(name)  # type: ignore[no-untyped-call]
+    digest = found["Descriptor"]["digest"]
     listed = (image for image in client.images() if image["Id"] == image_id)
     references = (reference for image in listed for reference in image.get("RepoDigests") or ())
     return digest in (image_id, *map(digest_in, references))
+
+
+def is_tagged_by_user(names: Collection[str], own_names: Collection[str]) -> bool:
+    """Return True if an image's `names` include a tag that no download has given it."""
+    tags = (canonical(name) for name in names if not name.startswith(OWN_TAGS))
+    return any(tag not in own_names and not digest_in(tag) for tag in tags)
 
 
 def _remove_image(client: Client, image_id: str, own_names: Collection[str]) -> bool:
@@ -261,8 +268,7 @@ def _remove_image(client: Client, image_id: str, own_names: Collection[str]) -> 
     if (image := next(listed, None) or image_store.inspect(client, image_id)) is None:
         return False
     names = image_store.names_of(image)
-    tags = (canonical(name) for name in names if not name.startswith(OWN_TAGS))
-    if any(tag not in own_names and not digest_in(tag) for tag in tags):
+    if is_tagged_by_user(names, own_names):
         return False
     for name in (*names, image_id):
         image_store.remove_reference(client, name)

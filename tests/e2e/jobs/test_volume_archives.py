@@ -190,7 +190,7 @@ def test_undo_of_a_failover_brings_back_the_abandoned_writes_once_their_node_ret
 ) -> None:
     first, second = hosts.nodes
     (hosts.directory / "compose.yaml").write_text(COMPOSE + "x-cube: {max_loss: 6h}")
-    hosts.run("compose.yaml")
+    hosts.cube("run", "compose.yaml")
     hosts.wait_for("the standby has a copy", lambda: hosts.storage_event("volume_standby_ready"))
     hosts.shell("touch /data/late /wal/late")
     second.kill()

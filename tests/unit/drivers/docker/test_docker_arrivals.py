@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cube.drivers.docker.arrivals import OWN_TAGS, Mark
+from cube.drivers.docker.arrivals import OWN_TAGS, is_tagged_by_user
 
 TAG = "docker.io/library/web:1"
 PINNED = f"docker.io/library/web@sha256:{'a' * 64}"
@@ -24,4 +24,4 @@ PINNED = f"docker.io/library/web@sha256:{'a' * 64}"
 def test_image_is_a_users_only_if_it_has_a_tag_that_cube_did_not_give_it(
     wanted: str, names: list[str], is_tagged: bool
 ) -> None:
-    assert Mark(wanted, frozenset(), "boot", pid=1).is_tagged_by_user(names) == is_tagged
+    assert is_tagged_by_user(names, {wanted}) == is_tagged
