@@ -31,6 +31,8 @@ from cube.model.storage.volumes import RelocateVolume
 from cube.model.views.dns import DnsNameView, DnsStatus
 from cube.volumes.core.cluster_backups import essentials
 from tests.support.command_line import cube, cube_alone
+from tests.support.failovers import report_leases
+from tests.support.volume_operations import assign_standby, record_round
 from tests.unit.cli.hosts.test_host_planning import host
 from tests.unit.volumes.test_project_backups import DB, FILES, NEVER, Shop
 
@@ -155,6 +157,8 @@ async def test_copy_stops_being_one_when_it_takes_or_leaves_the_repository(
 
 def left_behind(keep: NodeId | None) -> Shop:
     cluster = Shop()
+    record_round(cluster, assign_standby(cluster, "a", "b", FILES).id)
+    report_leases(cluster)
     for data in make_order(cluster.state, keep, cluster.state.term).commands:
         cluster.do(decode_command(data).body)
     return cluster
