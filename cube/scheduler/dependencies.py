@@ -31,6 +31,15 @@ def unmet(state: ClusterState, job: Job, group: GroupSpec) -> list[tuple[str, st
     return unmet_dependencies
 
 
+def awaits_migration(state: ClusterState, job: Job, group: GroupSpec) -> bool:
+    """Return True if a one-shot group of the job has yet to complete for this group."""
+    for name in group.depends_on:
+        other = job.spec.groups.get(_local_group_name(job.spec, name))
+        if other and other.one_shot and _problem(state, job, group, name):
+            return True
+    return False
+
+
 def ready_at_ms(state: ClusterState, job: Job, group: GroupSpec) -> int | None:
     """Return when the last of the group's dependencies in other jobs became ready.
 

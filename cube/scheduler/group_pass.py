@@ -379,6 +379,8 @@ class GroupPass:
         is_moving = last is not None and last.stop_reason is StopReason.UPDATE
         if phase.is_held:
             return base
+        if phase.base.count and not is_moving and self._awaits_migration():
+            return base
         if phase.is_gated:
             is_canary = number in self.canaries
             return newest if is_canary and (is_moving or base is None) else base
@@ -386,6 +388,9 @@ class GroupPass:
             self._moving += 1
             return newest
         return base
+
+    def _awaits_migration(self) -> bool:
+        return dependencies.awaits_migration(self.draft.state, self.draft.job, self.group)
 
     def template(self, version: int) -> GroupSpec:
         if version == self.draft.job.version or self.phase.base is None:

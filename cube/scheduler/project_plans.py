@@ -50,11 +50,16 @@ def is_newly_protected(state: ClusterState, spec: JobSpec) -> bool:
 
 
 def must_gather(state: ClusterState, spec: JobSpec) -> bool:
-    """Return True if the spec adds `max_loss`, or lets a service mount data on different hosts."""
+    """Return True if the spec needs the project's data on one host before it is deployed."""
+    return is_newly_protected(state, spec) or mounts_across_hosts(state, spec)
+
+
+def mounts_across_hosts(state: ClusterState, spec: JobSpec) -> bool:
+    """Return True if a protected service would mount data that is on different hosts."""
     sets = joined_sets(state, _as_submitted(state, spec))
     nodes = {name: volume_set.node_id for volume_set in sets for name in volume_set.names}
     by_part = ({nodes[name] for name in part.volumes if name in nodes} for part in plan(spec))
-    return is_newly_protected(state, spec) or any(len(found) > 1 for found in by_part)
+    return any(len(found) > 1 for found in by_part)
 
 
 def _as_submitted(state: ClusterState, spec: JobSpec) -> Job:

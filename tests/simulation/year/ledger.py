@@ -67,6 +67,7 @@ class Ledger:
         self.current: dict[str, Current] = {}
         self.rewinds: list[Rewind] = []
         self.may_rewind: set[str] = set()  # the ways back in time to which the team has agreed
+        self._settled: tuple[float, set[str]] = 0.0, set()  # when may_rewind ended, and its value
         self.may_delete = False  # the team has agreed to delete old copies
         self.salvageable: set[int] = set()  # the uploads that automatic failovers have given up
         self.left_alone: set[str] = (
@@ -96,7 +97,7 @@ class Ledger:
         if (current.host, current.engine_name) != (host, engine_name):
             if started_s < current.since_s:
                 self._violate(f"{name} has a second writer on {host.name}")
-            self._switch(current, set(current.records) - set(records), data)
+            self._switch(current, set(current.records) - set(records), data, started_s)
             current = self.current[name] = Current(host, engine_name, self.now_s)
             self._cluster.note(f"{name} is now {engine_name} on {host.name}")
         elif records[len(current.records) - 1 :][:1] != current.records[-1:] and current.records:
@@ -105,10 +106,15 @@ class Ledger:
         current.records = records
         current.written_s = self.now_s
 
+    def end_consent(self) -> None:
+        """Forbid further rewinds. A program that has started may have yet to show an agreed one."""
+        self._settled = self.now_s, self.may_rewind
+        self.may_rewind = set()
+
     def on_restored(self, data: Data) -> None:
         self._causes[id(data)] = data, RESTORE
 
-    def _switch(self, previous: Current, lost: set[int], data: Data) -> None:
+    def _switch(self, previous: Current, lost: set[int], data: Data, started_s: float) -> None:
         name = data.lineage
         old = self._disk_of(previous.host).get(previous.engine_name, Data())
         _, cause = self._causes.pop(id(data), (data, self._origin_of(data)))
@@ -123,7 +129,8 @@ class Ledger:
             if record in lost:
                 self._unmigrated_by[name, release] = f"{self.event}: after {cause}"
         self._cluster.counts[f"data: taken back by {cause}"] += 1
-        if cause in self.may_rewind:
+        settled_s, agreed = self._settled
+        if cause in self.may_rewind or (cause in agreed and started_s <= settled_s):
             self.salvageable.clear()
             return
         if name == "uploads":

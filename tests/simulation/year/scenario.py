@@ -238,7 +238,7 @@ class Year:
                 advised_s = self._world.now_s
             await asyncio.sleep(self._pause_s(began_s))
         self.longest_recovery_s = max(self.longest_recovery_s, self._world.now_s - began_s)
-        self._ledger.may_rewind.clear()
+        self._ledger.end_consent()
         self._ledger.may_delete = False
         self._world.homes = {name: self._ledger.current[name].host.name for name in DATABASES}
 

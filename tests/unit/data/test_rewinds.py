@@ -118,3 +118,24 @@ def test_migration_is_not_repeated_if_only_uploads_go_back() -> None:
 def test_forecast_expects_the_repeated_migration_to_complete() -> None:
     [project] = Shop(MARIADB).forecast().projects
     assert project.is_protected, project.verdict
+
+
+@pytest.mark.parametrize(("count", "is_lost"), [(1, True), (2, False)])
+def test_empty_slot_does_not_get_the_new_version_before_its_migration(
+    count: int, is_lost: bool
+) -> None:
+    shop = Shop(MARIADB)
+    shop.fill_standbys()
+    services = {
+        "db": MARIADB,
+        "migrate": service("app:3", depends_on=["db"], restart="no"),
+        "web": service("app:3", "uploads:/uploads", scale=count, **MIGRATED),
+    }
+    shop.do(shop.command(services, **LINE))
+    if is_lost:
+        shop.fail_over()
+    shop.live_groups()
+    assert all(task.version == 2 for task in shop.tasks_of())
+    shop.may_migrate = True
+    shop.roll()
+    assert [task.version for task in shop.tasks_of()] == [3] * count

@@ -22,6 +22,8 @@ from cube.model.storage.streams import ReleaseCommits
 from cube.model.storage.volumes import volumes_of
 from cube.scheduler.failovers import Blocker, failover_outlook
 from cube.scheduler.project_plans import must_gather, needed_moves
+from tests.fakes.served import served
+from tests.support.command_line import cube
 from tests.support.compose_cluster import LINE, VOTERS, ComposeCluster, Tree, service
 from tests.support.volume_operations import complete
 from tests.unit.data.test_joined_sets import WEB, protected, set_with
@@ -119,3 +121,13 @@ def test_base_backup_in_a_second_volume_is_not_taken_for_the_database() -> None:
     seen = SeenVolume("shop_more", "shop_more", Contents.FILLED, databases=found)
     cluster.do(ReportVolumes(cluster.node("a"), seen=(seen,)))
     assert protection_of(cluster.state, set_with(cluster)).streamed == ("shop_tables",)
+
+
+async def test_rollback_that_would_mount_data_on_two_hosts_names_the_move() -> None:
+    cluster = edited(database("uploads:/import"))
+    cluster.deploy({"web": WEB, "db": POSTGRES}, **LINE)
+    complete(cluster, "move", "a", "c", ("shop_tables",))
+    async with served(cluster, "a") as api:
+        refused = await cube(api, "rollback shop --yes --detach")
+    assert (refused.code, "cube volume move" in refused.err) == (5, True)
+    assert cluster.shop.version == 3

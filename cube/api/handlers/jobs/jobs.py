@@ -483,6 +483,10 @@ async def roll_back_job(call: Call) -> Reply[JobChanged]:
     reverts: tuple[str, ...] = ()
     if job := call.state.job_named(name):
         target = job.entry_of(body.version) if body.version else job.rollback_target
+        if target and project_plans.mounts_across_hosts(call.state, target.spec):
+            detail = f"a service of v{target.version} would mount data that is on different hosts"
+            hint = project_plans.gathering_fix(call.state, target.spec)
+            raise Problem("refused", detail, hint=hint)
         reverts = render.rollback_losses(call.state, job, target) if target else ()
     proposed = await call.propose(commands.RollBackJob(name, body.version, expected), data)
     return _changed(call, name, proposed, _newly_public(call.state, name, proposed) + reverts)
