@@ -40,7 +40,7 @@ from cube.drivers.docker.engine.engine import Client, Engine
 from cube.drivers.process.host import boot_id
 from cube.host.file_disk import sync_directory, write_atomically
 from cube.model.errors import DriverFailed
-from cube.model.images.references import canonical, digest_in
+from cube.model.images.references import canonical, digest_in, repository
 from cube.model.launch import IMAGE_ROOT_FACT, ROOT_FACT
 
 log = logging.getLogger(__name__)
@@ -123,7 +123,8 @@ class Arrivals:
         try:
             image_id = await self._id_of(mark.name)
             if not image_id or image_id in mark.known_ids:
-                return ""
+                _, ids = await self._engine.call(image_store.ids_by_name)
+                return _untagged_arrival(mark, ids)
             ask = partial(_is_in_registry, name=mark.name, image_id=image_id)
             if bool(digest_in(mark.name)) or await self._engine.call(ask, REGISTRY_TIMEOUT_MS):
                 return image_id
@@ -150,7 +151,9 @@ class Arrivals:
         self, name: str, path: Path, download: Callable[[], Awaitable[T]]
     ) -> tuple[T, Mark]:
         """Call `download` while a mark at `path` covers it."""
-        known_ids, _ = await self._engine.call(image_store.ids_by_name)
+        known_ids, named = await self._engine.call(image_store.ids_by_name)
+        if await asyncio.to_thread(self._is_in_doubt):
+            known_ids = set(named.values())  # the cut may have left a torn image without a name
         known_ids.add(await self._id_of(name))
         mark = Mark(name, frozenset(known_ids), boot_id(), os.getpid())
         await asyncio.to_thread(_write_mark, path, mark)
@@ -229,6 +232,16 @@ class Arrivals:
                 else:
                     is_in_doubt = True
         return is_in_doubt
+
+
+def _untagged_arrival(mark: Mark, ids_by_name: Mapping[str, str]) -> str:
+    """Return a new image of the mark's repository that has a digest, or "".
+
+    The old image store records the digest before the tag, so a cut can lose only the latter.
+    """
+    prefix = f"{repository(mark.name)}@"
+    pulled = {image_id for name, image_id in ids_by_name.items() if name.startswith(prefix)}
+    return min(pulled - mark.known_ids, default="")
 
 
 def _key(name: str) -> str:

@@ -139,6 +139,18 @@ async def stalled_pull(host: Host, origin: Registry, repository: str) -> AsyncIt
             may_answer.set()
 
 
+@contextlib.contextmanager
+def unfinished_marks() -> Iterator[None]:
+    write = arrivals._write_mark
+
+    def write_only_before_the_pull(path: Path, mark: arrivals.Mark) -> None:
+        if not mark.image_id:
+            write(path, mark)
+
+    with mock.patch.object(arrivals, "_write_mark", write_only_before_the_pull):
+        yield
+
+
 async def test_images_that_were_pulled_just_before_a_power_cut_are_pulled_again(
     host: Host, origin: Registry
 ) -> None:
@@ -161,20 +173,24 @@ async def test_torn_image_with_two_tags_or_an_unfinished_mark_is_pulled_again(
         repository, tag = name.split(":")
         origin.push(repository, tag, version)
     *twins, late = (host.asking(f"{origin.address}/{name}") for name in versions)
-    write = arrivals._write_mark
-
-    def write_only_before_the_pull(path: Path, mark: arrivals.Mark) -> None:
-        if not mark.image_id:
-            write(path, mark)
-
     with host.never_flushing():
         await asyncio.gather(*map(host.driver.prepare, twins))
-        with mock.patch.object(arrivals, "_write_mark", write_only_before_the_pull):
+        with unfinished_marks():
             await host.driver.prepare(late)
     await host.reboot()
     assert set(host.versions_after_cut) == {""}
     for name, version in versions.items():
         assert await host.version_of(f"{origin.address}/{name}") == version
+
+
+async def test_torn_image_that_has_lost_its_only_name_is_pulled_again(
+    host: Host, origin: Registry
+) -> None:
+    pinned = f"{origin.address}/web:1", origin.push("web", "1", "pinned")
+    with host.never_flushing(), unfinished_marks():
+        await host.driver.prepare(host.asking(*pinned))
+    await host.reboot()
+    assert await host.version_of(*pinned) == "pinned"
 
 
 async def test_layer_of_a_pull_that_a_power_cut_interrupted_is_not_reused_by_another_image(
