@@ -30,14 +30,14 @@ from tests.fakes.keys import keyring, stored_values
 from tests.fakes.sender import FakeSender
 from tests.support.builders import Machine, World
 
+# The servers share the test's process, which can pause for seconds on a busy machine. A test that
+# wants a transfer to time out sets its own limit.
 SETTINGS = ApiSettings(
-    body_timeout_ms=500,
     min_index_timeout_ms=50,
     heartbeat_ms=50,
     first_chunk_ms=20,
     stream_poll_ms=20,
-    stream_write_ms=2_000,
-    connect_timeout_ms=500,
+    connect_timeout_ms=10_000,
 )
 
 

@@ -8,13 +8,14 @@ import http.client
 import io
 from typing import Any
 
+import msgspec
 import pytest
 
 from cube.jobfile.render import render
 from cube.model import commands as c
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.lifecycle import Desired, NodeStatus
-from tests.fakes.served import Served, read, served
+from tests.fakes.served import SETTINGS, Served, read, served
 from tests.support.builders import TERM, World, job_spec
 
 Json = Any
@@ -388,7 +389,7 @@ async def test_ten_megabyte_body_is_rejected_without_being_buffered() -> None:
 
 
 async def test_request_with_stalled_body_times_out() -> None:
-    async with served() as api:
+    async with served(settings=msgspec.structs.replace(SETTINGS, body_timeout_ms=50)) as api:
         before = api.world.state
         reader, writer = await asyncio.open_connection("127.0.0.1", api.server.port)
         writer.write(

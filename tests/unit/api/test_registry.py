@@ -415,19 +415,18 @@ async def test_upload_with_wrong_digest_is_rejected(api: Served, blobs: FakeBlob
     assert (blobs.kept, blobs.uploads) == ({}, {})
 
 
-async def test_stalled_upload_times_out_and_keeps_received_data(
-    api: Served, blobs: FakeBlobs
-) -> None:
-    started, _ = await fetch(api.client, "POST", "/v2/web/blobs/uploads/")
-
+async def test_stalled_upload_times_out_and_keeps_received_data(blobs: FakeBlobs) -> None:
     async def stops() -> AsyncIterator[bytes]:
         yield b"x" * PIECE_BYTES
         await asyncio.sleep(60)
 
-    upload_url = started.headers["Location"]
-    await expect_error(api.client, "PATCH", upload_url, 408, "BLOB_UPLOAD_INVALID", data=stops())
-    status, _ = await fetch(api.client, "GET", upload_url)
-    assert status.headers["Range"] == f"0-{PIECE_BYTES - 1}"
+    impatient = msgspec.structs.replace(SETTINGS, body_timeout_ms=3_000)
+    async with served(blobs=blobs, settings=impatient) as api:
+        started, _ = await fetch(api.client, "POST", "/v2/web/blobs/uploads/")
+        url = started.headers["Location"]
+        await expect_error(api.client, "PATCH", url, 408, "BLOB_UPLOAD_INVALID", data=stops())
+        status, _ = await fetch(api.client, "GET", url)
+        assert status.headers["Range"] == f"0-{PIECE_BYTES - 1}"
 
 
 async def test_concurrent_write_to_the_same_upload_is_rejected(
