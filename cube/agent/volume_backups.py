@@ -17,10 +17,10 @@ from cube.model.storage.operations import (
     BackupRecord,
     ClaimRepository,
     FailureCode,
-    OperationKind,
     RecordNewRepository,
 )
 from cube.model.storage.repository import CREDENTIALS_SECRET, PASSWORD_SECRET, restic_environment
+from cube.model.storage.requests import StartBackup, is_standby_backup
 from cube.model.storage.stored_values import StoredKind, StoredRef, StoredVersion
 from cube.model.task import Task
 from cube.ports.volumes import VolumeDisk, VolumeSnapshot
@@ -102,23 +102,23 @@ class NodeBackups:
     async def check_repository(self, address: str) -> str:
         return await self.repository(address).ensure()
 
-    def runners(
+    def runner(
         self,
         outside: Outside,
         base_backup: backup_runners.BaseBackup,
         extend: backup_runners.ExtendBackup,
-    ) -> dict[OperationKind, Runner]:
+    ) -> Runner:
         async def execute(task: Task, argv: tuple[str, ...], timeout_ms: int) -> ExecResult:
             driver = outside.drivers["docker"]
             return await when_thawed(
                 partial(driver.execute, task.id, task.attempt, argv, timeout_ms)
             )
 
-        async def back_up(operation: RunningOperation) -> BackupRecord:
+        async def back_up(operation: RunningOperation[StartBackup]) -> BackupRecord:
             request = operation.request
             repository = self.repository()
             staging = self.staging
-            if not request.uses_standby:
+            if not is_standby_backup(request):
                 return await backup_runners.back_up(
                     operation, repository, staging, execute, base_backup, extend
                 )
@@ -128,13 +128,7 @@ class NodeBackups:
                 operation, repository, staging, self.standbys
             )
 
-        async def restore(operation: RunningOperation) -> BackupRecord | None:
-            if not operation.request.set_aside:
-                return await backup_runners.restore(operation, self.repository(), self._disk())
-            await backup_runners.open_set_aside(operation, self._disk())
-            return None
-
-        return {OperationKind.BACKUP: back_up, OperationKind.RESTORE: restore}
+        return back_up
 
     def loops(
         self, node: Node, outside: Outside

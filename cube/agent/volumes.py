@@ -25,10 +25,20 @@ from cube.model.ids import ClusterId
 from cube.model.storage.operations import (
     BackupRecord,
     FailureCode,
-    OperationKind,
     SetAsideCopy,
     VolumeData,
     engine_name,
+)
+from cube.model.storage.requests import (
+    StartBackup,
+    StartCheck,
+    StartClone,
+    StartFailover,
+    StartImport,
+    StartMove,
+    StartRestore,
+    StartUndo,
+    StartVolumeOperation,
     written_names,
 )
 from cube.model.task import Task
@@ -42,7 +52,7 @@ from cube.volumes.failovers import FailoverRunner
 from cube.volumes.imports import ImportRunner
 from cube.volumes.moves import MoveRunner
 from cube.volumes.node_loops import VolumeLoops
-from cube.volumes.operation_loop import OperationLoop, Runner, RunningOperation
+from cube.volumes.operation_loop import OperationLoop, Runner, Runners, RunningOperation
 from cube.volumes.salvage_loop import SalvageLoop
 from cube.volumes.shutdown import OrderlyShutdown
 from cube.volumes.standby_images import fetch_image
@@ -170,7 +180,7 @@ class NodeVolumes:
     def _detaching(self, fill: Runner) -> Runner:
         """Wrap a runner, so that a database in its new copies does not wait for an old standby."""
 
-        async def run(operation: RunningOperation) -> BackupRecord | None:
+        async def run(operation: RunningOperation[StartVolumeOperation]) -> BackupRecord | None:
             record = await fill(operation)
             for name in written_names(operation.request):
                 await self.databases.detach(engine_name(name, operation.request.id))
@@ -305,7 +315,7 @@ class NodeVolumes:
             **{name: keep_running(name, run) for name, run in by_name.items()},
         }
 
-    def _runners(self, node: Node, outside: Outside) -> dict[OperationKind, Runner]:
+    def _runners(self, node: Node, outside: Outside) -> Runners:
         pull_image = functools.partial(prefetch_image, node.id, outside.drivers, outside.values)
         ports = PortTests(outside.ports, outside.drivers)
 
@@ -324,36 +334,39 @@ class NodeVolumes:
         failover = FailoverRunner(
             disk=lambda: self.disk, pull_image=pull_image, promoter=lambda: self.databases.target
         )
-        backups = self.backups.runners(
+        back_up = self.backups.runner(
             outside,
             lambda name: self.databases.base_backup(name),
             lambda name, id_: self.archives.extend(name, id_),
         )
 
-        async def undo(operation: RunningOperation) -> None:
+        async def undo(operation: RunningOperation[StartUndo]) -> None:
             await backup_runners.undo(operation, self.disk, pull_image)
             await self.databases.detach(operation.request.set_aside)  # it may have been a standby
 
-        async def restore(operation: RunningOperation) -> BackupRecord | None:
+        async def restore(operation: RunningOperation[StartRestore]) -> BackupRecord | None:
             if operation.request.until_ms:
                 return await self.archives.restore(operation)
-            record = await backups[OperationKind.RESTORE](operation)
+            record = await backup_runners.restore(operation, self.backups.repository(), self.disk)
             await self.archives.check_majors(operation)
             return record
 
-        async def check(operation: RunningOperation) -> None:
+        async def check(operation: RunningOperation[StartCheck]) -> None:
             from cube.postgres.upgrades import Upgrade
 
             await Upgrade(self.databases, operation, node.wait_until_held).run()
 
         return {
-            OperationKind.CHECK: check,
-            OperationKind.MOVE: move,
-            OperationKind.FAILOVER: failover,
-            OperationKind.IMPORT: self._imports,
-            OperationKind.UNDO: undo,
-            OperationKind.BACKUP: backups[OperationKind.BACKUP],
-            OperationKind.RESTORE: self._detaching(restore),
+            StartCheck: check,
+            StartMove: move,
+            StartFailover: failover,
+            StartImport: self._imports,
+            StartUndo: undo,
+            StartBackup: back_up,
+            StartClone: self._detaching(
+                lambda clone: backup_runners.open_set_aside(clone, self.disk)
+            ),
+            StartRestore: self._detaching(restore),
         }
 
     async def close(self) -> None:

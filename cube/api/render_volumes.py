@@ -9,11 +9,7 @@ import msgspec
 from cube.api.render import rfc3339
 from cube.data.abandoned_copies import as_abandoned
 from cube.data.data_names import data_label
-from cube.data.explain.failures import (
-    cannot,
-    describe_failure,
-    describe_missing_set_aside,
-)
+from cube.data.explain.failures import cannot, describe_failure, describe_missing_set_aside
 from cube.data.explain.standbys import (
     WatchedSet,
     describe_failover,
@@ -32,12 +28,18 @@ from cube.model.storage.operations import (
     MOVED_COPY_KEEP_MS,
     ORIGINAL_SUFFIX,
     FailureCode,
-    OperationKind,
     OperationStep,
     SetAsideCopy,
     SetAsideReason,
     VolumeData,
     VolumeOperation,
+)
+from cube.model.storage.requests import (
+    OperationKind,
+    StartRestore,
+    StartVolumeOperation,
+    new_name,
+    set_aside_source,
 )
 from cube.model.storage.standbys import Failover
 from cube.model.views.volumes import (
@@ -62,24 +64,18 @@ def operation_view(state: ClusterState, operation: VolumeOperation) -> Operation
     failure = operation.failure
     name = main_volume(request.names)
     target = _name_of(state, request.target, operation.target_name)
-    at = rfc3339(request.until_ms) or request.snapshot[:8]
-    options = at and f" --at {at} --node {target}"
     parts = state.storage.parts_with(request)
-    if parts:
-        at = at if all(part.request.until_ms for part in parts) else request.snapshot[:8]
-        options = at and f" --at {at}"
-    options += request.as_name and f" --as {request.as_name}"
-    if request.set_aside:  # the retry command names the old data, not the volume
-        copy = state.storage.set_aside_with(request.target, request.set_aside).get(name)
-        name = request.set_aside + ORIGINAL_SUFFIX * (request.set_aside == name)
-        name = name if copy is None else copy.reference
+    options = _retry_options(request, parts, target)
+    if source := set_aside_source(request):  # the retry command names the old data, not the volume
+        copy = state.storage.set_aside_for(request).get(name)
+        name = copy.reference if copy else source + ORIGINAL_SUFFIX * (source == name)
     kind = request.kind
     why = None
     if failure is not None:
         why = describe_failure(failure, kind, request.project or name, target, options)
         why = msgspec.structs.replace(why, what=cannot(kind, name, target))
-    if request.set_aside and failure is not None and failure.code is FailureCode.NO_DATA:
-        why = describe_missing_set_aside(name, request.set_aside, target)
+    if source and failure is not None and failure.code is FailureCode.NO_DATA:
+        why = describe_missing_set_aside(name, source, target)
     elif why is not None and (hint := _missing_data_hint(state, operation)):
         why = msgspec.structs.replace(why, hint=hint)
     elif why and failure and (hint := freeze_hint(state, request.source, name, failure)):
@@ -94,13 +90,25 @@ def operation_view(state: ClusterState, operation: VolumeOperation) -> Operation
         step=operation.step.value,
         started_at=rfc3339(operation.started_at_ms),
         step_at=rfc3339(operation.step_at_ms),
-        snapshot=request.snapshot,
-        as_name=request.as_name,
+        snapshot=request.snapshot if isinstance(request, StartRestore) else "",
+        as_name=new_name(request),
         failure=why,
         project=request.project,
         parts=tuple(part.id for part in parts),
         warnings=tuple(_backup_warnings(state, parts)) if kind is OperationKind.BACKUP else (),
     )
+
+
+def _retry_options(
+    request: StartVolumeOperation, parts: Sequence[VolumeOperation], target: str
+) -> str:
+    copy = new_name(request) and f" --as {new_name(request)}"
+    if not isinstance(request, StartRestore):
+        return copy
+    requests = [part.request for part in parts] or [request]
+    is_replay = all(isinstance(other, StartRestore) and other.until_ms for other in requests)
+    at = rfc3339(request.until_ms) if is_replay else request.snapshot[:8]
+    return f" --at {at}{copy}" if parts else f" --at {at} --node {target}{copy}"
 
 
 def _backup_warnings(state: ClusterState, parts: Sequence[VolumeOperation]) -> Iterator[str]:

@@ -26,7 +26,7 @@ from cube.model.job import JobType
 from cube.model.launch import TaskStats
 from cube.model.lifecycle import GossipStatus, NodeStatus
 from cube.model.resources import NOTHING
-from cube.model.storage.operations import OperationKind
+from cube.model.storage.requests import OperationKind
 from cube.ports.cluster import MemberView
 from cube.ports.log import LogStatus, RaftRole
 from cube.sites.core.certificates import users_secret

@@ -10,8 +10,8 @@ import posixpath
 from cube.compose.hostpaths import is_nested, path_name
 from cube.compose.mounts import listed_mounts
 from cube.compose.section import Reading
+from cube.data.anonymous_volumes import clean_path, is_within
 from cube.data.databases import HOME
-from cube.model.storage.anonymous import clean_path, is_within
 from cube.model.storage.copies import FILE_VOLUME_SUFFIX
 
 SCRIPTS = "/docker-entrypoint-initdb.d"

@@ -11,11 +11,11 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
+from cube.data.anonymous_volumes import clean_path, is_within, keeps_volume_at
 from cube.data.databases import is_database_path
 from cube.data.volume_claims import records_named
 from cube.model.cluster import ClusterState
 from cube.model.job import GroupSpec, JobSpec, SecretRef
-from cube.model.storage.anonymous import clean_path, is_within, keeps_volume_at
 from cube.model.storage.operations import Contents
 from cube.model.storage.stored_values import KIND_OF_MOUNT, StoredKind, StoredRef
 from cube.model.storage.volumes import Account, AccountKind, plain_path, retired_id, written_by

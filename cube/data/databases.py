@@ -5,8 +5,8 @@ from __future__ import annotations
 import posixpath
 import re
 
+from cube.data.anonymous_volumes import clean_path, is_within
 from cube.model.job import DriverName, GroupSpec, JobSpec, JobType
-from cube.model.storage.anonymous import clean_path, is_within
 from cube.model.storage.copies import copied_volumes
 from cube.model.storage.volumes import written_by
 

@@ -15,11 +15,11 @@ from collections.abc import Container, Iterable
 
 from msgspec.structs import replace
 
+from cube.data.anonymous_volumes import clean_path, is_scratch, keeps_volume_at
 from cube.data.plan import asks_for_stream, streamed_volume
 from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.job import GroupSpec
 from cube.model.lifecycle import NodeStatus
-from cube.model.storage.anonymous import clean_path, is_scratch, keeps_volume_at
 from cube.model.storage.volumes import Volume, retired_id, shared_by, volumes_of
 from cube.model.task import Task
 

@@ -15,22 +15,15 @@ from cube.data.volume_sets import (
     jobs_of_set,
     owners_of_set,
     set_of,
+    set_or_alone,
     tasks_of_set,
 )
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
-from cube.model.storage.operations import (
-    ADOPTED,
-    OperationKind,
-    StartVolumeOperation,
-    VolumeOperation,
-)
-from cube.model.storage.standbys import (
-    OWNER_ACTIVE_FAILOVERS_MAX,
-    Failover,
-    StandbyCopy,
-)
+from cube.model.storage.operations import VolumeOperation
+from cube.model.storage.requests import OperationKind, StartFailover
+from cube.model.storage.standbys import OWNER_ACTIVE_FAILOVERS_MAX, Failover, StandbyCopy
 
 
 class SetLeases(msgspec.Struct, frozen=True):
@@ -176,7 +169,7 @@ def lossless_volumes(state: ClusterState, operation: VolumeOperation) -> tuple[s
 def _is_newer(state: ClusterState, volume_set: VolumeSet, name: str, copy: StandbyCopy) -> bool:
     """Return True if the volume was created after the copy, and was not filled with older data."""
     data = state.storage.data_of(volume_set.node_id, name)
-    if name.startswith("/") or (data.must_exist and not data.copy_id.startswith(ADOPTED)):
+    if name.startswith("/") or (data.must_exist and not data.is_adopted):
         return False
     declared = (job.spec.volumes.get(name) for job in jobs_of_set(state, volume_set))
     return not any(options and options.external for options in declared) and all(
@@ -196,9 +189,7 @@ def unacknowledged_failovers(state: ClusterState, volume_set: VolumeSet) -> list
     ]
 
 
-def failover_obstacle(
-    state: ClusterState, request: StartVolumeOperation, volume_set: VolumeSet
-) -> str:
+def failover_obstacle(state: ClusterState, request: StartFailover, volume_set: VolumeSet) -> str:
     """Describe why the volume set cannot fail over to the target node, or return ""."""
     if not may_fail_over(state, request.source, request.names, is_automatic=request.is_automatic):
         return f"node {state.name_of_node(request.source)} is not down"
@@ -212,10 +203,12 @@ def failover_obstacle(
 def _exceeded_share(state: ClusterState, volume_set: VolumeSet) -> str:
     """Describe the owner's limit that another automatic failover would exceed, or return ""."""
     owners = owners_of_set(state, volume_set)
-    storage = state.storage
-    requests = (one.request for one in storage.active() if one.request.is_automatic)
-    running = filter(None, (set_of(state, one.source, one.names[0]) for one in requests))
-    own = sum(not owners.isdisjoint(owners_of_set(state, one)) for one in running)
+    running = (
+        set_or_alone(state, request.source, request.names[0])
+        for request in state.storage.running(StartFailover)
+        if request.is_automatic
+    )
+    own = sum(not owners.isdisjoint(owners_of_set(state, other)) for other in running)
     if own >= OWNER_ACTIVE_FAILOVERS_MAX:
         return (
             "too many failovers of its job or application are running (the limit is "

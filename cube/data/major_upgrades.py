@@ -13,15 +13,16 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from cube.data.anonymous_volumes import clean_path, keeps_volume_at
 from cube.data.databases import is_database_path, postgres_major, server_options
 from cube.data.one_offs import one_off_spec
 from cube.data.plan import asks_for_stream
 from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.ids import TaskId, TaskIds
 from cube.model.job import GroupSpec, JobSpec, JobType, MountSpec, MountType
-from cube.model.storage.anonymous import clean_path, keeps_volume_at
 from cube.model.storage.copies import copied_volumes
-from cube.model.storage.operations import UPGRADE_KINDS, StartVolumeOperation, VolumeOperation
+from cube.model.storage.operations import VolumeOperation
+from cube.model.storage.requests import UPGRADE_KINDS, StartVolumeOperation
 from cube.model.storage.volumes import Volume, written_by
 
 _UPGRADES_ITSELF = "autoupgrade"  # as in pgautoupgrade/pgautoupgrade
@@ -162,8 +163,8 @@ def upgrade_of(state: ClusterState, job: Job) -> VolumeOperation | None:
 
 def version_for(state: ClusterState, undo: StartVolumeOperation) -> tuple[Job, JobVersion] | None:
     """Return the job and version that an undo needs, if it crosses a major upgrade."""
-    for name, copy in state.storage.set_aside_with(undo.target, undo.set_aside).items():
+    for copy in state.storage.set_aside_for(undo).values():
         job = state.jobs.get(copy.job_id)
-        if name in undo.names and job and job.listed and (entry := job.entry_of(copy.job_version)):
+        if job and job.listed and (entry := job.entry_of(copy.job_version)):
             return job, entry
     return None

@@ -7,15 +7,8 @@ import msgspec
 from cube.data.volume_contents import anonymous_volumes
 from cube.model.cluster import ClusterState, Job
 from cube.model.ids import NodeId
-from cube.model.job import (
-    GroupSpec,
-    JobSpec,
-    JobType,
-    OnPartition,
-    RestartCondition,
-    RestartPolicy,
-)
-from cube.model.storage.operations import OperationKind
+from cube.model.job import GroupSpec, JobSpec, JobType, OnPartition, RestartCondition, RestartPolicy
+from cube.model.storage.requests import OperationKind
 from cube.model.storage.volumes import volumes_of
 from cube.model.units import DURATION_MS_MAX
 

@@ -15,7 +15,8 @@ from cube.data.volume_sets import VolumeSet, app_of, jobs_of_set, set_or_alone
 from cube.model.cluster import ClusterState
 from cube.model.job import JobSpec
 from cube.model.security.apps import NameKind
-from cube.model.storage.operations import OperationKind, OperationStep, StartVolumeOperation
+from cube.model.storage.operations import OperationStep
+from cube.model.storage.requests import StartBackup, StartVolumeOperation
 from cube.model.storage.volumes import Volume, retired_id, written_by
 
 
@@ -107,11 +108,10 @@ def scheduled_with(state: ClusterState, due: VolumeSet) -> tuple[str, list[Volum
 
 def backups_of(
     sets: Iterable[VolumeSet], id_: str, *, is_scheduled: bool = False
-) -> list[StartVolumeOperation]:
+) -> list[StartBackup]:
     return [
-        StartVolumeOperation(
+        StartBackup(
             id=id_,
-            kind=OperationKind.BACKUP,
             names=volume_set.named_volumes,
             source=volume_set.node_id,
             target=volume_set.node_id,

@@ -21,7 +21,7 @@ from cube.data.failovers import are_streams_in_sync, is_gone, usable_copy
 from cube.data.plan import is_joined_volume, stores_joined_data
 from cube.data.protection import protection_of
 from cube.data.volume_claims import records_named
-from cube.data.volume_sets import VolumeSet, set_or_alone, sets_of_task, sets_on
+from cube.data.volume_sets import VolumeSet, set_or_alone, sets_of_task
 from cube.model.cluster import ClusterState, Job
 from cube.model.ids import NodeId, TaskId
 from cube.model.job import GroupSpec
@@ -90,5 +90,5 @@ def starts_with_project_lease(state: ClusterState, job: Job, name: str, group: G
 
 def may_hold_leases(state: ClusterState, node_id: NodeId) -> bool:
     """Return True if the node has copied data that is meant to fail over automatically."""
-    protections = (protection_of(state, volume_set) for volume_set in sets_on(state, node_id))
-    return any(protection.copied and protection.is_automatic for protection in protections)
+    sets = (found for found in state.storage.protected if found.primary == node_id)
+    return any(found.copied and found.is_automatic for found in sets)

@@ -9,73 +9,85 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterable, Mapping
 
-import msgspec
+from msgspec.structs import replace
 
 from cube.data.plan import Part, parts_by_volume, parts_of, streamed_volume
-from cube.data.volume_sets import VolumeSet, app_of, is_tied_to_node, jobs_of_set
+from cube.data.volume_sets import VolumeSet, app_of, is_tied_to_node, jobs_of_set, sets_on
 from cube.model.cluster import ClusterState, Job, Node
+from cube.model.derived import once_per_change
 from cube.model.ids import JobId, NodeId
 from cube.model.job import DriverName, FailoverMode
 from cube.model.lifecycle import NodeStatus
 from cube.model.security.apps import NameKind
+from cube.model.storage.protected_sets import ProtectedSet
 from cube.model.storage.volumes import Volume
 
 FAILOVER_NODES_MIN = 3  # the nodes that remain after a failure must be a quorum
-FAILOVER_AFTER_MS = 30_000
-LOSSLESS_FAILOVER_AFTER_MS = 5_000
-ROUNDS_PER_LOSS = 6  # a few slow or failed rounds then still allow a failover
-INTERVAL_MS_MIN = 10_000
-INTERVAL_MS_MAX = 24 * 3_600_000
 
 
-class Protection(msgspec.Struct, frozen=True, kw_only=True):
-    """What Cube promises for a volume set. The defaults mean that it has no standby.
+def protection_of(state: ClusterState, volume_set: VolumeSet) -> ProtectedSet:
+    """Return the set's stored record, or one without members if it is not protected."""
+    by_volume = _by_volume(state.storage.protected)
+    return by_volume.get((volume_set.node_id, volume_set.names[0]), ProtectedSet())
 
-    The `streamed` volumes lose no commit, and the `copied` ones at most `max_loss_ms` of writes. All
-    of them fail over together, and without anybody's consent if the set `is_automatic`.
+
+@once_per_change
+def _by_volume(sets: tuple[ProtectedSet, ...]) -> dict[tuple[NodeId, str], ProtectedSet]:
+    return {(found.primary, name): found for found in sets for name in found.members}
+
+
+def replanned(
+    before: ClusterState, after: ClusterState, job_ids: Iterable[JobId] = ()
+) -> ClusterState:
+    """Return `after` with its protected sets up to date.
+
+    `job_ids` are the jobs whose spec, databases or volumes differ from those in `before`. The state
+    machine calls this for each entry, and so does whatever predicts the effect of a change.
     """
-
-    streamed: tuple[str, ...] = ()
-    copied: tuple[str, ...] = ()
-    max_loss_ms: int = 0
-    is_automatic: bool = False
-
-    @property
-    def standbys(self) -> list[tuple[str, ...]]:
-        """Return the volumes of each standby that the set needs, streaming ones first."""
-        streams: list[tuple[str, ...]] = [(name,) for name in self.streamed]
-        return [*streams, self.copied] if self.copied else streams
-
-    @property
-    def is_lone_database(self) -> bool:
-        return len(self.streamed) == 1 and not self.copied
-
-    @property
-    def interval_ms(self) -> int:
-        """Return the usual time between two rounds."""
-        return max(INTERVAL_MS_MIN, min(self.max_loss_ms // ROUNDS_PER_LOSS, INTERVAL_MS_MAX))
-
-    @property
-    def failover_after_ms(self) -> int:
-        """Return how long the set's node must be silent before an automatic failover."""
-        return FAILOVER_AFTER_MS if self.copied else LOSSLESS_FAILOVER_AFTER_MS
+    if _affects_all(before, after):
+        job_ids = {*before.volumes, *after.volumes}
+    nodes = {
+        record.node_id
+        for job_id in job_ids
+        for state in (before, after)
+        for record in state.volumes.get(job_id, {}).values()
+    }
+    if not nodes:
+        return after
+    sets = [found for found in after.storage.protected if found.primary not in nodes]
+    if any(job.spec.has_max_loss for job in after.jobs.values()):
+        sets += [plan_set(after, found) for node_id in nodes for found in sets_on(after, node_id)]
+    sets.sort(key=lambda found: (found.primary, found.members))
+    protected = tuple(found for found in sets if found.members)
+    if protected == after.storage.protected:
+        return after
+    return replace(after, storage=replace(after.storage, protected=protected))
 
 
-def protection_of(state: ClusterState, volume_set: VolumeSet) -> Protection:
-    """Return the set's protection. If several jobs own it, the smallest `max_loss` applies."""
+def _affects_all(before: ClusterState, after: ClusterState) -> bool:
+    if after.apps is not before.apps:
+        return True
+    if after.nodes is before.nodes and after.storage.data is before.storage.data:
+        return False
+    return not (has_spare_node(before.nodes) and has_spare_node(after.nodes))
+
+
+def plan_set(state: ClusterState, volume_set: VolumeSet) -> ProtectedSet:
+    """Decide the set's protection. If several jobs own it, the smallest `max_loss` applies."""
     users = protecting_jobs(state, volume_set) or jobs_of_set(state, volume_set)
     # Rounds freeze the owner's tasks, so another application cannot ask for them.
     owners = [job for job in users if not borrowed_volumes(state, job.name, volume_set.names)]
     asking = [job for job in owners or users if _parts_in(job, volume_set)]
     if not asking or is_expendable(state, volume_set):
-        return Protection()
+        return ProtectedSet()
     if volume_set.names != volume_set.named_volumes or is_tied_to_node(state, volume_set):
-        return Protection()  # another node could not take over
+        return ProtectedSet()  # another node could not take over
     streamed = _streamed_volumes(state, volume_set, asking)
     copied = tuple(name for name in volume_set.names if name not in streamed)
     is_loss_accepted = len(asking) == len(users) or not copied
     is_manual = any(job.spec.failover is FailoverMode.MANUAL for job in asking)
-    return Protection(
+    return ProtectedSet(
+        primary=volume_set.node_id,
         streamed=streamed,
         copied=copied,
         max_loss_ms=min(part.max_loss_ms for job in asking for part in _parts_in(job, volume_set)),

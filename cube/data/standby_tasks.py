@@ -15,7 +15,8 @@ from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, JobSpec, MountSpec, MountType
 from cube.model.lifecycle import TaskState
 from cube.model.storage.copies import volume_at
-from cube.model.storage.operations import ADOPTED, SetAsideCopy, VolumeData
+from cube.model.storage.operations import SetAsideCopy, VolumeData
+from cube.model.storage.requests import set_aside_source
 from cube.model.storage.standbys import Standby
 from cube.model.storage.state import Storage
 from cube.model.storage.streams import LAST_ERROR, LOG_PIPE, RUN_DIRECTORY
@@ -139,11 +140,11 @@ def reusable_copies(storage: Storage, data: VolumeData) -> dict[NodeId, SetAside
     """
     if data.missing_since_ms:
         return {}
-    being_read = {one.request.set_aside for one in storage.active()}
+    being_read = {set_aside_source(one.request) for one in storage.active()}
     return {
         copy.node_id: copy
         for copy in storage.set_aside
         if copy.is_reusable and (copy.name, copy.series) == (data.name, data.series)
         if copy.node_id != data.node_id and copy.engine_name not in being_read
-        if not (copy.lost or copy.copy_id.startswith(ADOPTED))
+        if not (copy.lost or copy.is_adopted)
     }

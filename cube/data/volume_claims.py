@@ -11,16 +11,14 @@ from cube.model.ids import JobId, NodeId
 from cube.model.previews import is_preview
 from cube.model.security.apps import App
 from cube.model.storage.operations import (
-    ADOPTED,
     COPY_SEPARATOR,
     ORIGINAL_SUFFIX,
     STAGING_PREFIX,
-    StartVolumeOperation,
     VolumeData,
     engine_name,
     is_operation_claim,
-    written_names,
 )
+from cube.model.storage.requests import StartVolumeOperation, locked_names, written_names
 from cube.model.storage.standbys import Standby
 from cube.model.storage.state import Storage
 from cube.model.storage.volumes import Volume, volumes_of
@@ -90,12 +88,10 @@ def _is_used_by(
 ) -> bool:
     """Return True if the operation reads, fills or replaces the Docker volume on this node."""
     used: set[str] = set()
-    if node_id == request.target and request.set_aside:
-        copies = storage.set_aside_with(node_id, request.set_aside)
-        used |= {copy.engine_name for copy in copies.values() if copy.name in request.names}
-    if node_id == request.source and not request.spares_current_data:
-        used |= {storage.data_of(node_id, one).engine_name for one in request.names}
+    if node_id == request.source:
+        used |= {storage.data_of(node_id, volume).engine_name for volume in locked_names(request)}
     if node_id == request.target:
+        used |= {copy.engine_name for copy in storage.set_aside_for(request).values()}
         used |= {engine_name(one, request.id) for one in written_names(request)}
     is_involved = node_id in (request.source, request.target)
     return name in used or (is_involved and name.startswith(f"{STAGING_PREFIX}{node_id}-"))
@@ -121,10 +117,7 @@ def resolve_reference(state: ClusterState, node_id: NodeId, reference: str) -> s
     This is the inverse of reference_of. A name that includes a copy id is returned unchanged.
     """
     for copy in state.storage.set_aside:
-        if copy.copy_id.startswith(ADOPTED) and (copy.node_id, copy.reference) == (
-            node_id,
-            reference,
-        ):
+        if copy.is_adopted and (copy.node_id, copy.reference) == (node_id, reference):
             return copy.engine_name
     if (name := reference.removesuffix(ORIGINAL_SUFFIX)) != reference:
         return name if _is_replaced(state, node_id, name) else None

@@ -14,6 +14,7 @@ from collections.abc import Container, Mapping
 
 import msgspec
 
+from cube.data.anonymous_volumes import keeps_volume_at
 from cube.data.dropped_volumes import dropped_volumes_of
 from cube.data.volume_claims import records_named
 from cube.model.cluster import ClusterState, Job
@@ -25,7 +26,6 @@ from cube.model.launch import LaunchCopy
 from cube.model.lifecycle import PARTITIONED, TaskState
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.reasons import StopReason
-from cube.model.storage.anonymous import keeps_volume_at
 from cube.model.storage.operations import Contents, VolumeData
 from cube.model.storage.volumes import Volume, volumes_of, written_by
 from cube.model.task import Task

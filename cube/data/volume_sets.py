@@ -14,7 +14,8 @@ from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.lifecycle import TaskState
 from cube.model.security.apps import App, NameKind, owners
 from cube.model.storage.copies import copied_volumes
-from cube.model.storage.operations import OperationKind, VolumeOperation
+from cube.model.storage.operations import VolumeOperation
+from cube.model.storage.requests import OperationKind
 from cube.model.storage.standbys import OWNER_STANDBYS_MAX, STANDBYS_MAX, Standby
 from cube.model.storage.volumes import Volume
 from cube.model.task import Task

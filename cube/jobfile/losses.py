@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Mapping
 
+from cube.data.anonymous_volumes import abandoned_data
+from cube.data.mount_changes import storage_changes
 from cube.jobfile.update import reverted_edits
 from cube.model.job import JobSpec
 from cube.model.origin import describe_origin, origins_differ
 from cube.model.site_guards import removals
 from cube.model.spelling import Spelling
-from cube.model.storage.anonymous import abandoned_data
-from cube.model.storage.volumes import storage_changes
 from cube.model.units import plural
 from cube.model.views.dry_runs import PreparedJob
 from cube.model.views.jobs import JobView

@@ -33,10 +33,10 @@ from cube.model.storage.operations import (
     AdvanceVolumeOperation,
     Contents,
     FailureCode,
-    OperationKind,
     OperationStep,
     VolumeFailure,
 )
+from cube.model.storage.requests import OperationKind
 from cube.model.storage.standbys import RecordStandbyRound, Standby, StandbyCopy
 from cube.model.storage.streams import RecordStream, StreamStep
 from cube.model.task import Task

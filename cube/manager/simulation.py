@@ -23,11 +23,10 @@ from cube.model.outcome import Done, Outcome, PlanApplied
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
     FailureCode,
-    OperationKind,
     OperationStep,
-    StartVolumeOperation,
     VolumeFailure,
 )
+from cube.model.storage.requests import OperationKind, StartVolumeOperation
 from cube.model.task import Task
 from cube.scheduler.move_targets import running_batch_task
 from cube.scheduler.plan import Scheduler

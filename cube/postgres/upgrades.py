@@ -21,6 +21,7 @@ from cube.model.job import GroupSpec
 from cube.model.lifecycle import TaskState
 from cube.model.sessions import NOT_FOUND
 from cube.model.storage.operations import FailureCode, engine_name
+from cube.model.storage.requests import StartCheck
 from cube.model.units import whole_number
 from cube.ports.volumes import CopyProgress
 from cube.postgres.adapters.task_shell import TaskShell
@@ -50,7 +51,7 @@ class Upgrade:
     """One run of a CHECK operation. `wait_until_held` is that of the worker's loop."""
 
     databases: NodeDatabases
-    operation: RunningOperation
+    operation: RunningOperation[StartCheck]
     wait_until_held: Callable[[str], Awaitable[None]]
 
     def __post_init__(self) -> None:

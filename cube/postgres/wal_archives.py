@@ -14,15 +14,8 @@ from cube.model.cluster import ClusterState, Job
 from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId
 from cube.model.sessions import one_line
-from cube.model.storage.operations import (
-    DETAIL_CHARS_MAX,
-    BackupRecord,
-    FailureCode,
-    OperationKind,
-    StartVolumeOperation,
-    engine_name,
-    written_names,
-)
+from cube.model.storage.operations import DETAIL_CHARS_MAX, BackupRecord, FailureCode, engine_name
+from cube.model.storage.requests import StartBackup, StartRestore, written_names
 from cube.model.storage.volumes import written_by
 from cube.model.units import whole_number
 from cube.ports.volumes import VolumeSnapshot, WalSpan
@@ -96,9 +89,8 @@ class NodeArchives:
 
     async def _start_backup(self, name: str) -> bool:
         node_id = self.databases.node_id
-        request = StartVolumeOperation(
+        request = StartBackup(
             id=self.databases.new_id(),
-            kind=OperationKind.BACKUP,
             names=(name,),
             source=node_id,
             target=node_id,
@@ -115,7 +107,7 @@ class NodeArchives:
                 return
         raise VolumeFailed(FailureCode.WAL_GAP if is_uploaded else FailureCode.WAL_STALLED)
 
-    async def restore(self, operation: RunningOperation) -> BackupRecord | None:
+    async def restore(self, operation: RunningOperation[StartRestore]) -> BackupRecord | None:
         """Fill the operation's new copy with the database as it was at the requested time."""
         request = operation.request
         databases = self.databases
@@ -160,7 +152,7 @@ class NodeArchives:
         argv = "sh", "-c", script, _DATA
         return await self._run(Tool(purpose=Purpose.LOCATE_DATABASE, argv=argv, mounts=(data,)))
 
-    async def check_majors(self, operation: RunningOperation) -> None:
+    async def check_majors(self, operation: RunningOperation[StartRestore]) -> None:
         """Refuse a restored backup if its job is known to run another major version."""
         request = operation.request
         for name in () if request.as_name else request.names:
@@ -173,7 +165,9 @@ class NodeArchives:
                 if error.failure.code is FailureCode.OTHER_MAJOR:
                     raise
 
-    async def _image_for(self, operation: RunningOperation, name: str, copy: ToolMount) -> str:
+    async def _image_for(
+        self, operation: RunningOperation[StartRestore], name: str, copy: ToolMount
+    ) -> str:
         """Return the id of an image of the volume's jobs that can read the restored copy."""
         state = operation.state
         printed = await self._search(upgrades.LOCATE, copy)
@@ -190,9 +184,7 @@ class NodeArchives:
         raise failure
 
 
-def _users(
-    state: ClusterState, request: StartVolumeOperation, name: str
-) -> Iterator[tuple[Job, str, int]]:
+def _users(state: ClusterState, request: StartRestore, name: str) -> Iterator[tuple[Job, str, int]]:
     """Yield each job, group and version that writes to the volume, likeliest first.
 
     Earlier versions count only for a restore under a new name, whose data no task gets.

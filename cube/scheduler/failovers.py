@@ -28,17 +28,9 @@ from cube.model.backoff import doubling_ms
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.model.lifecycle import GIVE_UP_MS, NodeStatus
-from cube.model.storage.operations import (
-    OperationKind,
-    OperationStep,
-    StartVolumeOperation,
-    id_from_seed,
-)
-from cube.model.storage.standbys import (
-    FAILOVER_ATTEMPTS_MAX,
-    FenceFailover,
-    Standby,
-)
+from cube.model.storage.operations import OperationStep, id_from_seed
+from cube.model.storage.requests import OperationKind, StartFailover
+from cube.model.storage.standbys import FAILOVER_ATTEMPTS_MAX, FenceFailover, Standby
 from cube.model.storage.streams import ServerFault
 from cube.model.units import format_time
 from cube.scheduler.liveness import NODE_GRACE_MS
@@ -64,7 +56,7 @@ class Blocker(enum.StrEnum):
     """
 
     IN_PROGRESS = "in_progress"  # the id of the failover that has already started
-    MANUAL = "manual"  # why the set is not Protection.is_automatic
+    MANUAL = "manual"  # why the set is not ProtectedSet.is_automatic
     NO_COPY = "no_copy"  # no standby copy has all of the set's volumes
     NOT_IN_SYNC = "not_in_sync"  # the database has acknowledged commits without its standby
     NODE_REMOVED = "node_removed"  # nothing is known about its tasks any more
@@ -184,7 +176,7 @@ def _is_recurring(state: ClusterState, standby: Standby, since_ms: int) -> bool:
 
 def next_step(
     state: ClusterState, now_ms: int, term: int, seed: str, silent_ms: Mapping[NodeId, int]
-) -> FenceFailover | StartVolumeOperation | None:
+) -> FenceFailover | StartFailover | None:
     """Return the command with which the leader fences or starts a failover now, or None.
 
     `silent_ms` is Liveness.silent_ms. `seed` determines a new failover's id.
@@ -225,10 +217,9 @@ def _fences(
                 yield FenceFailover(term=term, id=request.id, silent_ms=node_silent_ms)
 
 
-def _request(volume_set: VolumeSet, target: NodeId, seed: str) -> StartVolumeOperation:
-    return StartVolumeOperation(
+def _request(volume_set: VolumeSet, target: NodeId, seed: str) -> StartFailover:
+    return StartFailover(
         id=id_from_seed(seed),
-        kind=OperationKind.FAILOVER,
         names=volume_set.names,
         source=volume_set.node_id,
         target=target,

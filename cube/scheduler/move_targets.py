@@ -23,7 +23,7 @@ from cube.model.ids import JobId, NodeId
 from cube.model.job import GroupSpec, JobType
 from cube.model.previews import room_for
 from cube.model.resources import NOTHING, Resources
-from cube.model.storage.operations import OperationKind
+from cube.model.storage.requests import OperationKind
 from cube.model.task import Task
 from cube.scheduler import filters, peers, score
 from cube.scheduler.attributes import affinities_of, satisfies

@@ -15,7 +15,8 @@ from cube.data.volume_sets import VolumeSet, set_or_alone, tasks_of_set
 from cube.model.cluster import ClusterState, Job
 from cube.model.lifecycle import TaskState
 from cube.model.reasons import StopReason
-from cube.model.storage.operations import OperationKind, OperationStep, VolumeOperation
+from cube.model.storage.operations import OperationStep, VolumeOperation
+from cube.model.storage.requests import StartMove
 from cube.model.task import Task
 from cube.scheduler import peers
 from cube.scheduler.rollout import settled_at_ms
@@ -82,7 +83,7 @@ def _moves_ahead(state: ClusterState, volume_set: VolumeSet) -> Iterator[VolumeO
     is_earlier = True
     for one in state.storage.active():
         request = one.request
-        if request.kind is not OperationKind.MOVE:
+        if not isinstance(request, StartMove):
             continue
         if set_or_alone(state, request.source, request.names[0]) == volume_set:
             is_earlier = False

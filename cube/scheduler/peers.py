@@ -20,7 +20,8 @@ from cube.model.ids import NodeId
 from cube.model.job import JobSpec, PlacementPolicy
 from cube.model.lifecycle import TaskState
 from cube.model.reasons import StopReason
-from cube.model.storage.operations import OperationKind, OperationStep, VolumeOperation
+from cube.model.storage.operations import OperationStep, VolumeOperation
+from cube.model.storage.requests import OperationKind
 from cube.model.storage.volumes import Volume
 from cube.model.task import Task
 from cube.scheduler import filters

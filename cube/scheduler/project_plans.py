@@ -28,6 +28,7 @@ from cube.data.protection import (
     has_spare_node,
     has_two_hosts,
     protecting_jobs,
+    replanned,
 )
 from cube.data.volume_claims import NAMES_SHOWN_MAX, node_name, records_named, volume_reference
 from cube.data.volume_sets import jobs_of_set, set_or_alone, tasks_of_set
@@ -71,7 +72,7 @@ def _as_submitted(state: ClusterState, spec: JobSpec) -> Job:
 def with_spec(state: ClusterState, spec: JobSpec) -> ClusterState:
     """Return the state as if `spec` were its job's newest version. No task or volume changes."""
     job = _as_submitted(state, spec)
-    return replace(state, jobs=state.jobs.set(job.id, job))
+    return replanned(state, replace(state, jobs=state.jobs.set(job.id, job)), [job.id])
 
 
 def obstacle(state: ClusterState, spec: JobSpec, spelling: Spelling) -> tuple[str, str] | None:

@@ -34,7 +34,7 @@ from cube.model.ids import NodeId
 from cube.model.job import GroupSpec
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.reasons import StopReason
-from cube.model.storage.operations import OperationKind
+from cube.model.storage.requests import OperationKind
 from cube.model.task import Task
 
 _DEAD_STATUSES = (NodeStatus.DOWN, NodeStatus.LEFT)

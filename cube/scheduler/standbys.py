@@ -21,7 +21,8 @@ from cube.model.cluster import ClusterState, Node
 from cube.model.diagnostics.explain import Obstacle, Reason
 from cube.model.ids import NodeId
 from cube.model.lifecycle import INTERRUPTED, NodeStatus
-from cube.model.storage.operations import FailureCode, OperationKind, id_from_seed
+from cube.model.storage.operations import FailureCode, id_from_seed
+from cube.model.storage.requests import OperationKind
 from cube.model.storage.standbys import (
     MISSED_ROUNDS_MAX,
     REPLACE_AFTER_MS,

@@ -22,13 +22,8 @@ from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId, TaskId
 from cube.model.job import DriverName, VolumeOptions
 from cube.model.reasons import StopReason
-from cube.model.storage.operations import (
-    OperationKind,
-    OperationStep,
-    StartVolumeOperation,
-    VolumeOperation,
-    id_from_seed,
-)
+from cube.model.storage.operations import OperationStep, VolumeOperation, id_from_seed
+from cube.model.storage.requests import OperationKind, StartMove, is_for_drain
 from cube.scheduler.move_targets import best_target, running_batch_task
 from cube.scheduler.peer_moves import awaited_turn
 from cube.scheduler.work import WorkDraft
@@ -47,9 +42,7 @@ MOVES_MAX = 4  # with this many running, a drain starts no move
 _DRAIN_REASONS = (StopReason.DRAIN, StopReason.DRAIN_DEADLINE)
 
 
-def next_move(
-    state: ClusterState, node_id: NodeId, now_ms: int, seed: str
-) -> StartVolumeOperation | None:
+def next_move(state: ClusterState, node_id: NodeId, now_ms: int, seed: str) -> StartMove | None:
     """Return the volume move that the draining node should start now, or None.
 
     `seed` determines the move's id. If the volumes are being backed up, the move waits. After the
@@ -82,7 +75,7 @@ def next_move(
 
 def possible_moves(
     state: ClusterState, node_id: NodeId, now_ms: int, seed: str
-) -> Iterator[tuple[VolumeSet, StartVolumeOperation]]:
+) -> Iterator[tuple[VolumeSet, StartMove]]:
     """Yield each volume set that a drain can move off the node, with the command that moves it.
 
     Volume sets with live tasks come first. Temporary obstacles are ignored: other operations, batch
@@ -128,7 +121,7 @@ def _will_move(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> bool:
 
 def _move_of(
     state: ClusterState, volume_set: VolumeSet, now_ms: int, seed: str
-) -> StartVolumeOperation | None:
+) -> StartMove | None:
     """Return the command that moves the volume set to the best node, or None if it must stay."""
     jobs = [job for job in jobs_of_set(state, volume_set) if not job.deleted]
     options = [job.spec.volumes.get(n, VolumeOptions()) for job in jobs for n in volume_set.names]
@@ -141,9 +134,8 @@ def _move_of(
     target = best_target(state, volume_set, now_ms, avoid=failed_on)
     if target is None:
         return None
-    request = StartVolumeOperation(
+    request = StartMove(
         id=id_from_seed(seed),
-        kind=OperationKind.MOVE,
         names=volume_set.names,
         source=volume_set.node_id,
         target=target.id,
@@ -168,7 +160,7 @@ def _failures(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> list[V
     return [
         operation
         for operation in _moves_of(state, volume_set)
-        if operation.request.for_drain
+        if is_for_drain(operation.request)
         and operation.step is OperationStep.FAILED
         and operation.step_at_ms + FAILURE_MEMORY_MS > now_ms
     ]

@@ -11,28 +11,22 @@ from typing import NamedTuple
 import immutables
 from msgspec.structs import replace
 
+from cube.data.anonymous_volumes import keeps_volume_at
 from cube.data.data_names import data_names
 from cube.data.databases import servers_of, stream_obstacle
 from cube.data.explain.standbys import describe_data
 from cube.data.memory_stores import describe_unsaved, unsaved_groups
-from cube.data.plan import (
-    Exemption,
-    Part,
-    asks_for_stream,
-    is_joined_volume,
-    own_max_loss_ms,
-    plan,
-)
-from cube.data.protection import Protection, has_spare_node, has_two_hosts, protection_of
+from cube.data.plan import Exemption, Part, asks_for_stream, is_joined_volume, own_max_loss_ms, plan
+from cube.data.protection import has_spare_node, has_two_hosts, protection_of, replanned
 from cube.data.volume_claims import NAMES_SHOWN_MAX, records_named
 from cube.data.volume_options import DEFAULT_OPTIONS, archives_wal, backup_options
-from cube.data.volume_sets import VolumeSet, jobs_of_set, set_or_alone, sets_on
+from cube.data.volume_sets import VolumeSet, jobs_of_set, set_or_alone
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.ids import NodeId
 from cube.model.job import FailoverMode, JobSpec
 from cube.model.lifecycle import NodeStatus
 from cube.model.spelling import Spelling
-from cube.model.storage.anonymous import keeps_volume_at
+from cube.model.storage.protected_sets import ProtectedSet
 from cube.model.storage.standbys import Standby
 from cube.model.storage.streams import STREAM_REPLACE_AFTER_MS
 from cube.model.storage.volumes import Volume, volumes_of
@@ -46,7 +40,7 @@ _NO_REPLAY = "could then be restored only to the times of its backups, instead o
 
 
 class _Safeguards(NamedTuple):
-    protection: Protection
+    protection: ProtectedSet
     is_backed_up: bool
     archives_wal: bool
 
@@ -118,7 +112,7 @@ def _as_deployed(state: ClusterState, job: Job, spec: JobSpec) -> ClusterState:
         for name in volumes_of(group):
             added = replace(record, name=name, target="", created_at_ms=state.now_ms)
             records = records.set(added.key, records.get(added.key, added))
-    return replace(with_spec(state, spec), volumes=state.volumes.set(job.id, records))
+    return with_spec(replace(state, volumes=state.volumes.set(job.id, records)), spec)
 
 
 def _safeguards(state: ClusterState, records: Sequence[Volume]) -> list[_Safeguards]:
@@ -137,7 +131,7 @@ def _safeguards(state: ClusterState, records: Sequence[Volume]) -> list[_Safegua
     return [known[record.node_id, record.name] for record in records]
 
 
-def _effect_on_failover(volume: str, old: Protection, new: Protection) -> str:
+def _effect_on_failover(volume: str, old: ProtectedSet, new: ProtectedSet) -> str:
     if not old.standbys:
         return ""
     if not new.standbys:
@@ -269,15 +263,17 @@ def of_node_change(state: ClusterState, changed: Node) -> Iterator[str]:
 
 def of_removal(state: ClusterState, node: Node) -> Iterator[str]:
     """Describe the data on other nodes that would be less protected without this one."""
-    after = replace(state, nodes=state.nodes.delete(node.id))
+    after = replanned(state, replace(state, nodes=state.nodes.delete(node.id)))
     for standby, volume_set in _protected_sets(state):
         if standby.source == node.id:
             continue
         data = describe_data(state, volume_set.names)
         if standby.target == node.id and not _has_target(after, volume_set):
             yield f"{data} would have no standby; {_ADD_HOST}"
-        elif protection_of(state, volume_set).is_automatic and not has_spare_node(after.nodes):
-            yield f"{data} would no longer fail over without a command; {_ADD_HOST}"
+            continue
+        old, new = protection_of(state, volume_set), protection_of(after, volume_set)
+        if effect := _effect_on_failover(standby.names[0], old, new):
+            yield f"{data} {effect}; {_ADD_HOST}"
 
 
 def of_settings(state: ClusterState) -> dict[str, str]:
@@ -299,11 +295,9 @@ def of_settings(state: ClusterState) -> dict[str, str]:
 
 def _protected_sets(state: ClusterState) -> Iterator[tuple[Standby, VolumeSet]]:
     """Yield each set that has a standby and still needs it, with its first standby."""
-    for node_id in sorted({standby.source for standby in state.storage.standbys}):
-        for volume_set in sets_on(state, node_id):
-            standbys = state.storage.standbys_of(node_id, volume_set.names)
-            if standbys and protection_of(state, volume_set).standbys:
-                yield standbys[0], volume_set
+    for protected in state.storage.protected:
+        if standbys := state.storage.standbys_of(protected.primary, protected.members):
+            yield standbys[0], set_or_alone(state, protected.primary, protected.members[0])
 
 
 def _has_target(state: ClusterState, volume_set: VolumeSet, *excluded: NodeId) -> bool:

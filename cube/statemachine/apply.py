@@ -27,9 +27,8 @@ from cube.model.storage.operations import (
     ForgetVolumeCopy,
     RecordNewRepository,
     RecordRepositoryCheck,
-    StartProjectOperation,
-    StartVolumeOperation,
 )
+from cube.model.storage.requests import Request, StartProjectOperation
 from cube.model.storage.standbys import (
     AcknowledgeFailover,
     AssignStandby,
@@ -234,8 +233,10 @@ def _dispatch(draft: Draft, body: c.Body) -> Outcome:
             return volume_contents.change(draft, body)
         case AdvanceVolumeOperation():
             return project_operations.advance(draft, body) or major_upgrades.advance(draft, body)
-        case StartVolumeOperation() | ForgetVolumeCopy():
-            return volume_operations.change(draft, body)
+        case Request():
+            return volume_operations.start(draft, body)
+        case ForgetVolumeCopy():
+            return volume_operations.forget(draft, body)
         case ClaimRepository() | RecordNewRepository() | RecordRepositoryCheck():
             return backup_repository.change(draft, body)
         case c.InitTrust():

@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable
 
 import msgspec
 
+from cube.data.protection import replanned
 from cube.model.cluster import ClusterState, Forgotten, Job, Node, port_key, published_keys
 from cube.model.events import DeploymentEvent, Event, JobEvent, NodeEvent, TaskEvent
 from cube.model.ids import JobId, NodeId, TaskId
@@ -76,6 +77,7 @@ class Draft:
         self._ending: NestedMapDraft[str, TaskId, None] = NestedMapDraft(state.ending)
         self._removed = MapDraft(state.removed)
         self._volumes: NestedMapDraft[JobId, str, Volume] = NestedMapDraft(state.volumes)
+        self._jobs_to_replan: set[JobId] = set()
         self._stored = MapDraft(state.stored)
         self.certificates: MapDraft[str, SiteCertificate] = MapDraft(state.certificates)
         self.challenges: MapDraft[str, Challenge] = MapDraft(state.acme_challenges)
@@ -197,6 +199,8 @@ class Draft:
         job = msgspec.structs.replace(job, modified_at_ms=self.now_ms, modified_index=self.index)
         self._jobs[job.id] = job
         self._index_network(old, job)
+        if old is None or (old.spec, old.databases) != (job.spec, job.databases):
+            self._jobs_to_replan.add(job.id)
         if job.deleted:
             if self._job_names.get(job.name) == job.id:
                 self._job_names.discard(job.name)
@@ -251,6 +255,7 @@ class Draft:
     def _drop_job(self, job: Job) -> None:
         assert job.deleted, "only a deleted job is dropped: its name is another's by now"
         self._jobs.discard(job.id)
+        self._jobs_to_replan.add(job.id)
         self.specs_bytes += specs.growth(job.versions, ())
         others = tuple(id_ for id_ in self._removed[job.name] if id_ != job.id)
         if others:
@@ -456,9 +461,11 @@ class Draft:
 
     def put_volume(self, volume: Volume) -> None:
         self._volumes.set(volume.job_id, volume.key, volume)
+        self._jobs_to_replan.add(volume.job_id)
 
     def drop_volume(self, volume: Volume) -> None:
         self._volumes.discard(volume.job_id, volume.key)
+        self._jobs_to_replan.add(volume.job_id)
 
     def volumes_under(self, job_id: JobId) -> list[Volume]:
         """Return the volume records stored under this job id, sorted by key."""
@@ -510,7 +517,7 @@ class Draft:
 
     def finish(self) -> ClusterState:
         """Return the new state. The caller still has to record the command's outcome."""
-        return msgspec.structs.replace(
+        state = msgspec.structs.replace(
             self.base,
             cluster_id=self.cluster_id,
             cluster_name=self.cluster_name,
@@ -552,3 +559,4 @@ class Draft:
             repositories=self.repositories.finish(),
             kept_addresses=self.kept_addresses.finish(),
         )
+        return replanned(self.base, state, self._jobs_to_replan)

@@ -17,7 +17,14 @@ from cube.model.cluster import ClusterState
 from cube.model.errors import DriverFailed, VolumeFailed
 from cube.model.launch import ExecResult
 from cube.model.lifecycle import TaskState
-from cube.model.storage.operations import BackupRecord, FailureCode, engine_name, written_names
+from cube.model.storage.operations import BackupRecord, FailureCode, engine_name
+from cube.model.storage.requests import (
+    StartBackup,
+    StartClone,
+    StartRestore,
+    StartUndo,
+    written_names,
+)
 from cube.model.task import Task
 from cube.ports.volume_backups import BackupRepository, StagedCopy, Staging
 from cube.ports.volumes import OnProgress, VolumeDisk
@@ -46,7 +53,7 @@ ExtendBackup = Callable[[str, str], Awaitable[None]]
 
 
 async def back_up(
-    operation: RunningOperation,
+    operation: RunningOperation[StartBackup],
     repository: BackupRepository,
     staging: Staging,
     execute: Execute,
@@ -87,7 +94,7 @@ async def back_up(
 
 
 async def back_up_standby(
-    operation: RunningOperation,
+    operation: RunningOperation[StartBackup],
     repository: BackupRepository,
     staging: Staging,
     standbys: StandbyLoop,
@@ -141,7 +148,10 @@ async def _upload(
 
 
 async def restore(
-    operation: RunningOperation, repository: BackupRepository, disk: VolumeDisk, id_: str = ""
+    operation: RunningOperation[StartRestore],
+    repository: BackupRepository,
+    disk: VolumeDisk,
+    id_: str = "",
 ) -> BackupRecord | None:
     """Restore the snapshot `id_`, or the operation's, into new Docker volumes.
 
@@ -174,7 +184,7 @@ async def restore(
     return BackupRecord(snapshot=snapshot.id, at_ms=snapshot.at_ms, size_bytes=snapshot.size_bytes)
 
 
-async def open_set_aside(operation: RunningOperation, disk: VolumeDisk) -> None:
+async def open_set_aside(operation: RunningOperation[StartClone], disk: VolumeDisk) -> None:
     """Copy data that was set aside into a new Docker volume."""
     request = operation.request
     # A node that has just returned may not have stopped its old tasks yet.
@@ -189,13 +199,13 @@ async def open_set_aside(operation: RunningOperation, disk: VolumeDisk) -> None:
     await disk.copy(request.set_aside, target)
 
 
-async def undo(operation: RunningOperation, disk: VolumeDisk, pull_image: PullImage) -> None:
+async def undo(
+    operation: RunningOperation[StartUndo], disk: VolumeDisk, pull_image: PullImage
+) -> None:
     """Make sure that the tasks can start here with the data that was set aside."""
     request = operation.request
     state = operation.state
-    for copy in state.storage.set_aside_with(request.target, request.set_aside).values():
-        if copy.name not in request.names:
-            continue
+    for copy in state.storage.set_aside_for(request).values():
         if await disk.is_in_use(copy.engine_name):
             raise VolumeFailed(FailureCode.IN_USE, copy.engine_name)
         if await disk.usage(copy.engine_name) is None:
@@ -204,7 +214,7 @@ async def undo(operation: RunningOperation, disk: VolumeDisk, pull_image: PullIm
         await pull_images(pull_image, state, set_or_alone(state, request.source, request.names[0]))
 
 
-def _set_of(operation: RunningOperation) -> VolumeSet:
+def _set_of(operation: RunningOperation[StartBackup]) -> VolumeSet:
     request = operation.request
     volume_set = set_of(operation.state, request.source, request.names[0])
     if volume_set is None or volume_set.named_volumes != request.names:

@@ -12,7 +12,7 @@ from cube.data.explain.failures import describe_failure
 from cube.model.cluster import ClusterState
 from cube.model.errors import Unavailable, VolumeFailed
 from cube.model.ids import NodeId
-from cube.model.storage.operations import OperationKind
+from cube.model.storage.requests import OperationKind
 from cube.ports.clock import Clock
 from cube.volumes.core.cluster_backups import (
     INTERVAL_MS,

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from cube.data.failovers import copy_ids, usable_copy
 from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import FailureCode, engine_name
+from cube.model.storage.requests import StartFailover
 from cube.model.storage.standbys import StandbyCopy
 from cube.ports.standbys import Promoter
 from cube.ports.volumes import VolumeDisk
@@ -32,7 +33,7 @@ class FailoverRunner:
         self._disk = disk
         self._pull_image = pull_image
 
-    async def __call__(self, operation: RunningOperation) -> None:
+    async def __call__(self, operation: RunningOperation[StartFailover]) -> None:
         await self._check(operation)
         volume_set = find_set(operation.state, operation.request)
         await pull_images(self._pull_image, operation.state, volume_set)
@@ -49,7 +50,7 @@ class FailoverRunner:
             if self._promoter and standby.copy and (standby.stream or not standby.has_own_copy):
                 await self._promoter().promote(standby)
 
-    async def _check(self, operation: RunningOperation) -> StandbyCopy:
+    async def _check(self, operation: RunningOperation[StartFailover]) -> StandbyCopy:
         present = await self._disk().names()
         state = operation.state
         request = operation.request

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 
 from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import FailureCode, engine_name
+from cube.model.storage.requests import StartImport
 from cube.ports.volumes import VolumeDisk
 from cube.volumes.core.moves import app_of_volume, space_needed_bytes
 from cube.volumes.operation_loop import RunningOperation
@@ -34,7 +35,7 @@ class ImportRunner:
         self._waiting: dict[str, _Upload] = {}
         self._has_new = asyncio.Event()
 
-    async def __call__(self, operation: RunningOperation) -> None:
+    async def __call__(self, operation: RunningOperation[StartImport]) -> None:
         id_ = operation.request.id
         name = operation.request.names[0]
         upload = self._waiting[id_] = _Upload()

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import Any
 
 from cube.asyncutil.timeouts import within
 from cube.cluster.state_feed import States
@@ -17,14 +18,8 @@ from cube.model.diagnostics.refusals import PORT_TAKEN
 from cube.model.errors import DriverFailed, VolumeFailed
 from cube.model.ids import NodeId
 from cube.model.lifecycle import TaskState
-from cube.model.storage.operations import (
-    FailureCode,
-    OperationKind,
-    OperationStep,
-    StartVolumeOperation,
-    VolumeFailure,
-    engine_name,
-)
+from cube.model.storage.operations import FailureCode, OperationStep, VolumeFailure, engine_name
+from cube.model.storage.requests import OperationKind, StartMove, StartVolumeOperation
 from cube.model.storage.standbys import Standby, StandbyCopy
 from cube.model.task import Task
 from cube.ports.clock import Clock
@@ -69,7 +64,7 @@ class MoveRunner:
         self._transfer = transfer
         self._pull_image = pull_image
 
-    async def __call__(self, operation: RunningOperation) -> None:
+    async def __call__(self, operation: RunningOperation[StartMove]) -> None:
         request = operation.request
         await within(
             RUN_TIMEOUT_S, operation.wait_until(lambda state: not _has_run(state, request))
@@ -100,7 +95,7 @@ class MoveRunner:
         await transfer.copy_final(operation.report)
 
     async def _switch_over(
-        self, operation: RunningOperation, promoter: Callable[[], Promoter]
+        self, operation: RunningOperation[StartMove], promoter: Callable[[], Promoter]
     ) -> bool:
         """Promote this node's streaming standby instead of copying. Return False if it cannot."""
         request = operation.request
@@ -135,7 +130,7 @@ class MoveRunner:
             raise VolumeFailed(FailureCode.JOB_CHANGED)  # the next attempt copies the volume
         return True
 
-    def _must_wait(self, operation: RunningOperation) -> bool:
+    def _must_wait(self, operation: RunningOperation[StartMove]) -> bool:
         """Return True if a peer has failed or begun to move since a drain started this move."""
         state = operation.state
         request = operation.request
@@ -143,7 +138,7 @@ class MoveRunner:
         return request.for_drain and turn is not None
 
 
-async def let_server_stop(operation: RunningOperation, grace_s: float) -> None:
+async def let_server_stop(operation: RunningOperation[Any], grace_s: float) -> None:
     """Wait for a database's tasks to stop, unless they are out of reach or take too long.
 
     A server that stops cleanly sends the standby even the commits that did not wait for it.

@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine
 
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States
 from cube.model.ids import NodeId
-from cube.model.storage.operations import OperationKind
 from cube.ports.clock import Clock
 from cube.ports.volumes import VolumeDisk
 from cube.volumes.assignment_loop import AssignmentLoop
 from cube.volumes.cleanup_loop import CleanupLoop
 from cube.volumes.drain_loop import DrainLoop
 from cube.volumes.moves import HoldWatchdog
-from cube.volumes.operation_loop import OperationLoop, Runner, StepProposer
+from cube.volumes.operation_loop import OperationLoop, Runners, StepProposer
 
 
 class VolumeLoops:
@@ -34,7 +33,7 @@ class VolumeLoops:
         propose: Propose,
         new_seed: Callable[[], str],
         disk: Callable[[], VolumeDisk],
-        runners: Mapping[OperationKind, Runner],
+        runners: Runners,
         is_serving: Callable[[str], bool],
     ) -> None:
         self.operations = OperationLoop(

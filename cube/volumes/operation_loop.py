@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping
+from typing import Any, Generic, TypeVar
 
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States, until
@@ -16,15 +17,15 @@ from cube.model.storage.operations import (
     AdvanceVolumeOperation,
     BackupRecord,
     FailureCode,
-    OperationKind,
     OperationStep,
-    StartVolumeOperation,
     VolumeFailure,
 )
+from cube.model.storage.requests import OperationKind, StartVolumeOperation, is_standby_backup
 from cube.ports.volumes import CopyProgress
 
 PROPOSAL_RETRY_S = 0.5  # pause before a step is proposed again
 
+R = TypeVar("R", bound=StartVolumeOperation)
 _log = logging.getLogger(__name__)
 
 
@@ -71,10 +72,10 @@ class StepProposer:
         await self.advance(AdvanceVolumeOperation(id_, OperationStep.FAILED, failure))
 
 
-class RunningOperation:
+class RunningOperation(Generic[R]):
     """A move, backup or restore in progress, as seen by the function that carries it out."""
 
-    def __init__(self, request: StartVolumeOperation, states: States, steps: StepProposer) -> None:
+    def __init__(self, request: R, states: States, steps: StepProposer) -> None:
         self.request = request
         self.progress = CopyProgress()
         self._states = states
@@ -118,7 +119,8 @@ class RunningOperation:
 # that a backup returns. When it raises VolumeFailed, the loop proposes FAILED. It is cancelled if
 # the operation ends in another way, and is never called twice for one operation, except for a
 # failover after a restart.
-Runner = Callable[[RunningOperation], Awaitable[BackupRecord | None]]
+Runner = Callable[[RunningOperation[Any]], Awaitable[BackupRecord | None]]
+Runners = Mapping[type[StartVolumeOperation], Runner]
 
 
 class OperationLoop:
@@ -136,14 +138,14 @@ class OperationLoop:
         states: States,
         caught_up: asyncio.Event,
         propose: Propose,
-        runners: Mapping[OperationKind, Runner],
+        runners: Runners,
     ) -> None:
         self._node_id = node_id
         self._states = states
         self._caught_up = caught_up
         self._steps = StepProposer(node_id, states, propose)
         self._runners = runners
-        self._running: dict[str, RunningOperation] = {}
+        self._running: dict[str, RunningOperation[StartVolumeOperation]] = {}
 
     def progress(self) -> dict[str, CopyProgress]:
         """Return the progress of each operation that this node is still working on, by id."""
@@ -184,7 +186,7 @@ class OperationLoop:
         await self._give_up(request, VolumeFailure(FailureCode.INTERRUPTED, name))
 
     async def _give_up(self, request: StartVolumeOperation, failure: VolumeFailure) -> None:
-        if request.uses_standby:
+        if is_standby_backup(request):
             _log.warning("standby_backup_handed_back id=%s code=%s", request.id, failure.code.value)
             await self._steps.advance(AdvanceVolumeOperation(request.id, OperationStep.COPYING))
         else:
@@ -194,7 +196,7 @@ class OperationLoop:
         _log.info("volume_operation_started id=%s kind=%s", request.id, request.kind.value)
         running = self._running[request.id] = RunningOperation(request, self._states, self._steps)
         try:
-            runner = self._runners.get(request.kind)
+            runner = self._runners.get(type(request))
             if runner is None:
                 raise VolumeFailed(FailureCode.NO_TOOLS, "docker")
             with failing_alone(request.id):

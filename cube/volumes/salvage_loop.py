@@ -17,7 +17,8 @@ from cube.data.failovers import is_gone
 from cube.model.backoff import doubling_ms
 from cube.model.errors import OutcomeUnknown, Unavailable, VolumeFailed
 from cube.model.ids import NodeId
-from cube.model.storage.operations import FailureCode, OperationKind, SetAsideCopy
+from cube.model.storage.operations import FailureCode, SetAsideCopy
+from cube.model.storage.requests import OperationKind
 from cube.model.storage.standbys import RecordSalvage
 from cube.model.views.volumes import LeftOutFiles, SalvageView
 from cube.volumes.core.salvage import Selection

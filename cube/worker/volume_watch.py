@@ -12,6 +12,7 @@ import msgspec
 from cube.asyncutil.timeouts import within
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States
+from cube.data.anonymous_volumes import is_scratch
 from cube.data.dropped_volumes import after_mounting
 from cube.data.volume_contents import (
     Ending,
@@ -35,7 +36,6 @@ from cube.model.job import ANONYMOUS_VOLUMES_MAX, DriverName
 from cube.model.launch import Launch, Observation
 from cube.model.lifecycle import TaskState
 from cube.model.outcome import Rejected
-from cube.model.storage.anonymous import is_scratch
 from cube.model.storage.operations import Contents, VolumeData
 from cube.model.task import Task
 from cube.ports.clock import Clock

@@ -16,11 +16,11 @@ from cube.model.storage.operations import (
     BackupRecord,
     Contents,
     FailureCode,
-    OperationKind,
     OperationStep,
     VolumeFailure,
     VolumeSettings,
 )
+from cube.model.storage.requests import OperationKind
 from cube.model.units import format_time
 from cube.ports.volumes import CopyProgress, VolumeSnapshot
 from tests.dashboard import sample

@@ -42,6 +42,7 @@ from cube.model.security.trust import GossipKey, RevokeTokens, TokenRecord, Toke
 from cube.model.storage import operations as v
 from cube.model.storage import standbys as sb
 from cube.model.storage import streams
+from cube.model.storage.requests import OperationKind, StartProjectOperation, StartVolumeOperation
 from cube.model.storage.stored_values import StoredKind
 from cube.model.storage.volumes import RelocateVolume
 from cube.scheduler.cron import jobs_that_ran_early
@@ -395,9 +396,9 @@ def image_bodies() -> st.SearchStrategy[c.Body]:
 def volume_bodies() -> st.SearchStrategy[c.Body]:
     return st.one_of(
         st.builds(
-            v.StartVolumeOperation,
+            StartVolumeOperation,
             id=OPERATIONS,
-            kind=st.sampled_from(v.OperationKind),
+            kind=st.sampled_from(OperationKind),
             names=st.lists(VOLUMES, max_size=2).map(tuple),
             source=NODES,
             target=NODES,
@@ -411,7 +412,7 @@ def volume_bodies() -> st.SearchStrategy[c.Body]:
             st.sampled_from([None, v.VolumeFailure(v.FailureCode.CANCELLED)]),
             st.sampled_from([None, v.BackupRecord(snapshot="snapshot", at_ms=1000)]),
         ),
-        st.builds(v.StartProjectOperation, st.just("web"), st.just(())),
+        st.builds(StartProjectOperation, st.just("web"), st.just(())),
         st.builds(v.ForgetVolumeCopy, NODES, VOLUMES | ANONYMOUS),
         st.builds(c.ReportImage, NODES, st.just(JobId("job-a")), GROUPS, st.integers(1, 3)),
         st.builds(

@@ -16,6 +16,8 @@ from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage import operations as v
 from cube.model.storage import standbys as sb
+from cube.model.storage.requests import OperationKind, StartFailover, StartProjectOperation
+from tests.support.volume_operations import request_of
 
 Draw = Callable[[st.SearchStrategy[Any]], Any]
 
@@ -24,46 +26,46 @@ def likely_operation(draw: Draw, state: ClusterState) -> c.Body | None:
     """Draw the next step of an active volume operation, or the start of a new operation."""
     for operation in state.storage.active():
         kind = operation.request.kind
-        if kind is v.OperationKind.MOVE and operation.step is v.OperationStep.COPYING:
+        if kind is OperationKind.MOVE and operation.step is v.OperationStep.COPYING:
             return v.AdvanceVolumeOperation(operation.id, v.OperationStep.HOLDING)
-        if kind is v.OperationKind.FAILOVER and operation.step is v.OperationStep.COPYING:
+        if kind is OperationKind.FAILOVER and operation.step is v.OperationStep.COPYING:
             return sb.FenceFailover(term=1, id=operation.id, silent_ms=100_000)
         record = v.BackupRecord(snapshot="snapshot", at_ms=state.now_ms)
-        backup = record if kind is v.OperationKind.BACKUP else None
+        backup = record if kind is OperationKind.BACKUP else None
         return v.AdvanceVolumeOperation(operation.id, v.OperationStep.DONE, backup=backup)
     sets = [found for node_id in sorted(state.nodes) for found in sets_on(state, node_id)]
     if not sets:
         return None
-    found, kind = draw(st.sampled_from(sets)), draw(st.sampled_from(v.OperationKind))
-    if kind in (v.OperationKind.BACKUP, v.OperationKind.RESTORE) and draw(st.booleans()):
+    found, kind = draw(st.sampled_from(sets)), draw(st.sampled_from(OperationKind))
+    if kind in (OperationKind.BACKUP, OperationKind.RESTORE) and draw(st.booleans()):
         return _project_operation(draw, state, found.records[0].job, kind)
     earlier = [one for one in state.storage.set_aside if one.name in found.names]
-    if kind is v.OperationKind.UNDO and earlier:
+    if kind is OperationKind.UNDO and earlier:
         copy = draw(st.sampled_from(earlier))
         together = state.storage.set_aside_with(copy.node_id, copy.engine_name)
-        return v.StartVolumeOperation(
+        return request_of(
+            kind,
             id=f"operation{state.index}",
-            kind=kind,
             names=tuple(name for name in found.names if name in together),
             source=found.node_id,
             target=copy.node_id,
             set_aside=copy.engine_name,
         )
-    return v.StartVolumeOperation(
+    return request_of(
+        kind,
         id=f"operation{state.index}",
-        kind=kind,
         names=found.names,
         source=found.node_id,
-        target=found.node_id if kind is v.OperationKind.BACKUP else draw(_nodes(state)),
-        snapshot="snapshot" if kind is v.OperationKind.RESTORE else "",
+        target=found.node_id if kind is OperationKind.BACKUP else draw(_nodes(state)),
+        snapshot="snapshot" if kind is OperationKind.RESTORE else "",
     )
 
 
 def _project_operation(
-    draw: Draw, state: ClusterState, project: str, kind: v.OperationKind
+    draw: Draw, state: ClusterState, project: str, kind: OperationKind
 ) -> c.Body:
     parts = backups_of(project_sets(state, project), f"operation{state.index}x")
-    if kind is v.OperationKind.RESTORE:
+    if kind is OperationKind.RESTORE:
         other = draw(st.sampled_from(["", "", "staging"]))
         parts = [
             replace(
@@ -76,7 +78,7 @@ def _project_operation(
             )
             for part in parts
         ]
-    return v.StartProjectOperation(project, tuple(parts))
+    return StartProjectOperation(project, tuple(parts))
 
 
 def _nodes(state: ClusterState) -> st.SearchStrategy[NodeId]:
@@ -103,9 +105,8 @@ def likely_standby(draw: Draw, state: ClusterState) -> c.Body | None:
         return sb.RecordStandbyRound(id=standby.id, round=standby.round + 1, copy=copy)
     if standby.source in state.nodes and state.nodes[standby.source].status is not NodeStatus.DOWN:
         return c.SetNodeStatus(1, standby.source, NodeStatus.DOWN)
-    return v.StartVolumeOperation(
+    return StartFailover(
         id=f"operation{state.index}",
-        kind=v.OperationKind.FAILOVER,
         names=standby.names,
         source=standby.source,
         target=standby.copy.node_id,

@@ -7,12 +7,8 @@ import contextlib
 from collections.abc import Callable, Iterator
 
 from cube.asyncutil.timeouts import within
-from cube.model.storage.operations import (
-    MOVED_COPY_KEEP_MS,
-    OperationKind,
-    OperationStep,
-    VolumeOperation,
-)
+from cube.model.storage.operations import MOVED_COPY_KEEP_MS, OperationStep, VolumeOperation
+from cube.model.storage.requests import OperationKind
 from tests.simulation.cluster import Cluster
 from tests.simulation.faults import Faults
 from tests.simulation.volumes import Volumes

@@ -26,7 +26,8 @@ from cube.model.job import (
     VolumeOptions,
 )
 from cube.model.lifecycle import NodeStatus
-from cube.model.storage.operations import OperationKind, StartVolumeOperation, engine_name
+from cube.model.storage.operations import engine_name
+from cube.model.storage.requests import OperationKind, StartFailover
 from cube.model.storage.standbys import AcknowledgeFailover
 from cube.model.units import parse_duration_ms
 from tests.simulation.cluster import Cluster
@@ -141,9 +142,8 @@ class DatabaseOwner(Owner):
         """Ask for a failover, without the API's checks, so that the state machine must refuse it."""
         for standby in self.cluster.watch.state.storage.standbys:
             if volume in standby.names and standby.copy is not None:
-                request = StartVolumeOperation(
+                request = StartFailover(
                     id=f"{self.rng.getrandbits(48):012x}",
-                    kind=OperationKind.FAILOVER,
                     names=standby.names,
                     source=standby.source,
                     target=standby.copy.node_id,

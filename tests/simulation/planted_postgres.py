@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from cube.data import failovers
 from cube.data.failovers import usable_copy
 from cube.model.errors import VolumeFailed
-from cube.model.storage.operations import OperationKind
+from cube.model.storage.requests import OperationKind
 from cube.model.storage.state import Storage
 from cube.model.storage.streams import StreamStep
 from cube.postgres import primary_loop

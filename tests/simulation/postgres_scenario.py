@@ -28,9 +28,11 @@ from cube.model.job import (
     UpdatePolicy,
     VolumeOptions,
 )
-from cube.model.storage.operations import OperationKind, OperationStep, StartVolumeOperation
+from cube.model.storage.operations import OperationStep
+from cube.model.storage.requests import OperationKind
 from cube.model.storage.streams import ServerFault
 from cube.postgres.core.commits import STALL_MS
+from tests.support.volume_operations import request_of
 from tests.simulation.cluster import Cluster
 from tests.simulation.failover_faults import SILENCES, STEP_WAIT_S, HostFaults
 from tests.simulation.failover_scenario import HOSTS_MAX, wait_for
@@ -123,9 +125,7 @@ class DatabaseOwner(Owner):
                 self._world.requested.add(id_)
                 target = standby.copy.node_id if standby.copy else standby.target
                 await self._propose(
-                    StartVolumeOperation(
-                        id=id_, kind=kind, names=(name,), source=standby.source, target=target
-                    )
+                    request_of(kind, id=id_, names=(name,), source=standby.source, target=target)
                 )
 
     async def turn_option_on(self) -> None:

@@ -22,12 +22,12 @@ from cube.model.storage.operations import (
     MOVED_COPY_KEEP_MS,
     AdvanceVolumeOperation,
     FailureCode,
-    OperationKind,
     OperationStep,
-    StartVolumeOperation,
     VolumeFailure,
     engine_name,
 )
+from cube.model.storage.requests import OperationKind
+from tests.support.volume_operations import request_of
 from tests.simulation.cluster import Cluster
 from tests.simulation.faults import Faults
 from tests.simulation.operators import Operator
@@ -101,9 +101,9 @@ class Owner(User):
         if kind is OperationKind.MOVE:
             nodes.remove(volume_set.node_id)
         await self._propose(
-            StartVolumeOperation(
+            request_of(
+                kind,
                 id=f"{self.rng.getrandbits(48):012x}",
-                kind=kind,
                 names=volume_set.names,
                 source=volume_set.node_id,
                 target=self.rng.choice(nodes),

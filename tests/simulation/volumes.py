@@ -19,13 +19,8 @@ from cube.model.errors import Unavailable, VolumeFailed
 from cube.model.ids import NodeId
 from cube.model.job import MountType
 from cube.model.launch import Launch, RunState
-from cube.model.storage.operations import (
-    FailureCode,
-    OperationKind,
-    StartVolumeOperation,
-    VolumeOperation,
-    engine_name,
-)
+from cube.model.storage.operations import FailureCode, VolumeOperation, engine_name
+from cube.model.storage.requests import StartFailover, StartMove, StartRestore, StartVolumeOperation
 from cube.model.storage.standbys import Standby
 from cube.ports.standbys import Promoter, RoundResult
 from cube.ports.volumes import LocalVolumes, OnProgress, VolumeUsage
@@ -165,9 +160,9 @@ class Volumes:
             new_seed=outside.new_id,
             disk=lambda: disk,
             runners={
-                OperationKind.MOVE: move,
-                OperationKind.RESTORE: disk.restore,
-                OperationKind.FAILOVER: failover,
+                StartMove: move,
+                StartRestore: disk.restore,
+                StartFailover: failover,
             },
             # Simulated transfers end long before the watchdog's timeout.
             is_serving=lambda _id: False,
@@ -303,7 +298,7 @@ class Disk:
         await self._engine()
         return name in self._volumes.in_use(self._host)
 
-    async def restore(self, operation: RunningOperation) -> None:
+    async def restore(self, operation: RunningOperation[StartRestore]) -> None:
         """Fill the operation's new Docker volumes from a simulated backup."""
         names = [engine_name(name, operation.request.id) for name in operation.request.names]
         for name in names:

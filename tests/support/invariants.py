@@ -20,7 +20,6 @@ from cube.model.resources import NOTHING, Resources
 from cube.model.security.join_tokens import JOIN_TOKENS_MAX, JOIN_USES_MAX
 from cube.model.security.rotation import RotationPhase, sealed_with
 from cube.model.security.trust import GOSSIP_KEYS_MAX, HASH_BYTES, REMOVED_NODES_MAX, TOKENS_MAX
-from cube.model.storage.operations import ADOPTED
 from cube.model.storage.stored_values import STORE_BYTES_MAX, StoredKind
 from cube.model.storage.volumes import records_of, written_by
 from cube.model.tally import tally_of
@@ -392,11 +391,7 @@ def _volumes(state: ClusterState) -> list[str]:
 
 def _anonymous_volumes(state: ClusterState) -> list[str]:
     storage = state.storage
-    adopted = Counter(
-        (one.node_id, one.engine_name)
-        for one in storage.copies()
-        if one.copy_id.startswith(ADOPTED)
-    )
+    adopted = Counter((one.node_id, one.engine_name) for one in storage.copies() if one.is_adopted)
     problems = [f"Docker volume {name} has {n} roles" for (_, name), n in adopted.items() if n > 1]
     records = [one for of_job in state.volumes.values() for one in of_job.values() if one.target]
     active = [one for one in records if not one.is_retired]

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from msgspec.structs import replace
 
 from cube.model.ids import NodeId
 from cube.model.job import FailoverMode, MountSpec, MountType
 from cube.model.outcome import Done, Outcome, Rejected
+from cube.model.storage import requests
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
-    OperationKind,
     OperationStep,
-    StartVolumeOperation,
     VolumeData,
     VolumeFailure,
 )
+from cube.model.storage.requests import OperationKind, StartVolumeOperation
 from cube.model.storage.standbys import (
     AssignStandby,
     FenceFailover,
@@ -38,6 +40,15 @@ def data_on(machine: Machine, node: str, name: str = "data") -> VolumeData:
     return machine.state.storage.data_of(node_id(machine, node), name)
 
 
+def request_of(kind: OperationKind, **fields: Any) -> StartVolumeOperation:
+    """Return a request of any kind. Fields that are "" are left out."""
+    type_: type[StartVolumeOperation] = getattr(requests, f"Start{kind.title()}")
+    given = {name: value for name, value in fields.items() if value != ""}
+    if kind is OperationKind.UNDO:
+        given.setdefault("set_aside", "")
+    return type_(**given)
+
+
 def start(
     machine: Machine,
     kind: str,
@@ -48,9 +59,9 @@ def start(
     id_: str = "first1",
     as_name: str = "",
 ) -> Outcome:
-    request = StartVolumeOperation(
+    request = request_of(
+        OperationKind(kind),
         id=id_,
-        kind=OperationKind(kind),
         names=names,
         source=node_id(machine, source),
         target=node_id(machine, target),

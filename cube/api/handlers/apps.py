@@ -11,10 +11,10 @@ from cube.api.bodies import read_json
 from cube.api.call import Call, Reply
 from cube.api.errors import Problem, invalid, refused
 from cube.api.lookup import find_job
+from cube.data.handover import plan_handover, unsupported_mount
 from cube.model.cluster import ClusterState, Job
 from cube.model.diagnostics.forecast import is_pulled_from_cluster
 from cube.model.errors import DriverFailed
-from cube.model.handover import plan_handover, unsupported_mount
 from cube.model.job import GroupSpec
 from cube.model.lifecycle import NodeStatus
 from cube.model.parsing.addresses import with_host

@@ -23,7 +23,8 @@ from cube.model.exposure import public_ports_of
 from cube.model.job import JobType
 from cube.model.lifecycle import NodeStatus
 from cube.model.reasons import StopReason
-from cube.model.storage.operations import OperationKind, VolumeOperation
+from cube.model.storage.operations import VolumeOperation
+from cube.model.storage.requests import OperationKind
 from cube.model.task import Task
 from cube.model.views.dry_runs import VolumeSetView
 from cube.model.views.jobs import DeploymentView

@@ -11,6 +11,7 @@ from typing import TypeVar
 
 import immutables
 import msgspec
+from msgspec.structs import replace
 
 from cube.api.security.auth import Role
 from cube.model import events as e
@@ -19,7 +20,8 @@ from cube.model.ids import NodeId, TaskId
 from cube.model.network.ingress import site_name, sites_of
 from cube.model.previews import without_preview_load
 from cube.model.security.apps import App, NameKind, split_name
-from cube.model.storage.operations import UPGRADE_KINDS, OperationKind, data_key
+from cube.model.storage.operations import data_key
+from cube.model.storage.requests import UPGRADE_KINDS, OperationKind
 from cube.model.storage.state import Storage
 from cube.model.storage.stored_values import CERT
 from cube.model.task_ids import TaskIdSet
@@ -151,9 +153,21 @@ def _storage_of(storage: Storage, keys: set[str]) -> Storage:
     """Return the records that concern only the volumes with these data keys."""
 
     def are_own(node_id: NodeId, names: tuple[str, ...]) -> bool:
-        return all(data_key(node_id, name) in keys for name in names)
+        return own(node_id, names) == names
 
+    def own(node_id: NodeId, names: tuple[str, ...]) -> tuple[str, ...]:
+        return tuple(name for name in names if data_key(node_id, name) in keys)
+
+    sets = (
+        replace(
+            found,
+            streamed=own(found.primary, found.streamed),
+            copied=own(found.primary, found.copied),
+        )
+        for found in storage.protected
+    )
     return Storage(
+        protected=tuple(found for found in sets if found.members),
         data={key: one for key, one in storage.data.items() if key in keys},
         standbys=tuple(one for one in storage.standbys if are_own(one.source, one.names)),
         failovers=tuple(one for one in storage.failovers if are_own(one.target, one.names)),

@@ -14,8 +14,9 @@ from cube.data.volume_sets import set_or_alone
 from cube.model.cluster import ClusterState
 from cube.model.cluster_warnings import WarningText
 from cube.model.ids import NodeId
-from cube.model.storage.operations import CheckStage, FailureCode, OperationKind, VolumeData
+from cube.model.storage.operations import CheckStage, FailureCode, VolumeData
 from cube.model.storage.repository import CREDENTIALS_SECRET, PASSWORD_SECRET
+from cube.model.storage.requests import OperationKind
 from cube.model.storage.stored_values import StoredKind, StoredRef
 from cube.model.units import format_duration, listed
 from cube.model.views.volumes import FailureView

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from cube.model.diagnostics.explain import Obstacle
-from cube.model.storage.operations import UPGRADE_KINDS, FailureCode, OperationKind, VolumeFailure
+from cube.model.storage.operations import FailureCode, VolumeFailure
+from cube.model.storage.requests import UPGRADE_KINDS, OperationKind
 from cube.model.units import format_duration, format_size, format_time, whole_number
 from cube.model.views.volumes import FailureView, SetAsideView
 

@@ -16,7 +16,7 @@ from cube.data.explain.failures import describe_round_failure, volumes_named
 from cube.data.failovers import is_gone, is_out_of_reach, is_stranded, usable_copy
 from cube.data.freeze_budget import BUDGET_PERCENT, forced_age_ms
 from cube.data.plan import database_of
-from cube.data.protection import FAILOVER_NODES_MIN, Protection, has_spare_node, protection_of
+from cube.data.protection import FAILOVER_NODES_MIN, has_spare_node, protection_of
 from cube.data.standby_tasks import database_task
 from cube.data.volume_claims import NAMES_SHOWN_MAX, node_name, records_named, volume_reference
 from cube.data.volume_sets import (
@@ -33,6 +33,7 @@ from cube.model.job import FailoverMode
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage.copies import main_volume
 from cube.model.storage.operations import FailureCode, SetAsideCopy, VolumeFailure, engine_name
+from cube.model.storage.protected_sets import ProtectedSet
 from cube.model.storage.standbys import Failover, Standby, StandbyCopy
 from cube.model.storage.streams import STREAM_REPLACE_AFTER_MS, ServerFault, Stream
 from cube.model.units import format_duration, format_time, listed
@@ -63,7 +64,7 @@ class WatchedSet(msgspec.Struct, frozen=True, kw_only=True):
 
     volume_set: VolumeSet
     names: tuple[str, ...]
-    protection: Protection
+    protection: ProtectedSet
     standby: Standby | None
     copy: StandbyCopy | None  # None unless it has all of these volumes
     status: StandbyStatus
@@ -107,10 +108,8 @@ class WatchedSet(msgspec.Struct, frozen=True, kw_only=True):
 
 def watched_sets(state: ClusterState, now_ms: int) -> list[WatchedSet]:
     """Return the volume sets that have a standby or should have one, sorted by node id and name."""
-    is_asked = any(job.spec.has_max_loss for job in state.jobs.values())
-    if not (state.storage.standbys or is_asked):
-        return []
-    nodes = {record.node_id for of_job in state.volumes.values() for record in of_job.values()}
+    nodes = {protected.primary for protected in state.storage.protected}
+    nodes |= {standby.source for standby in state.storage.standbys}
     sets = (found for node_id in sorted(nodes) for found in sets_on(state, node_id))
     return [watched for found in sets for watched in watched_members(state, found, now_ms)]
 
@@ -159,7 +158,7 @@ def _status(
     volume_set: VolumeSet,
     standby: Standby | None,
     copy: StandbyCopy | None,
-    protection: Protection,
+    protection: ProtectedSet,
     now_ms: int,
     *,
     is_used: bool,

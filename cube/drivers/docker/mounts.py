@@ -12,13 +12,14 @@ import os
 
 import msgspec
 
+from cube.data.anonymous_volumes import clean_path
 from cube.drivers.docker.labels import NodeLabels, Raw
 from cube.model.errors import DriverFailed
 from cube.model.job import MountSpec, MountType
 from cube.model.launch import Launch
-from cube.model.storage.anonymous import ANONYMOUS_NAME, clean_path
 from cube.model.storage.copies import has_own_owner
 from cube.model.storage.filesystems import host_flag, location_options
+from cube.model.storage.operations import ANONYMOUS_NAME
 
 SUBPATH_API_VERSION = (1, 45)  # Docker Engine 26
 

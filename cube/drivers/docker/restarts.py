@@ -13,6 +13,7 @@ from collections.abc import Callable
 import docker.errors
 import msgspec
 
+from cube.data.anonymous_volumes import clean_path
 from cube.drivers.docker import containers, networks
 from cube.drivers.docker.engine.engine import Client
 from cube.drivers.docker.engine.failures import refusal
@@ -29,7 +30,6 @@ from cube.drivers.docker.storage.image_checks import blocks_engine, check_contai
 from cube.drivers.docker.storage.volumes import declared_paths
 from cube.model.errors import DriverFailed
 from cube.model.launch import Launch, Observation
-from cube.model.storage.anonymous import clean_path
 
 # The parts of HostConfig that can change within a task.
 _CHANGING = ("NetworkMode", "PortBindings", "Dns")

@@ -102,9 +102,8 @@ from cube.model.storage.operations import (
     ForgetVolumeCopy,
     RecordNewRepository,
     RecordRepositoryCheck,
-    StartProjectOperation,
-    StartVolumeOperation,
 )
+from cube.model.storage.requests import StartProjectOperation, StartVolumeOperation
 from cube.model.storage.standbys import (
     AcknowledgeFailover,
     AssignStandby,

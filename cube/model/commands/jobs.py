@@ -42,7 +42,7 @@ class SubmitJob(msgspec.Struct, frozen=True, tag="submit"):
     platforms: dict[str, tuple[str, ...]] = {}
     checkout: Checkout | None = None
     new_major: NewMajor = NewMajor.IGNORE
-    trusted_roles: tuple[str, ...] = ()  # see StartVolumeOperation
+    trusted_roles: tuple[str, ...] = ()  # see StartCheck
 
 
 class ScaleJob(msgspec.Struct, frozen=True, tag="scale"):
@@ -124,7 +124,7 @@ class DeleteJob(msgspec.Struct, frozen=True, tag="delete_job"):
 class PurgeJob(msgspec.Struct, frozen=True, tag="purge_job"):
     """A command to delete a job and those of its secrets, configs and images that are in `keys`.
 
-    `expected_version` is 0 for a job that has been deleted. See cube.model.belongings.
+    `expected_version` is 0 for a job that has been deleted. See cube.data.belongings.
     """
 
     job: str

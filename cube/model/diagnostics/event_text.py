@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Mapping
 
-from cube.model.storage.operations import OperationKind
+from cube.model.storage.requests import OperationKind
 
 _CLUSTER = {
     "created": "the cluster was created",

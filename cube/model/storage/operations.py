@@ -15,14 +15,19 @@ import msgspec
 
 from cube.model.ids import JobId, NodeId
 from cube.model.prose import Prose
+from cube.model.storage.requests import (
+    OperationKind,
+    StartVolumeOperation,
+    locked_names,
+    written_names,
+)
 
 COPY_SEPARATOR = ".cube-"  # a move or restore creates a Docker volume named NAME.cube-ID
-# A copy id that begins with this is the whole name of a Docker volume that Cube has adopted.
-ADOPTED = "="
 # Users add this to a volume's name to refer to its original data after a move or restore.
 ORIGINAL_SUFFIX = f"{COPY_SEPARATOR}original"
 # The names of a backup's temporary Docker volumes begin with this prefix and the node's id.
 STAGING_PREFIX = "cube-staging-"
+ANONYMOUS_NAME = re.compile(r"[0-9a-f]{64}")  # the names that the engine makes up
 ID_PATTERN = re.compile(r"[a-z0-9]{6,32}")  # the id of an operation or a standby
 ACTIVE_OPERATIONS_MAX = 100
 OWNER_BACKUPS_MAX = 2  # running backups of one application, or of a job without one, on a node
@@ -49,20 +54,6 @@ ARCHIVE_TYPE = "application/x-tar"
 SIZE_HEADER = "X-Cube-Size"  # an export's approximate size in bytes
 MOVED_COPY_KEEP_MS = 24 * 3_600_000  # how long the source node keeps a moved volume's old data
 CLAIM_MS = 120_000  # lifetime of the lock for initialising a backup repository
-
-
-class OperationKind(enum.StrEnum):
-    MOVE = "move"
-    BACKUP = "backup"
-    RESTORE = "restore"
-    FAILOVER = "failover"  # make the standby's last good copy current (see standbys.py)
-    IMPORT = "import"  # fill a new copy from an archive that a client uploads
-    UNDO = "undo"  # make data that was set aside current again
-    CHECK = "check"  # compare a database with its job's next image (see data.major_upgrades)
-    UPGRADE = "upgrade"  # dump a database into a new copy with that image
-
-
-UPGRADE_KINDS = (OperationKind.CHECK, OperationKind.UPGRADE)
 
 
 class Contents(enum.IntEnum):
@@ -195,12 +186,36 @@ class DataDirectory(msgspec.Struct, frozen=True):
     major: int
 
 
-class VolumeData(msgspec.Struct, frozen=True, kw_only=True):
+class Adopted(msgspec.Struct, frozen=True):
+    """The id of a Docker volume that Cube has taken over, and that has kept its name."""
+
+    engine_name: str
+
+
+CopyId = str | Adopted  # a string is the suffix of the Docker volume's name, or "" for the original
+
+
+class Copy(msgspec.Struct, frozen=True, kw_only=True):
+    """A Docker volume with data of the volume `name`. Each role of a copy has a subclass."""
+
+    node_id: NodeId
+    name: str
+    copy_id: CopyId = ""
+
+    @property
+    def engine_name(self) -> str:
+        return engine_name(self.name, self.copy_id)
+
+    @property
+    def is_adopted(self) -> bool:
+        return isinstance(self.copy_id, Adopted)
+
+
+class VolumeData(Copy, frozen=True, kw_only=True):
     """The Docker volume that holds a named volume's data on a node, and the status of its backups.
 
     A volume without a stored record has the defaults (see Storage.data_of).
 
-    - `copy_id`: the suffix of the Docker volume's name; empty for the original volume.
     - `must_exist`: True if a move or restore filled the volume, so it must not be created empty.
     - `series`: an id that distinguishes this volume's backups from those of other
       volumes with the same name. It stays the same when the volume moves.
@@ -220,10 +235,7 @@ class VolumeData(msgspec.Struct, frozen=True, kw_only=True):
     - `databases`: the data directories that the node last found in the Docker volume.
     """
 
-    node_id: NodeId
-    name: str
     series: str
-    copy_id: str = ""
     must_exist: bool = False
     backup: BackupRecord | None = None
     backup_failure: VolumeFailure | None = None
@@ -241,10 +253,6 @@ class VolumeData(msgspec.Struct, frozen=True, kw_only=True):
     emptied_at_ms: int = 0
     is_suspicious: bool = False
     databases: tuple[DataDirectory, ...] = ()
-
-    @property
-    def engine_name(self) -> str:
-        return engine_name(self.name, self.copy_id)
 
     @property
     def lost(self) -> Contents:
@@ -270,7 +278,7 @@ class Abandonment(msgspec.Struct, frozen=True):
     is_closed: bool = False  # the copy has been salvaged, or cannot have files to salvage
 
 
-class SetAsideCopy(msgspec.Struct, frozen=True, kw_only=True):
+class SetAsideCopy(Copy, frozen=True, kw_only=True):
     """A Docker volume that holds old data left over from a move or restore (`replaced_by`).
 
     A node deletes the copy that a move left behind after MOVED_COPY_KEEP_MS. A copy that a restore
@@ -286,9 +294,6 @@ class SetAsideCopy(msgspec.Struct, frozen=True, kw_only=True):
     copy is deleted once that volume's next standby is complete.
     """
 
-    node_id: NodeId
-    name: str
-    copy_id: str
     replaced_by: OperationKind
     at_ms: int
     reason: SetAsideReason = SetAsideReason.REPLACED
@@ -309,88 +314,13 @@ class SetAsideCopy(msgspec.Struct, frozen=True, kw_only=True):
         return self.replaced_by is OperationKind.MOVE and not (self.is_kept or self.beside)
 
     @property
-    def engine_name(self) -> str:
-        return engine_name(self.name, self.copy_id)
-
-    @property
     def reference(self) -> str:
         """Return the name by which users refer to this copy. It always differs from `name`."""
         if self.engine_name == self.name:
             return self.name + ORIGINAL_SUFFIX
-        if self.copy_id.startswith(ADOPTED):
-            return engine_name(self.name, id_from_seed(self.copy_id))
+        if self.is_adopted:
+            return engine_name(self.name, id_from_seed(self.engine_name))
         return self.engine_name
-
-
-class StartVolumeOperation(msgspec.Struct, frozen=True, kw_only=True, tag="volume_start"):
-    """A command to move, back up or restore the volumes in `names`, which are on the node `source`.
-
-    The node `target` does the work. For a backup, it must equal `source`, but the state machine may
-    replace it with the node of the volumes' standby. `id` is random and becomes the suffix of the
-    new Docker volumes' names. A restore reads `snapshot`. If `as_name` is set, `names` has one
-    entry, which is restored to a new volume of that name while the original is left unchanged.
-    `for_drain` marks a move that was started by draining the source node. `is_automatic` marks a
-    failover that the leader started because of `max_loss`. A restore with `as_name` may copy the
-    Docker volume `set_aside` on the same node, instead of reading a snapshot. An undo goes back to
-    `set_aside` on `target`, and to the copies that were set aside together with it. A restore with
-    `until_ms` replays a database's WAL up to that time, from a base backup that it chooses itself.
-
-    The parts of a StartProjectOperation have its `project`, and the first part's id as their `batch`.
-    Their `as_name` is that of another project. A restore then reads `snapshots`, which pairs volumes
-    with snapshot ids, and leaves its other volumes empty.
-    """
-
-    id: str
-    kind: OperationKind
-    names: tuple[str, ...]
-    source: NodeId
-    target: NodeId
-    snapshot: str = ""
-    as_name: str = ""
-    for_drain: bool = False
-    is_automatic: bool = False
-    set_aside: str = ""
-    until_ms: int = 0
-    may_upgrade: bool = False  # the user has agreed that a check may become an upgrade
-    trusted_roles: tuple[str, ...] = ()  # names or OIDs; their functions may run as a superuser
-    is_scheduled: bool = False  # Cube started this backup by itself
-    project: str = ""
-    batch: str = ""
-    snapshots: tuple[tuple[str, str], ...] = ()
-
-    def snapshot_of(self, name: str) -> str:
-        return dict(self.snapshots).get(name, "") if self.project else self.snapshot
-
-    @property
-    def spares_current_data(self) -> bool:
-        """Return True if the operation leaves the current data of `names` alone."""
-        return bool(self.as_name and (self.set_aside or self.project))
-
-    @property
-    def uses_standby(self) -> bool:
-        """Return True for a backup that is being made from the standby's copy."""
-        return self.kind is OperationKind.BACKUP and self.target != self.source
-
-
-class StartProjectOperation(msgspec.Struct, frozen=True, tag="project_start"):
-    """A command to start a backup, a restore or an undo of several volume sets of a job.
-
-    Restores and undos wait at READY until one entry finishes them all, and they also fail together.
-    A backup goes on if another fails, because it is still better than none.
-    """
-
-    project: str
-    parts: tuple[StartVolumeOperation, ...]
-
-    def requests(self) -> list[StartVolumeOperation]:
-        """Return the parts as they are recorded. Their ids are derived from that of the first."""
-        batch = self.parts[0].id if self.parts else ""
-        return [
-            msgspec.structs.replace(
-                part, id=f"{batch}{number or ''}", project=self.project, batch=batch
-            )
-            for number, part in enumerate(self.parts)
-        ]
 
 
 class VolumeOperation(msgspec.Struct, frozen=True, kw_only=True):
@@ -426,7 +356,7 @@ class VolumeOperation(msgspec.Struct, frozen=True, kw_only=True):
         request = self.request
         if request.kind is OperationKind.CHECK:
             return False  # it must not delay a failover or a backup
-        if node_id == request.source and name in request.names and not request.spares_current_data:
+        if node_id == request.source and name in locked_names(request):
             return True
         return node_id == request.target and name in written_names(request)
 
@@ -522,29 +452,13 @@ def data_key(node_id: NodeId, name: str) -> str:
     return f"{node_id}/{name}"
 
 
-def engine_name(name: str, copy_id: str) -> str:
+def engine_name(name: str, copy_id: CopyId) -> str:
     """Return the Docker name of a volume: `NAME.cube-ID`, or `NAME` if `copy_id` is empty."""
-    if copy_id.startswith(ADOPTED):
-        return copy_id.removeprefix(ADOPTED)
+    if isinstance(copy_id, Adopted):
+        return copy_id.engine_name
     return f"{name}{COPY_SEPARATOR}{copy_id}" if copy_id else name
 
 
 def is_operation_claim(claim: str) -> bool:
     """Return True if a claim on a volume comes from an operation (`move ID`) and not a job."""
     return " " in claim
-
-
-def written_names(request: StartVolumeOperation) -> tuple[str, ...]:
-    """Return the volumes for which the operation creates a Docker volume on the target node."""
-    if request.kind is OperationKind.BACKUP:
-        return ()
-    if request.project and request.as_name:
-        return tuple(copied_name(name, request.project, request.as_name) for name in request.names)
-    return (request.as_name,) if request.as_name else request.names
-
-
-def copied_name(name: str, project: str, other: str) -> str:
-    """Return the name that a project's volume has when its file is deployed as `other`."""
-    prefix = name[: len(project)].replace("_", "-")  # a job's name has no underscores
-    rest = name[len(project) :]
-    return other + rest if prefix == project and rest[:1] in ("", "_", ".") else f"{other}_{name}"

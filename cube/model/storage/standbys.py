@@ -14,7 +14,7 @@ from __future__ import annotations
 import msgspec
 
 from cube.model.ids import NodeId
-from cube.model.storage.operations import FailureCode, VolumeFailure, engine_name
+from cube.model.storage.operations import Copy, CopyId, FailureCode, VolumeFailure
 from cube.model.storage.streams import ServerFault, Stream
 
 STANDBYS_MAX = 1_000
@@ -83,7 +83,7 @@ class Standby(msgspec.Struct, frozen=True, kw_only=True):
     source: NodeId
     target: NodeId
     names: tuple[str, ...]
-    source_copy_ids: tuple[str, ...]
+    source_copy_ids: tuple[CopyId, ...]
     assigned_at_ms: int = 0
     round: int = 0
     copy: StandbyCopy | None = None
@@ -141,16 +141,8 @@ class Standby(msgspec.Struct, frozen=True, kw_only=True):
         return found
 
 
-class DiscardedCopy(msgspec.Struct, frozen=True, kw_only=True):
+class DiscardedCopy(Copy, frozen=True, kw_only=True):
     """A Docker volume of a standby that has ended. Its node deletes it (see ForgetVolumeCopy)."""
-
-    node_id: NodeId
-    name: str
-    copy_id: str
-
-    @property
-    def engine_name(self) -> str:
-        return engine_name(self.name, self.copy_id)
 
 
 class Failover(msgspec.Struct, frozen=True, kw_only=True):

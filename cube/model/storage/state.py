@@ -3,26 +3,33 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import TypeVar
 
 import msgspec
 
 from cube.model.derived import once_per_change
 from cube.model.ids import NodeId
-from cube.model.storage.anonymous import ANONYMOUS_NAME
 from cube.model.storage.operations import (
-    ADOPTED,
-    OperationKind,
+    ANONYMOUS_NAME,
     OperationStep,
     RepositoryCheck,
     RepositoryClaim,
     SetAsideCopy,
-    StartVolumeOperation,
     VolumeData,
     VolumeOperation,
     data_key,
 )
+from cube.model.storage.protected_sets import ProtectedSet
+from cube.model.storage.requests import (
+    OperationKind,
+    StartImport,
+    StartVolumeOperation,
+    set_aside_source,
+)
 from cube.model.storage.standbys import DiscardedCopy, Failover, Standby
 from cube.model.storage.streams import ServerFault
+
+R = TypeVar("R", bound=StartVolumeOperation)
 
 
 class Storage(msgspec.Struct, frozen=True, kw_only=True):
@@ -36,6 +43,7 @@ class Storage(msgspec.Struct, frozen=True, kw_only=True):
     # The repositories that Cube initialised with a new password since the cluster's keys were last
     # stolen, oldest first. None if the keys have never been stolen.
     safe_repository_ids: tuple[str, ...] | None = None
+    protected: tuple[ProtectedSet, ...] = ()  # sorted
     standbys: tuple[Standby, ...] = ()
     discarded: tuple[DiscardedCopy, ...] = ()  # oldest first
     failovers: tuple[Failover, ...] = ()  # oldest first
@@ -62,6 +70,11 @@ class Storage(msgspec.Struct, frozen=True, kw_only=True):
         named = [copy for copy in on_node if copy.engine_name == engine_name]
         together = [copy for one in named for copy in on_node if copy.at_ms == one.at_ms]
         return {copy.name: copy for copy in (*together, *named)}
+
+    def set_aside_for(self, request: StartVolumeOperation) -> dict[str, SetAsideCopy]:
+        """Return the set-aside copies that the operation reads, by volume."""
+        copies = self.set_aside_with(request.target, set_aside_source(request))
+        return {name: copy for name, copy in copies.items() if name in request.names}
 
     def missing(self, node_id: NodeId, names: Iterable[str]) -> list[str]:
         """Return those of the volumes whose data has vanished from the node."""
@@ -131,10 +144,13 @@ class Storage(msgspec.Struct, frozen=True, kw_only=True):
     def active(self) -> list[VolumeOperation]:
         return [operation for operation in self.operations if operation.is_active]
 
+    def running(self, kind: type[R]) -> list[R]:
+        """Return the requests of the active operations of this type."""
+        return [active.request for active in self.active() if isinstance(active.request, kind)]
+
     def arriving(self) -> list[tuple[NodeId, str]]:
         """Return the node and the name of each volume that is being imported."""
-        requests = (one.request for one in self.active())
-        return [(one.target, one.names[0]) for one in requests if one.kind is OperationKind.IMPORT]
+        return [(request.target, request.names[0]) for request in self.running(StartImport)]
 
     def held_names(self, node_id: NodeId) -> frozenset[str]:
         """Return the node's volumes whose tasks must stay stopped for a move or a failover."""
@@ -157,7 +173,7 @@ def _adopted(
 ) -> dict[str, set[NodeId]]:
     nodes: dict[str, set[NodeId]] = {}
     for copy in Storage(data=data, set_aside=set_aside).copies():
-        if copy.copy_id.startswith(ADOPTED):
+        if copy.is_adopted:
             nodes.setdefault(copy.engine_name, set()).add(copy.node_id)
     return nodes
 

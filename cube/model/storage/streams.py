@@ -11,7 +11,7 @@ import enum
 import msgspec
 
 from cube.model.ids import NodeId, TaskId
-from cube.model.storage.operations import VolumeFailure
+from cube.model.storage.operations import CopyId, VolumeFailure
 
 STREAM_REPLACE_AFTER_MS = 180_000  # how long its node may be away or failing; enough for a reboot
 RUN_DIRECTORY = "/run/cube-standby"  # a tmpfs in the standby's task
@@ -126,7 +126,7 @@ class ReleaseCommits(msgspec.Struct, frozen=True, kw_only=True, tag="stream_rele
 
     node_id: NodeId
     name: str
-    copy_id: str
+    copy_id: CopyId
     has_waited: bool = False
     is_final: bool = False
 

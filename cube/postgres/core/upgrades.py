@@ -13,9 +13,9 @@ import shlex
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from cube.data.anonymous_volumes import clean_path, is_within
 from cube.data.databases import HOME, server_options
 from cube.model.job import GroupSpec
-from cube.model.storage.anonymous import clean_path, is_within
 from cube.model.storage.copies import MANIFEST
 from cube.model.storage.operations import DETAIL_CHARS_MAX
 from cube.model.storage.volumes import volumes_of

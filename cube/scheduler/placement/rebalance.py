@@ -19,12 +19,12 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
+from cube.data.anonymous_volumes import keeps_volume_at
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.ids import NodeId, TaskId
 from cube.model.job import GroupSpec, JobType, PlacementPolicy
 from cube.model.reasons import StopReason
 from cube.model.resources import NOTHING, Resources
-from cube.model.storage.anonymous import keeps_volume_at
 from cube.model.task import Task
 from cube.scheduler import filters, score
 from cube.scheduler.attributes import affinities_of, attribute, satisfies

@@ -19,7 +19,8 @@ from cube.data.failovers import is_gone, is_last_copy
 from cube.data.volume_claims import WARNINGS_MAX, volume_reference
 from cube.model.cluster import ClusterState, Node
 from cube.model.storage.copies import main_volume
-from cube.model.storage.operations import OperationKind, OperationStep, VolumeOperation
+from cube.model.storage.operations import OperationStep, VolumeOperation
+from cube.model.storage.requests import OperationKind
 from cube.model.storage.standbys import Standby
 from cube.model.units import format_duration, format_time
 from cube.scheduler.failovers import LOSSES_MAX, Blocker, failover_outlook

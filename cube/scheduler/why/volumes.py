@@ -14,7 +14,8 @@ from cube.model.cluster import ClusterState, Job
 from cube.model.diagnostics.explain import AWAITS_PEER, Explanation, ExplanationKind, Reason
 from cube.model.diagnostics.refusals import VOLUME_MISSING
 from cube.model.lifecycle import NodeStatus
-from cube.model.storage.operations import OperationKind, OperationStep, VolumeData, VolumeOperation
+from cube.model.storage.operations import OperationStep, VolumeData, VolumeOperation
+from cube.model.storage.requests import OperationKind, StartMove
 from cube.model.storage.volumes import Volume
 from cube.model.task import Task
 from cube.model.units import format_duration
@@ -135,7 +136,7 @@ def awaiting_peers(state: ClusterState, job: Job, now_ms: int) -> Iterator[Expla
             name = request.names[0]
             node = state.name_of_node(node_id)
             moves = [one.request for one in state.storage.active() if one.uses(node_id, name)]
-            is_manual = any(one.kind is OperationKind.MOVE and not one.for_drain for one in moves)
+            is_manual = any(isinstance(one, StartMove) and not one.for_drain for one in moves)
             if turn is None or turn.task.job_id != job.id or is_manual:
                 continue
             reference = volume_reference(state, node_id, name)

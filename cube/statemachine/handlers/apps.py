@@ -42,12 +42,7 @@ from cube.model.security.apps import (
     split_name,
 )
 from cube.model.security.trust import TokenRole
-from cube.model.storage.operations import (
-    OperationKind,
-    StartProjectOperation,
-    StartVolumeOperation,
-    written_names,
-)
+from cube.model.storage.requests import StartBackup, StartProjectOperation, written_names
 from cube.model.units import listed
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
@@ -206,7 +201,7 @@ def _changed_names(draft: Draft, body: c.Body, app: str) -> list[str] | None:
         case StartProjectOperation():
             parts = [_changed_names(draft, part, app) for part in body.parts]
             return None if None in parts else [name for names in parts for name in names or ()]
-        case StartVolumeOperation(kind=OperationKind.BACKUP):
+        case StartBackup():
             # A backup freezes every task that mounts one of the volumes.
             sets = filter(None, (set_of(draft.base, body.source, name) for name in body.names))
             jobs = {NameKind.JOB.of(record.job) for one in sets for record in one.records}

@@ -11,7 +11,6 @@ from cube.model.storage.operations import (
     SAFE_REPOSITORIES_MAX,
     ClaimRepository,
     FailureCode,
-    OperationKind,
     RecordNewRepository,
     RecordRepositoryCheck,
     RepositoryCheck,
@@ -19,6 +18,7 @@ from cube.model.storage.operations import (
     VolumeFailure,
 )
 from cube.model.storage.repository import PASSWORD_SECRET
+from cube.model.storage.requests import OperationKind
 from cube.model.storage.stored_values import StoredKind, StoredRef
 from cube.statemachine.actors import announce, failure_detail
 from cube.statemachine.draft import Draft

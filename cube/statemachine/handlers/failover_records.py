@@ -7,18 +7,9 @@ from collections import Counter
 import msgspec
 
 from cube.model.storage.copies import FILE_VOLUME_SUFFIX
-from cube.model.storage.operations import (
-    Abandonment,
-    OperationKind,
-    SetAsideCopy,
-    VolumeData,
-    VolumeOperation,
-)
-from cube.model.storage.standbys import (
-    ACKNOWLEDGED_FAILOVERS_MAX,
-    FAILOVERS_MAX,
-    Failover,
-)
+from cube.model.storage.operations import Abandonment, SetAsideCopy, VolumeData, VolumeOperation
+from cube.model.storage.requests import OperationKind
+from cube.model.storage.standbys import ACKNOWLEDGED_FAILOVERS_MAX, FAILOVERS_MAX, Failover
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
 

@@ -16,12 +16,8 @@ from cube.data.protection import protection_of
 from cube.data.volume_sets import VolumeSet, set_of
 from cube.model.cluster import ClusterState
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason, stale_term
-from cube.model.storage.operations import (
-    FailureCode,
-    OperationKind,
-    OperationStep,
-    VolumeFailure,
-)
+from cube.model.storage.operations import FailureCode, OperationStep, VolumeFailure
+from cube.model.storage.requests import StartFailover
 from cube.model.storage.standbys import AcknowledgeFailover, FenceFailover, RecordSalvage
 from cube.model.units import plural
 from cube.statemachine.actors import announce
@@ -44,7 +40,7 @@ def _fence(draft: Draft, body: FenceFailover) -> Outcome:
     if body.term != draft.term:
         return stale_term(body.term, draft.term)
     operation = draft.storage.operation(body.id)
-    if operation is None or operation.request.kind is not OperationKind.FAILOVER:
+    if operation is None or not isinstance(operation.request, StartFailover):
         return Rejected(RejectReason.NOT_FOUND, f"there is no failover {body.id}")
     if operation.step is not OperationStep.COPYING:
         return Done(changed=False)

@@ -25,17 +25,15 @@ from cube.model.proxy_trust import is_operator
 from cube.model.security.apps import NameKind, owner_of
 from cube.model.storage.operations import (
     ACTIVE_OPERATIONS_MAX,
-    UPGRADE_KINDS,
     AdvanceVolumeOperation,
     FailureCode,
-    OperationKind,
     OperationStep,
-    StartVolumeOperation,
     VolumeFailure,
     VolumeOperation,
     engine_name,
     id_from_seed,
 )
+from cube.model.storage.requests import UPGRADE_KINDS, OperationKind, StartCheck, StartUpgrade
 from cube.model.storage.volumes import Volume
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import (
@@ -83,9 +81,8 @@ def begin(
         return Rejected(RejectReason.REFUSED, what) if changes[0].is_certain else None
     if rejection := apps.check_spec(draft, wanted.spec) if draft.apps else None:
         return rejection
-    request = StartVolumeOperation(
+    request = StartCheck(
         id=id_from_seed(f"{job.id}/{draft.index}/{draft.now_ms}"),
-        kind=OperationKind.CHECK,
         names=(record.name,),
         source=record.node_id,
         target=record.node_id,
@@ -141,7 +138,7 @@ def advance(draft: Draft, body: AdvanceVolumeOperation) -> Outcome:
     """Advance any operation, and change the job too if it is a check, an upgrade or its undo."""
     operation = draft.storage.operation(body.id)
     if operation is None or not operation.is_active or body.failure or body.step is operation.step:
-        return volume_operations.change(draft, body)
+        return volume_operations.advance(draft, body)
     request = operation.request
     is_undone = request.kind is OperationKind.UNDO and body.step is OperationStep.DONE
     if is_undone and (found := version_for(draft.base, request)):
@@ -149,7 +146,7 @@ def advance(draft: Draft, body: AdvanceVolumeOperation) -> Outcome:
     elif request.kind in UPGRADE_KINDS and body.step in (OperationStep.HOLDING, OperationStep.DONE):
         failure = _take_step(draft, operation, body.step)
     else:
-        return volume_operations.change(draft, body)
+        return volume_operations.advance(draft, body)
     if failure is not None:
         volume_operations.fail(draft, operation, failure)
     return Done()
@@ -210,9 +207,10 @@ def _hold(
     draft: Draft, operation: VolumeOperation, job: Job, record: Volume, waiting: JobVersion
 ) -> VolumeFailure | None:
     """Turn a check into an upgrade, which stops the database and starts the old image's task."""
-    request = replace(operation.request, kind=OperationKind.UPGRADE)
-    if not request.may_upgrade:
+    check = operation.request
+    if not (isinstance(check, StartCheck) and check.may_upgrade):
         return VolumeFailure(FailureCode.CANCELLED)
+    request = StartUpgrade(id=check.id, names=check.names, source=check.source, target=check.target)
     if problem := _left_behind(draft, job, record, waiting):
         return VolumeFailure(FailureCode.REFUSED, problem)
     if rejection := volume_operations.refusal(draft.base, request):
@@ -267,7 +265,7 @@ def _switch(
     series = {name: draft.storage.data_of(request.source, name).series for name in request.names}
     # Until a new standby is filled, no other host has any of the data.
     set_copy_aside(draft, request.source, request.names[0], request.kind)
-    volume_operations.change(draft, AdvanceVolumeOperation(request.id, OperationStep.DONE))
+    volume_operations.advance(draft, AdvanceVolumeOperation(request.id, OperationStep.DONE))
     copies = []
     for copy in draft.storage.set_aside:
         if copy.name not in series or copy.series not in ("", series[copy.name]):

@@ -17,14 +17,20 @@ from cube.model.storage.operations import (
     PARTS_MAX,
     AdvanceVolumeOperation,
     FailureCode,
-    OperationKind,
     OperationStep,
-    StartProjectOperation,
-    StartVolumeOperation,
     VolumeData,
     VolumeFailure,
     VolumeOperation,
+)
+from cube.model.storage.requests import (
+    OperationKind,
+    StartBackup,
+    StartProjectOperation,
+    StartRestore,
+    StartUndo,
+    StartVolumeOperation,
     copied_name,
+    new_name,
     written_names,
 )
 from cube.model.storage.volumes import Volume, retired_id
@@ -32,7 +38,7 @@ from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import apps, volume_operations, volumes
 from cube.statemachine.handlers.volume_copies import put_data
 
-_KINDS = ({OperationKind.BACKUP}, {OperationKind.RESTORE}, {OperationKind.UNDO})
+_KINDS = ({StartBackup}, {StartRestore}, {StartUndo})
 
 
 def start(draft: Draft, body: StartProjectOperation) -> Outcome:
@@ -51,7 +57,7 @@ def refusal(state: ClusterState, body: StartProjectOperation) -> Rejected | None
     if len(requests) > PARTS_MAX:
         why = f"it has more than {PARTS_MAX} sets of volumes; name them one at a time"
         return Rejected(RejectReason.LIMIT, why)
-    if not body.project or {request.kind for request in requests} not in _KINDS:
+    if not body.project or {type(request) for request in requests} not in _KINDS:
         return Rejected(RejectReason.INVALID, "the parts must all be backups, restores or undos")
     read = [(request.source, name) for request in requests for name in request.names]
     written = [(request.target, name) for request in requests for name in written_names(request)]
@@ -81,7 +87,7 @@ def job_refusal(state: ClusterState, spec: JobSpec) -> Rejected | None:
 
 
 def _copy_obstacle(state: ClusterState, request: StartVolumeOperation) -> str:
-    if not (other := request.as_name):
+    if not (other := new_name(request)):
         return ""
     if state.job_named(other) or project_records(state, other):
         return f"project {other} already exists"
@@ -128,7 +134,7 @@ def _finish(draft: Draft, parts: Sequence[VolumeOperation]) -> None:
         if failure is not None:
             volume_operations.fail(draft, part, failure)
             return
-    if parts[0].request.as_name:
+    if new_name(parts[0].request):
         for part in parts:
             _hand_over(draft, part.request)
     else:
@@ -143,7 +149,7 @@ def _switch(draft: Draft, part: VolumeOperation) -> None:
     request = part.request
     volume_operations.switch(draft, part, part.backup)
     for name in request.names:
-        if request.kind is OperationKind.RESTORE and not request.snapshot_of(name):
+        if isinstance(request, StartRestore) and not request.snapshot_of(name):
             # As a new volume, it gets the files and the owner that the image has at its path.
             data = draft.storage.data_of(request.target, name)
             put_data(draft, replace(data, must_exist=False, backup=None))
@@ -151,7 +157,7 @@ def _switch(draft: Draft, part: VolumeOperation) -> None:
 
 def _hand_over(draft: Draft, request: StartVolumeOperation) -> None:
     """Record the new volumes as those of a removed job, which the next job of that name inherits."""
-    other = request.as_name
+    other = new_name(request)
     names = dict(zip(request.names, written_names(request), strict=True))
     for name in names.values():
         data = VolumeData(

@@ -11,14 +11,15 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from cube.data.belongings import Kind, data_belongings, is_away, stored_belongings
 from cube.data.protection import is_disposable
 from cube.data.volume_claims import all_volumes, records_named
 from cube.model import commands as c
-from cube.model.belongings import Kind, data_belongings, is_away, stored_belongings
 from cube.model.ids import NodeId
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.proxy_trust import is_operator
-from cube.model.storage.operations import FailureCode, OperationKind, SetAsideCopy, VolumeFailure
+from cube.model.storage.operations import FailureCode, SetAsideCopy, VolumeFailure
+from cube.model.storage.requests import OperationKind, StartRestore
 from cube.model.storage.stored_values import StoredKind
 from cube.model.storage.volumes import RelocateVolume, Volume
 from cube.statemachine.draft import Draft
@@ -91,7 +92,7 @@ def _give_up_volumes(draft: Draft, job: str, confirmed: set[str]) -> None:
 def _end_uses(draft: Draft, places: set[_Place]) -> None:
     """Cancel the operations that use these volumes, and end their standbys."""
     for request in (operation.request for operation in draft.storage.active()):
-        reads_only_backup = request.as_name and not request.set_aside
+        reads_only_backup = isinstance(request, StartRestore) and request.as_name
         if reads_only_backup or places.isdisjoint((request.source, name) for name in request.names):
             continue
         operation = draft.storage.operation(request.id)

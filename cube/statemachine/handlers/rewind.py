@@ -15,7 +15,8 @@ from cube.data.volume_sets import VolumeSet, jobs_of_set, set_or_alone
 from cube.model.cluster import ClusterState, Job
 from cube.model.lifecycle import Desired
 from cube.model.reasons import StopReason
-from cube.model.storage.operations import BackupRecord, OperationKind, VolumeOperation
+from cube.model.storage.operations import BackupRecord, VolumeOperation
+from cube.model.storage.requests import StartFailover, StartRestore, StartUndo
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers.tasks import set_desired
 
@@ -54,14 +55,14 @@ def _instant_ms(
 ) -> int | None:
     """Return the time to which the data goes back, 0 if that is unknown, or None if it does not."""
     request = operation.request
-    match request.kind:
-        case OperationKind.FAILOVER if not operation.is_lossless:
+    match request:
+        case StartFailover() if not operation.is_lossless:
             copy = usable_copy(state, volume_set)
             return copy.at_ms if copy else 0
-        case OperationKind.RESTORE:
+        case StartRestore():
             return request.until_ms or (backup.at_ms if backup else 0)
-        case OperationKind.UNDO:
-            copies = state.storage.set_aside_with(request.target, request.set_aside)
+        case StartUndo():
+            copies = state.storage.set_aside_for(request)
             return copies[request.names[0]].at_ms
         case _:
             return None

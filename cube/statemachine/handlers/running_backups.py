@@ -8,9 +8,13 @@ from cube.model.storage.operations import (
     ACTIVE_BACKUPS_MAX,
     OWNER_ACTIVE_BACKUPS_MAX,
     OWNER_BACKUPS_MAX,
-    OperationKind,
-    StartVolumeOperation,
     VolumeOperation,
+)
+from cube.model.storage.requests import (
+    OperationKind,
+    StartBackup,
+    StartVolumeOperation,
+    is_for_drain,
 )
 
 _URGENT = (OperationKind.FAILOVER, OperationKind.UPGRADE, OperationKind.UNDO)
@@ -47,7 +51,7 @@ def backup_limit(state: ClusterState, request: StartVolumeOperation, volume_set:
 
 def displaced_backups(state: ClusterState, request: StartVolumeOperation) -> list[VolumeOperation]:
     """Return the running backups to cancel so that the requested operation can start."""
-    is_urgent = request.for_drain or request.kind in _URGENT
+    is_urgent = is_for_drain(request) or request.kind in _URGENT
     return [
         other
         for other in state.storage.active()
@@ -63,5 +67,8 @@ def _gives_way(backup: StartVolumeOperation, request: StartVolumeOperation) -> b
     Among backups, only a project backup displaces another, and not if both are scheduled project
     backups.
     """
-    is_better = bool(request.project) and not (request.is_scheduled and backup.project)
-    return backup.is_scheduled and (request.kind is not OperationKind.BACKUP or is_better)
+    if not (isinstance(backup, StartBackup) and backup.is_scheduled):
+        return False
+    if not isinstance(request, StartBackup):
+        return True
+    return bool(request.project) and not (request.is_scheduled and backup.project)

@@ -25,13 +25,17 @@ from cube.model.storage.operations import (
     ID_PATTERN,
     Contents,
     FailureCode,
-    OperationKind,
     SetAsideCopy,
     SetAsideReason,
-    StartVolumeOperation,
     VolumeData,
     VolumeFailure,
     id_from_seed,
+)
+from cube.model.storage.requests import (
+    OperationKind,
+    StartFailover,
+    StartVolumeOperation,
+    set_aside_source,
 )
 from cube.model.storage.standbys import (
     DISCARDED_MAX,
@@ -120,7 +124,7 @@ def _discard_superseded(draft: Draft, standby: Standby) -> None:
     storage = draft.storage
     volumes = {(name, storage.data_of(standby.source, name).series) for name in standby.names}
     superseded = [copy for copy in storage.set_aside if (copy.name, copy.stands_in_for) in volumes]
-    if not superseded or any(operation.request.set_aside for operation in storage.active()):
+    if not superseded or any(set_aside_source(operation.request) for operation in storage.active()):
         return  # such an operation may be reading one of them
     discarded = tuple(
         DiscardedCopy(node_id=copy.node_id, name=copy.name, copy_id=copy.copy_id)
@@ -183,6 +187,7 @@ def take_old_copy(draft: Draft, standby: Standby, stream: Stream) -> Stream:
     data = draft.storage.data_of(standby.source, standby.names[0])
     if (old := reusable_copies(draft.storage, data).get(standby.target)) is None:
         return stream
+    assert isinstance(old.copy_id, str), "an adopted copy is never reused"
     others = tuple(one for one in draft.storage.set_aside if one is not old)
     draft.storage = msgspec.structs.replace(draft.storage, set_aside=others)
     return msgspec.structs.replace(stream, copy_id=old.copy_id, is_reused=True)
@@ -388,9 +393,7 @@ def _round_refusal(draft: Draft, standby: Standby, body: RecordStandbyRound) -> 
     return None
 
 
-def count_failed_failover(
-    draft: Draft, request: StartVolumeOperation, failure: VolumeFailure
-) -> None:
+def count_failed_failover(draft: Draft, request: StartFailover, failure: VolumeFailure) -> None:
     """Count a failed attempt to fail over. Some failures rule out further automatic attempts."""
     standby = draft.storage.standby_of_any(request.source, request.names)
     if standby is None:

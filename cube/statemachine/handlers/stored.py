@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import msgspec
 
+from cube.data.belongings import is_from_project
 from cube.model import commands as c
-from cube.model.belongings import is_from_project
 from cube.model.cluster import Job
 from cube.model.dns import DNS_SECRET
 from cube.model.events import ConfigEvent, SecretEvent

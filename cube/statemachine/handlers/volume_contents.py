@@ -1,12 +1,18 @@
 """Record what nodes find in their volumes, and adopt Docker volumes that the cluster did not create.
 
-See cube.model.storage.anonymous and cube.data.volume_contents.
+See cube.data.anonymous_volumes and cube.data.volume_contents.
 """
 
 from __future__ import annotations
 
 import msgspec
 
+from cube.data.anonymous_volumes import (
+    TARGET_CHARS_MAX,
+    anonymous_name,
+    is_scratch,
+    keeps_volume_at,
+)
 from cube.data.dropped_volumes import after_mounting
 from cube.data.plan import asks_for_stream
 from cube.data.volume_claims import records_named, unassigned_copies
@@ -33,23 +39,17 @@ from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.reasons import StopReason
 from cube.model.security.app_names import names_in
 from cube.model.security.apps import NameKind, owner_of
-from cube.model.storage.anonymous import (
-    ANONYMOUS_NAME,
-    TARGET_CHARS_MAX,
-    anonymous_name,
-    is_scratch,
-    keeps_volume_at,
-)
 from cube.model.storage.copies import is_copy_name
 from cube.model.storage.operations import (
-    ADOPTED,
+    ANONYMOUS_NAME,
     UNASSIGNED_MAX,
-    OperationKind,
+    Adopted,
     SetAsideCopy,
     SetAsideReason,
     VolumeData,
     id_from_seed,
 )
+from cube.model.storage.requests import OperationKind
 from cube.model.storage.volumes import RelocateVolume, Volume, retired_id, volumes_of
 from cube.model.task import Task
 from cube.statemachine.actors import announce
@@ -315,7 +315,7 @@ def _new_record(
 
 def _adopted(draft: Draft, node_id: NodeId, name: str, engine_name: str) -> VolumeData:
     series = f"{node_id}.{draft.index}"
-    copy_id = ADOPTED + engine_name
+    copy_id = Adopted(engine_name)
     return VolumeData(node_id=node_id, name=name, series=series, copy_id=copy_id, must_exist=True)
 
 

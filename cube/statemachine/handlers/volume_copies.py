@@ -15,13 +15,8 @@ import msgspec
 
 from cube.data.volume_claims import everywhere_claims
 from cube.model.ids import NodeId
-from cube.model.storage.operations import (
-    SET_ASIDE_MAX,
-    OperationKind,
-    SetAsideCopy,
-    VolumeData,
-    data_key,
-)
+from cube.model.storage.operations import SET_ASIDE_MAX, SetAsideCopy, VolumeData, data_key
+from cube.model.storage.requests import OperationKind
 from cube.statemachine.draft import Draft
 
 

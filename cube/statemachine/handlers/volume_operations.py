@@ -48,20 +48,34 @@ from cube.model.storage.operations import (
     ID_PATTERN,
     STAGING_PREFIX,
     UNASSIGNED_MAX,
-    UPGRADE_KINDS,
     AdvanceVolumeOperation,
     BackupRecord,
     Contents,
+    CopyId,
     FailureCode,
     ForgetVolumeCopy,
-    OperationKind,
     OperationStep,
     SetAsideCopy,
     SetAsideReason,
-    StartVolumeOperation,
     VolumeData,
     VolumeFailure,
     VolumeOperation,
+)
+from cube.model.storage.requests import (
+    UPGRADE_KINDS,
+    OperationKind,
+    StartBackup,
+    StartClone,
+    StartFailover,
+    StartImport,
+    StartMove,
+    StartRestore,
+    StartUndo,
+    StartVolumeOperation,
+    is_for_drain,
+    is_standby_backup,
+    locked_names,
+    new_name,
     written_names,
 )
 from cube.model.storage.standbys import Failover
@@ -88,27 +102,11 @@ from cube.statemachine.handlers.volumes import prune_copies
 _NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{1,127}")
 _STOP_REASONS = {
     OperationKind.MOVE: StopReason.VOLUME_MOVED,
-    OperationKind.RESTORE: StopReason.VOLUME_RESTORED,
     OperationKind.FAILOVER: StopReason.VOLUME_FAILED_OVER,
-    OperationKind.IMPORT: StopReason.VOLUME_RESTORED,
-    OperationKind.UPGRADE: StopReason.VOLUME_RESTORED,
-    OperationKind.UNDO: StopReason.VOLUME_RESTORED,
 }
 
 
-def change(
-    draft: Draft, body: StartVolumeOperation | AdvanceVolumeOperation | ForgetVolumeCopy
-) -> Outcome:
-    match body:
-        case StartVolumeOperation():
-            return _start(draft, body)
-        case AdvanceVolumeOperation():
-            return _advance(draft, body)
-        case ForgetVolumeCopy():
-            return _forget(draft, body)
-
-
-def _start(draft: Draft, request: StartVolumeOperation) -> Outcome:
+def start(draft: Draft, request: StartVolumeOperation) -> Outcome:
     if request.kind in UPGRADE_KINDS:
         return Rejected(RejectReason.INVALID, "only a new version of a job starts an upgrade")
     if request.project or request.batch:
@@ -128,8 +126,8 @@ def _start(draft: Draft, request: StartVolumeOperation) -> Outcome:
 def make_way(draft: Draft, request: StartVolumeOperation) -> None:
     """Cancel the backups that the request displaces. A scheduled one is then simply due again."""
     failure = VolumeFailure(FailureCode.CANCELLED)
-    for backup in () if request.as_name else displaced_backups(draft.base, request):
-        if backup.request.is_scheduled:
+    for backup in () if new_name(request) else displaced_backups(draft.base, request):
+        if isinstance(backup.request, StartBackup) and backup.request.is_scheduled:
             set_step(draft, msgspec.structs.replace(backup, failure=failure), OperationStep.FAILED)
         else:
             fail(draft, backup, failure)
@@ -164,13 +162,13 @@ def refusal(state: ClusterState, request: StartVolumeOperation) -> Rejected | No
             RejectReason.LIMIT,
             f"too many volume operations are running (the limit is {ACTIVE_OPERATIONS_MAX})",
         )
-    is_new = request.as_name or (request.kind is OperationKind.IMPORT and not volume_set.records)
+    is_new = new_name(request) or (request.kind is OperationKind.IMPORT and not volume_set.records)
     if is_new and len(unassigned_copies(state)) >= UNASSIGNED_MAX:
         return Rejected(
             RejectReason.LIMIT,
             f"too many restored volumes are not used by any job (the limit is {UNASSIGNED_MAX})",
         )
-    if request.kind is OperationKind.FAILOVER and (
+    if isinstance(request, StartFailover) and (
         problem := failover_obstacle(state, request, volume_set)
     ):
         return Rejected(RejectReason.REFUSED, problem)
@@ -185,18 +183,17 @@ def refusal(state: ClusterState, request: StartVolumeOperation) -> Rejected | No
 
 def _set_of_request(state: ClusterState, request: StartVolumeOperation) -> VolumeSet | None:
     """Return the volume set that the operation reads. Set-aside data is a set without tasks."""
-    if request.kind is OperationKind.UNDO:
-        copies = state.storage.set_aside_with(request.target, request.set_aside)
+    if isinstance(request, StartUndo | StartClone):
+        copies = state.storage.set_aside_for(request)
         if not copies.keys() >= set(request.names):
             return None
-    if request.kind in (OperationKind.IMPORT, OperationKind.UNDO):
+    if isinstance(request, StartClone):
+        is_named = copies[request.names[0]].engine_name == request.set_aside
+        alone = VolumeSet(node_id=request.source, names=request.names, slots=(), records=())
+        return alone if is_named else None
+    if isinstance(request, StartImport | StartUndo):
         return set_or_alone(state, request.source, request.names[0])
-    if not request.set_aside:
-        return set_of(state, request.source, request.names[0])
-    known = ((one.node_id, one.name, one.engine_name) for one in state.storage.set_aside)
-    if (request.source, request.names[0], request.set_aside) not in known:
-        return None
-    return VolumeSet(node_id=request.source, names=request.names, slots=(), records=())
+    return set_of(state, request.source, request.names[0])
 
 
 def _malformed(request: StartVolumeOperation) -> str:
@@ -204,34 +201,27 @@ def _malformed(request: StartVolumeOperation) -> str:
         return "an operation needs an id and at least one volume"
     if len(set(request.names)) < len(request.names):
         return "a volume is listed more than once"
-    is_restore = request.kind is OperationKind.RESTORE
-    is_local = request.as_name and request.source == request.target and not request.snapshot
-    opens_set_aside = request.set_aside and request.kind is not OperationKind.UNDO
-    if opens_set_aside and not is_local:
-        return "data that was set aside can be restored only under a new name on its own node"
-    if is_restore != bool(request.snapshot or opens_set_aside) or (
-        request.as_name and not is_restore
-    ):
-        return "a restore needs a snapshot, and only a restore takes a snapshot or a new name"
-    if request.as_name and request.project:
-        are_valid = all(map(_NAME.fullmatch, written_names(request)))
-        is_reserved = any(map(is_copy_name, written_names(request)))
-        return "" if are_valid and not is_reserved else "that name is too long or is reserved"
-    if request.as_name and len(request.names) > 1:
+    match request:
+        case StartMove() if request.source == request.target:
+            return f"volume {request.names[0]} is already on that node"
+        case StartBackup() if request.source != request.target:
+            return "a backup must be requested on the node that has the volume"
+        case StartClone() if request.source != request.target or not request.as_name:
+            return "data that was set aside can be restored only under a new name on its own node"
+        case StartRestore(snapshot=""):
+            return "a restore needs a snapshot"
+    if len(request.names) > 1 and new_name(request) and not request.project:
         return "only one volume can be restored under a new name"
-    new_name = request.names[0] if request.kind is OperationKind.IMPORT else request.as_name
-    if new_name and (not _NAME.fullmatch(new_name) or COPY_SEPARATOR in new_name):
-        return (
-            "a volume name must consist of 2 to 128 letters, digits, dots, dashes and underscores"
-        )
-    if new_name.startswith(STAGING_PREFIX):
-        return f"names that begin with {STAGING_PREFIX} are reserved for Cube's copies of volumes"
-    if request.is_automatic and request.kind is not OperationKind.FAILOVER:
-        return "only a failover can be automatic"
-    if request.kind is OperationKind.BACKUP and request.source != request.target:
-        return "a backup must be requested on the node that has the volume"
-    if request.kind is OperationKind.MOVE and request.source == request.target:
-        return f"volume {request.names[0]} is already on that node"
+    is_new = new_name(request) or isinstance(request, StartImport)
+    for name in written_names(request) if is_new else ():
+        if name.startswith(STAGING_PREFIX):
+            return (
+                f"names that begin with {STAGING_PREFIX} are reserved for Cube's copies of volumes"
+            )
+        # Only a project's copy may have the volume of a single file.
+        is_reserved = is_copy_name(name) if request.project else COPY_SEPARATOR in name
+        if is_reserved or not _NAME.fullmatch(name):
+            return "a volume name must consist of 2 to 128 letters, digits, dots, dashes and underscores"
     return ""
 
 
@@ -242,7 +232,7 @@ def _conflict(state: ClusterState, request: StartVolumeOperation) -> str:
     is_new = request.kind is not OperationKind.UPGRADE  # an upgrade continues its check
     if is_new and (state.storage.operation(request.id) or request.id in used):
         return f"operation {request.id} already exists"
-    wanted = [(request.source, name) for name in request.names if not request.spares_current_data]
+    wanted = [(request.source, name) for name in locked_names(request)]
     wanted += [(request.target, name) for name in written_names(request)]
     displaced = displaced_backups(state, request)
     for other in state.storage.active():
@@ -261,7 +251,7 @@ def _obstacle(state: ClusterState, request: StartVolumeOperation, volume_set: Vo
             status = "removed" if node is None else node.status.value
             return f"node {node_name(state, node_id, request.names[0])} is {status}"
     source = state.nodes.get(request.source)
-    if request.for_drain and (source is None or source.drain_deadline_ms is None):
+    if is_for_drain(request) and (source is None or source.drain_deadline_ms is None):
         return f"node {state.name_of_node(request.source)} is not being drained"
     if request.kind is OperationKind.MOVE:
         for name in volume_set.names:
@@ -279,13 +269,13 @@ def _obstacle(state: ClusterState, request: StartVolumeOperation, volume_set: Vo
     if _relocates(request) and is_tied_to_node(state, volume_set):
         return f"volume {request.names[0]} is mounted by a group that runs on every node"
     # A drain waits for one-offs by itself, and would take a refusal as final.
-    ignores_one_offs = request.as_name or request.for_drain or _leaves_fault(state, request)
+    ignores_one_offs = new_name(request) or is_for_drain(request) or _leaves_fault(state, request)
     for task in () if ignores_one_offs else tasks_of_set(state, volume_set):
         is_awaited = request.kind is OperationKind.MOVE and state.jobs[task.job_id].scheduled_group
         if task.one_off and not (task.ended or is_awaited):
             return f"the one-off command {task.name} is using the volume; wait for it, or stop it"
     target = state.nodes[request.target]
-    if not request.as_name and not target.accepts_tasks:
+    if not new_name(request) and not target.accepts_tasks:
         return f"node {target.name} is not accepting new tasks"
     if name := _taken_name(state, request):
         return f"node {target.name} already has a volume {name}"
@@ -315,7 +305,7 @@ def _needed_nodes(request: StartVolumeOperation) -> tuple[NodeId, ...]:
 
 def _relocates(request: StartVolumeOperation) -> bool:
     """Return True if the volumes' tasks will run on another node afterwards."""
-    return request.source != request.target and not request.as_name
+    return request.source != request.target and not new_name(request)
 
 
 def _matches(request: StartVolumeOperation, volume_set: VolumeSet) -> bool:
@@ -333,7 +323,7 @@ def _matches(request: StartVolumeOperation, volume_set: VolumeSet) -> bool:
 
 def _taken_name(state: ClusterState, request: StartVolumeOperation) -> str:
     """Return a volume name that the operation needs but the target node already uses, or ""."""
-    if not (request.as_name or _relocates(request)):
+    if not (new_name(request) or _relocates(request)):
         return ""
     for name in written_names(request):
         is_filled = state.storage.data_of(request.target, name).must_exist
@@ -355,11 +345,13 @@ def _mounted_everywhere(state: ClusterState, names: tuple[str, ...]) -> str:
     return next((name for name in names if name in mounted), "")
 
 
-def _advance(draft: Draft, body: AdvanceVolumeOperation) -> Outcome:
+def advance(draft: Draft, body: AdvanceVolumeOperation) -> Outcome:
     operation = draft.storage.operation(body.id)
     if operation is None:
         return Rejected(RejectReason.NOT_FOUND, f"there is no volume operation {body.id}")
-    if operation.step is body.step is OperationStep.COPYING and operation.request.uses_standby:
+    if operation.step is body.step is OperationStep.COPYING and is_standby_backup(
+        operation.request
+    ):
         _hand_back(draft, operation)
         return Done()
     if operation.step is body.step:
@@ -428,20 +420,19 @@ def _may_follow(operation: VolumeOperation, body: AdvanceVolumeOperation) -> boo
 
 def late_failure(state: ClusterState, request: StartVolumeOperation) -> VolumeFailure | None:
     """Return a failure if the cluster has changed so that the operation cannot finish."""
-    is_failover = request.kind is OperationKind.FAILOVER
-    if is_failover and not may_fail_over(
+    if isinstance(request, StartFailover) and not may_fail_over(
         state, request.source, request.names, is_automatic=request.is_automatic
     ):
         return VolumeFailure(FailureCode.NODE_RETURNED, state.name_of_node(request.source))
     written = written_names(request)
     if name := _taken_name(state, request) or _mounted_everywhere(state, written):
         return VolumeFailure(FailureCode.NAME_TAKEN, name)
-    if request.as_name:
+    if new_name(request):
         return None
     volume_set = _set_of_request(state, request)
     if volume_set is None or not _matches(request, volume_set):
         return VolumeFailure(FailureCode.JOB_CHANGED)
-    if is_failover and usable_copy(state, volume_set) is None:
+    if isinstance(request, StartFailover) and usable_copy(state, volume_set) is None:
         return VolumeFailure(FailureCode.JOB_CHANGED)  # NO_DATA would forget an intact copy
     target = state.nodes[request.target]
     if not target.accepts_tasks:
@@ -470,7 +461,7 @@ def _shortage(state: ClusterState, volume_set: VolumeSet, target: Node) -> Obsta
 def switch(draft: Draft, operation: VolumeOperation, backup: BackupRecord | None) -> None:
     """Make the operation's copies current. `backup` is the one that a restore has read."""
     _switch(draft, operation)
-    if operation.request.as_name:
+    if new_name(operation.request):
         return
     rewind(draft, operation, backup)
     if backup is not None:
@@ -480,21 +471,21 @@ def switch(draft: Draft, operation: VolumeOperation, backup: BackupRecord | None
 def _switch(draft: Draft, operation: VolumeOperation) -> None:
     """Switch to the newly filled Docker volumes, and replace the tasks that used the old ones."""
     request = operation.request
-    if request.as_name:
+    if new_name(request):
         series = f"{request.target}.{request.id}"
-        new = VolumeData(node_id=request.target, name=request.as_name, series=series)
+        new = VolumeData(node_id=request.target, name=new_name(request), series=series)
         put_data(draft, msgspec.structs.replace(new, copy_id=request.id, must_exist=True))
         return
     volume_set = _set_of_request(draft.base, request)
     assert volume_set is not None, "checked by late_failure"
-    ids = dict.fromkeys(request.names, request.id)
+    ids: dict[str, CopyId] = dict.fromkeys(request.names, request.id)
     if request.kind is OperationKind.FAILOVER or operation.is_lossless:
         copy = usable_copy(draft.base, volume_set)
         assert copy is not None, "checked by late_failure and _switchover_failure"
-        ids = copy_ids(draft.base, volume_set, copy)
+        ids.update(copy_ids(draft.base, volume_set, copy))
         if request.kind is OperationKind.FAILOVER:
             _record_failover(draft, operation, draft.now_ms if copy.in_sync else copy.at_ms)
-    earlier = draft.storage.set_aside_with(request.target, request.set_aside)
+    earlier = draft.storage.set_aside_for(request)
     for name in request.names:
         if name in earlier:
             ids[name] = earlier[name].copy_id
@@ -514,7 +505,7 @@ def _switch(draft: Draft, operation: VolumeOperation) -> None:
         replace_tasks(draft, volume_set, StopReason.VOLUME_FAILED_OVER)
         _abandon_tasks(draft, volume_set)
         return
-    replace_tasks(draft, volume_set, _STOP_REASONS[request.kind])
+    replace_tasks(draft, volume_set, _STOP_REASONS.get(request.kind, StopReason.VOLUME_RESTORED))
     if is_switchover:
         swap_roles(draft, request)
 
@@ -552,6 +543,7 @@ def replace_tasks(draft: Draft, volume_set: VolumeSet, reason: StopReason) -> No
 
 def _record_failover(draft: Draft, operation: VolumeOperation, good_until_ms: int) -> None:
     request = operation.request
+    assert isinstance(request, StartFailover)
     failover = Failover(
         id=request.id,
         names=request.names,
@@ -590,7 +582,7 @@ def revive_slots(draft: Draft, volume_set: VolumeSet, reason: StopReason) -> Non
 
 
 def _replace_copy(
-    draft: Draft, operation: VolumeOperation, name: str, copy_id: str, *, is_mounted: bool
+    draft: Draft, operation: VolumeOperation, name: str, copy_id: CopyId, *, is_mounted: bool
 ) -> None:
     request = operation.request
     old = draft.storage.data_of(request.source, name)
@@ -645,7 +637,7 @@ def _known_contents(
     state: ClusterState, request: StartVolumeOperation, old: VolumeData
 ) -> Contents:
     """Return the least that the Docker volume which replaces `old` must hold."""
-    if undone := state.storage.set_aside_with(request.target, request.set_aside).get(old.name):
+    if undone := state.storage.set_aside_for(request).get(old.name):
         return undone.lost
     standby = state.storage.standby_of(request.source, old.name)
     copy = standby.copy if standby and request.kind is OperationKind.FAILOVER else None
@@ -659,7 +651,7 @@ def _known_contents(
 def fail_operations_of(draft: Draft, node: Node) -> None:
     """Fail the operations that cannot continue now that the node is down or removed."""
     for operation in draft.storage.active():
-        if operation.request.uses_standby and node.id == operation.request.target:
+        if is_standby_backup(operation.request) and node.id == operation.request.target:
             _hand_back(draft, operation)
         elif node.id in _needed_nodes(operation.request):
             fail(draft, operation, VolumeFailure(FailureCode.NODE_DOWN, node.name))
@@ -679,7 +671,7 @@ def cancel_drain_moves(draft: Draft, node: Node) -> None:
     for operation in draft.storage.active():
         request = operation.request
         is_copying = operation.step is OperationStep.COPYING
-        if request.for_drain and request.source == node.id and is_copying:
+        if is_for_drain(request) and request.source == node.id and is_copying:
             fail(draft, operation, VolumeFailure(FailureCode.CANCELLED))
 
 
@@ -694,7 +686,7 @@ def fail(draft: Draft, operation: VolumeOperation, failure: VolumeFailure) -> No
         if failure.code is FailureCode.REPOSITORY_GONE and failure != previous:
             drop_backups(draft)
         _record_backup(draft, request, failure=failure)
-    elif request.kind is OperationKind.FAILOVER:
+    elif isinstance(request, StartFailover):
         count_failed_failover(draft, request, failure)
     elif operation.step is OperationStep.HOLDING:
         _restart_held(draft, request)
@@ -735,7 +727,7 @@ def _record_backup(
         put_data(draft, data)
 
 
-def _forget(draft: Draft, body: ForgetVolumeCopy) -> Outcome:
+def forget(draft: Draft, body: ForgetVolumeCopy) -> Outcome:
     before = draft.storage
     deleted = (body.node_id, body.engine_name)
     draft.storage = msgspec.structs.replace(

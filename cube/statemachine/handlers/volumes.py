@@ -11,6 +11,8 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
+from cube.data.anonymous_volumes import is_scratch, keeps_volume_at
+from cube.data.belongings import external_volumes
 from cube.data.database_accounts import accounts_of
 from cube.data.database_guests import has_had_guests, is_guest
 from cube.data.dropped_volumes import is_due_back, is_due_to_drop, replaced_volumes
@@ -18,7 +20,6 @@ from cube.data.major_upgrades import database_volumes
 from cube.data.unchanged_files import is_loose
 from cube.data.volume_claims import records_named
 from cube.data.volume_sets import VolumeSet, set_or_alone, tasks_of_set
-from cube.model.belongings import external_volumes
 from cube.model.cluster import Job, Node
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, JobSpec
@@ -26,8 +27,8 @@ from cube.model.lifecycle import Desired, TaskState
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.reasons import StopReason
 from cube.model.security.apps import App, NameKind
-from cube.model.storage.anonymous import is_scratch, keeps_volume_at
-from cube.model.storage.operations import OperationKind, SetAsideCopy, data_key
+from cube.model.storage.operations import SetAsideCopy, data_key
+from cube.model.storage.requests import OperationKind
 from cube.model.storage.state import NO_STORAGE
 from cube.model.storage.volumes import (
     RelocateVolume,

@@ -17,12 +17,8 @@ from cube.data.abandoned_copies import find_unsalvaged
 from cube.model.cluster import ClusterState
 from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId
-from cube.model.storage.operations import (
-    FailureCode,
-    OperationStep,
-    SetAsideCopy,
-    StartVolumeOperation,
-)
+from cube.model.storage.operations import FailureCode, OperationStep, SetAsideCopy
+from cube.model.storage.requests import StartVolumeOperation
 from cube.model.storage.standbys import Standby
 from cube.model.units import format_duration
 from cube.ports.volumes import VolumeDisk

@@ -9,7 +9,8 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from cube.cluster.state_feed import States
 from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId
-from cube.model.storage.operations import FailureCode, StartVolumeOperation, engine_name
+from cube.model.storage.operations import FailureCode, engine_name
+from cube.model.storage.requests import StartVolumeOperation
 from cube.ports.volumes import CopyProgress, OnProgress, VolumeUsage
 from cube.volumes.adapters.tool_shell import ToolShell, open_shell
 from cube.volumes.adapters.toolbox import Toolbox, ToolMount

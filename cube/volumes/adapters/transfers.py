@@ -16,7 +16,8 @@ from cube.cluster.state_feed import States
 from cube.data.abandoned_copies import AbandonedCopy
 from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId
-from cube.model.storage.operations import ACTIVE_OPERATIONS_MAX, StartVolumeOperation
+from cube.model.storage.operations import ACTIVE_OPERATIONS_MAX
+from cube.model.storage.requests import StartVolumeOperation
 from cube.model.storage.standbys import STANDBYS_MAX, Standby
 from cube.ports.clock import Clock
 from cube.ports.standbys import StandbyTransfer

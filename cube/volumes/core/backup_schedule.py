@@ -10,7 +10,8 @@ from cube.data.volume_sets import VolumeSet, active_backups, owners_of_set, sets
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
-from cube.model.storage.operations import StartProjectOperation, StartVolumeOperation, id_from_seed
+from cube.model.storage.operations import id_from_seed
+from cube.model.storage.requests import StartProjectOperation, StartVolumeOperation
 from cube.ports.volume_backups import StoredBackup
 from cube.statemachine.handlers.project_operations import refusal
 

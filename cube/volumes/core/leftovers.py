@@ -11,12 +11,11 @@ from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage.operations import (
     MOVED_COPY_KEEP_MS,
-    OperationKind,
     OperationStep,
     SetAsideCopy,
     engine_name,
-    written_names,
 )
+from cube.model.storage.requests import OperationKind, written_names
 from cube.volumes.core.moves import app_of_volume
 
 

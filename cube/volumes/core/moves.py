@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from cube.data.volume_sets import set_of, tasks_of_set
 from cube.model.cluster import ClusterState
 from cube.model.security.apps import NameKind, owner_of
-from cube.model.storage.operations import StartVolumeOperation
+from cube.model.storage.requests import StartVolumeOperation
 
 # The target must have this much space to spare, because volumes grow during a move.
 SPARE_PERCENT = 10

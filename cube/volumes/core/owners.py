@@ -11,8 +11,7 @@ from collections.abc import Iterable
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.model.security.apps import NameKind, owner_of
-from cube.model.storage.anonymous import ANONYMOUS_NAME
-from cube.model.storage.operations import COPY_SEPARATOR, FailureCode, VolumeFailure
+from cube.model.storage.operations import ANONYMOUS_NAME, COPY_SEPARATOR, FailureCode, VolumeFailure
 from cube.model.storage.volumes import Volume
 from cube.ports.volumes import VolumeSnapshot
 from cube.volumes.core.moves import app_of_volume, backup_owner

@@ -11,7 +11,8 @@ from cube.data.volume_sets import VolumeSet, jobs_of_set, set_of, tasks_of_set
 from cube.model.cluster import ClusterState
 from cube.model.job import MountSpec
 from cube.model.lifecycle import NodeStatus
-from cube.model.storage.operations import Contents, FailureCode, OperationKind
+from cube.model.storage.operations import Contents, FailureCode
+from cube.model.storage.requests import OperationKind, new_name
 from cube.model.storage.standbys import Standby
 
 # The limits on a node's concurrent rounds, in each of its two roles (see asyncutil.turns.Turns).
@@ -40,7 +41,7 @@ def may_run(state: ClusterState, standby: Standby) -> bool:
     return copy_ids == standby.source_copy_ids and not any(
         operation.uses(standby.source, name)
         for operation in storage.active()
-        if operation.request.kind is not OperationKind.BACKUP and not operation.request.as_name
+        if operation.request.kind is not OperationKind.BACKUP and not new_name(operation.request)
         for name in standby.names
     )
 

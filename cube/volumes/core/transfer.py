@@ -15,7 +15,7 @@ import msgspec
 from cube.data.volume_contents import mounted_by
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
-from cube.model.storage.operations import OperationKind, StartVolumeOperation
+from cube.model.storage.requests import OperationKind, StartVolumeOperation
 from cube.model.storage.standbys import Standby
 from cube.ports.volumes import VolumeUsage
 from cube.volumes.core.standby_rounds import may_run

@@ -19,13 +19,8 @@ from cube.model import commands as c
 from cube.model.ids import NodeId
 from cube.model.job import DriverName, MountSpec, MountType, VolumeOptions
 from cube.model.outcome import Done
-from cube.model.storage.operations import (
-    AdvanceVolumeOperation,
-    OperationKind,
-    OperationStep,
-    StartVolumeOperation,
-    engine_name,
-)
+from cube.model.storage.operations import AdvanceVolumeOperation, OperationStep, engine_name
+from cube.model.storage.requests import StartMove, StartVolumeOperation
 from cube.ports.volumes import CopyProgress
 from cube.trust.adapters.tls import CA, NodeTls
 from cube.volumes.adapters.freezer import Freezer
@@ -99,9 +94,7 @@ class Move:
         self.engine = Engine(rig.settings)
         self.machine = Machine()
         self.names = tuple(f"{name}-{secrets.token_hex(4)}" for name in ("data", "logs"))
-        self.request = StartVolumeOperation(
-            id="move01", kind=OperationKind.MOVE, names=self.names, source=SOURCE, target=TARGET
-        )
+        self.request = StartMove(id="move01", names=self.names, source=SOURCE, target=TARGET)
         self.is_held = asyncio.Event()
         self.progress: list[CopyProgress] = []
         self.nodes: list[Transfers] = []

@@ -9,11 +9,12 @@ import pytest
 
 from cube.compose.project import Composed
 from cube.compose.surroundings import LocalFile, LocalFiles
+from cube.data.mount_changes import storage_changes
 from cube.model.job import MountSpec, MountType
 from cube.model.security.app_names import names_in
 from cube.model.security.apps import NameKind
 from cube.model.security.privileges import required_privileges
-from cube.model.storage.volumes import storage_changes, volumes_of, written_by
+from cube.model.storage.volumes import volumes_of, written_by
 from tests.unit.compose.composing import around, composed, errors, service, service_errors
 
 NFS = {"type": "nfs", "o": "addr=192.0.2.1,rw", "device": ":/uploads"}

@@ -6,7 +6,7 @@ import pytest
 
 from cube.model import commands as c
 from cube.model.outcome import Done
-from cube.model.storage.operations import OperationKind, StartVolumeOperation
+from cube.model.storage.requests import StartUndo
 from tests.support.compose_cluster import LINE, ComposeCluster, Tree, service
 from tests.support.volume_operations import advance, complete, finish_failover, start
 from tests.unit.manager.test_project_verdicts import MARIADB, MIGRATED, POSTGRES
@@ -64,9 +64,8 @@ class Shop(ComposeCluster):
         self.release(3, MARIADB)
         self.may_migrate = False
         node = self.node(self.primary)
-        request = StartVolumeOperation(
+        request = StartUndo(
             id="undone",
-            kind=OperationKind.UNDO,
             names=("shop_tables",),
             source=node,
             target=node,

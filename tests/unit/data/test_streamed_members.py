@@ -9,14 +9,8 @@ from cube.data.standby_tasks import database_task, standby_spec
 from cube.manager.host_loss import HostLoss
 from cube.model.commands.storage import ReportVolumes, SeenVolume
 from cube.model.outcome import Done
-from cube.model.storage.operations import (
-    Contents,
-    DataDirectory,
-    FailureCode,
-    OperationKind,
-    StartVolumeOperation,
-    VolumeFailure,
-)
+from cube.model.storage.operations import Contents, DataDirectory, FailureCode, VolumeFailure
+from cube.model.storage.requests import StartFailover
 from cube.model.storage.standbys import FenceFailover
 from cube.model.storage.streams import ReleaseCommits
 from cube.model.storage.volumes import volumes_of
@@ -81,9 +75,8 @@ def test_recent_copy_does_not_excuse_a_stream_that_is_out_of_sync() -> None:
     assert (
         failover_outlook(cluster.state, volume_set, cluster.now_ms).blocker is Blocker.NOT_IN_SYNC
     )
-    request = StartVolumeOperation(
+    request = StartFailover(
         id="first1",
-        kind=OperationKind.FAILOVER,
         names=volume_set.names,
         source=node_id,
         target=cluster.state.storage.standbys[0].target,

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from cube.data.anonymous_volumes import abandoned_data, anonymous_name
 from cube.model.ids import NodeId, TaskId
 from cube.model.job import DockerOptions, JobType, MountSpec, MountType
 from cube.model.network.templates import hostname_of
-from cube.model.storage.anonymous import abandoned_data, anonymous_name
 from tests.support.builders import job
 from tests.unit.scheduler.test_scheduler_anonymous_volumes import (
     NAME,

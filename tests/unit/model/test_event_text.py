@@ -17,7 +17,8 @@ from cube.model.deployment import DeploymentStatus
 from cube.model.diagnostics.event_text import SENTENCES, describe_event
 from cube.model.encoding import codec
 from cube.model.network.floating import LeaseAddress
-from cube.model.storage.operations import OperationKind, OperationStep
+from cube.model.storage.operations import OperationStep
+from cube.model.storage.requests import OperationKind
 from cube.statemachine.apply import apply
 from tests.releases import recording
 

@@ -15,7 +15,7 @@ from cube.model.ids import JobId
 from cube.model.job import VERSIONS_MAX, JobSpec, MountSpec, MountType, VolumeOptions
 from cube.model.lifecycle import TaskState
 from cube.model.outcome import JobAccepted, Outcome, Rejected
-from cube.model.storage.operations import OperationKind, StartVolumeOperation
+from cube.model.storage.requests import StartUndo
 from cube.model.storage.volumes import written_by
 from cube.postgres.core.upgrades import changed_options, data_for, image_of
 from cube.volumes.core.leftovers import leftovers
@@ -63,9 +63,8 @@ class Upgrading(StandbyCluster):
         return accepted.operation_id
 
     def undo(self, id_: str, index: int = -1) -> None:
-        request = StartVolumeOperation(
+        request = StartUndo(
             id=id_,
-            kind=OperationKind.UNDO,
             names=("data",),
             source=self.node("a"),
             target=self.node("a"),

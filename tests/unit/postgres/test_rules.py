@@ -11,7 +11,8 @@ from msgspec.structs import replace
 
 from cube.data.explain.failures import describe_failure
 from cube.model.errors import VolumeFailed
-from cube.model.storage.operations import FailureCode, OperationKind, VolumeFailure
+from cube.model.storage.operations import FailureCode, VolumeFailure
+from cube.model.storage.requests import OperationKind
 from cube.postgres import databases
 from cube.postgres.core.commits import Gate, Replication, Step, standby_name
 from cube.postgres.core.reuse import OldCopy, Refill, Source, refill_of, wal_offset

@@ -22,11 +22,10 @@ from cube.model.storage.operations import (
     Contents,
     FailureCode,
     ForgetVolumeCopy,
-    OperationKind,
     OperationStep,
-    StartVolumeOperation,
     VolumeFailure,
 )
+from cube.model.storage.requests import OperationKind, StartRestore, StartVolumeOperation
 from cube.model.storage.standbys import EndStandby
 from cube.model.storage.streams import (
     Database,
@@ -380,9 +379,8 @@ def test_untouched_old_home_is_set_aside_again_if_its_successor_is_lost(lose: Ac
 def test_old_home_is_not_overwritten_while_it_is_restored_under_another_name() -> None:
     cluster = Streaming()
     cluster.lose_home()
-    request = StartVolumeOperation(
+    request = StartRestore(
         id="second",
-        kind=OperationKind.RESTORE,
         names=("data",),
         source=cluster.node("a"),
         target=cluster.node("a"),

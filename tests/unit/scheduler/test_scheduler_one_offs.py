@@ -12,9 +12,10 @@ from cube.model.ids import TaskId
 from cube.model.job import DriverName, MountSpec, MountType, PortSpec
 from cube.model.lifecycle import Desired
 from cube.model.outcome import Outcome, PlanApplied, Rejected, RejectReason
-from cube.model.storage.operations import OperationKind, StartVolumeOperation
+from cube.model.storage.requests import OperationKind
 from cube.model.task import Task
 from cube.scheduler.one_offs import node_for
+from tests.support.volume_operations import request_of
 from tests.fakes.scheduler_cluster import Cluster
 from tests.support.builders import group, job
 
@@ -50,9 +51,7 @@ def operate(cluster: Cluster, kind: OperationKind) -> Outcome:
     source = cluster.live("shop", "db")[0].node_id
     other = next(node_id for node_id in cluster.state.nodes if node_id != source)
     target = other if kind is OperationKind.MOVE else source
-    return cluster.do(
-        StartVolumeOperation(id="abcdef", kind=kind, names=("data",), source=source, target=target)
-    )
+    return cluster.do(request_of(kind, id="abcdef", names=("data",), source=source, target=target))
 
 
 def test_one_off_runs_next_to_its_volume_without_ports_or_reservations() -> None:

@@ -14,11 +14,8 @@ from cube.manager.dry_run import dry_run
 from cube.model import commands as c
 from cube.model.ids import NodeId
 from cube.model.outcome import Done
-from cube.model.storage.operations import (
-    AdvanceVolumeOperation,
-    OperationStep,
-    StartVolumeOperation,
-)
+from cube.model.storage.operations import AdvanceVolumeOperation, OperationStep
+from cube.model.storage.requests import StartVolumeOperation
 from cube.scheduler.peer_moves import awaited_turn, majority_at_risk
 from cube.scheduler.volume_drains import next_move
 from cube.scheduler.why.shared_hosts import shared_hosts

@@ -16,9 +16,9 @@ from cube.model.storage.operations import (
     AdvanceVolumeOperation,
     FailureCode,
     OperationStep,
-    StartVolumeOperation,
     VolumeFailure,
 )
+from cube.model.storage.requests import StartVolumeOperation
 from cube.model.storage.standbys import AcknowledgeFailover, FenceFailover
 from cube.scheduler.failovers import Blocker, Outlook, failover_outlook, next_step
 from cube.scheduler.standbys import next_change

@@ -32,10 +32,10 @@ from cube.model.storage.operations import (
     AdvanceVolumeOperation,
     FailureCode,
     OperationStep,
-    StartVolumeOperation,
     VolumeFailure,
     VolumeSettings,
 )
+from cube.model.storage.requests import StartVolumeOperation
 from cube.scheduler.move_targets import best_target, move_obstacles
 from cube.scheduler.volume_drains import RECHECK_INTERVAL_MS, RETRY_MS, next_move
 from cube.scheduler.why.explain import explain

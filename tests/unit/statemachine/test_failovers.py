@@ -10,7 +10,7 @@ from cube.model import commands as c
 from cube.model.lifecycle import Desired, NodeStatus
 from cube.model.outcome import Done, Rejected, RejectReason
 from cube.model.resources import Resources
-from cube.model.storage.operations import OperationKind, StartVolumeOperation
+from cube.model.storage.requests import StartFailover
 from cube.model.storage.standbys import AcknowledgeFailover, FenceFailover
 from cube.model.storage.volumes import RelocateVolume
 from cube.statemachine.handlers import failover_records, volume_copies
@@ -26,9 +26,8 @@ YEAR_MS = 365 * 86_400_000
 def started(*, is_automatic: bool = False) -> StandbyCluster:
     cluster = StandbyCluster()
     cluster.down("a")
-    request = StartVolumeOperation(
+    request = StartFailover(
         id="first1",
-        kind=OperationKind.FAILOVER,
         names=("data",),
         source=cluster.node("a"),
         target=cluster.node("b"),

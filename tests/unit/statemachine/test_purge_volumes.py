@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from cube.data.belongings import belongings
 from cube.data.volume_claims import claims_of
 from cube.model import commands as c
-from cube.model.belongings import belongings
 from cube.model.job import DriverName
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done, Rejected

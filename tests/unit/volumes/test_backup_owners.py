@@ -8,10 +8,11 @@ from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
+from cube.data.handover import plan_handover
 from cube.model import commands as c
-from cube.model.handover import plan_handover
 from cube.model.security.apps import AppAction, ChangeApp
-from cube.model.storage.operations import OperationKind, StartVolumeOperation, VolumeSettings
+from cube.model.storage.operations import VolumeSettings
+from cube.model.storage.requests import StartBackup
 from cube.ports.volume_backups import StagedCopy, StoredBackup
 from cube.volumes import backup_runners
 from cube.volumes.core.retention import expired_backups
@@ -41,9 +42,7 @@ def cluster(app: str, volume: str = "data") -> World:
 async def back_up(world: World, id_: str, year: int) -> StoredBackup:
     """Run a backup, and return it as it is read back from restic's listing."""
     node = world.state.node_names["n1"]
-    request = StartVolumeOperation(
-        id="backup1", kind=OperationKind.BACKUP, names=("data", "wal"), source=node, target=node
-    )
+    request = StartBackup(id="backup1", names=("data", "wal"), source=node, target=node)
     repository, staging = AsyncMock(), MagicMock()
     copy = StagedCopy(volumes={}, sizes={}, at_ms=0, freeze_ms=0)
     staging.copy.return_value.__aenter__.return_value = copy

@@ -18,18 +18,17 @@ from cube.model.launch import ExecResult
 from cube.model.outcome import Done, Rejected
 from cube.model.storage.operations import (
     CLAIM_MS,
-    UPGRADE_KINDS,
     AdvanceVolumeOperation,
     BackupRecord,
     CheckStage,
     ClaimRepository,
     FailureCode,
-    OperationKind,
     OperationStep,
     RecordRepositoryCheck,
     VolumeFailure,
     VolumeSettings,
 )
+from cube.model.storage.requests import UPGRADE_KINDS, OperationKind
 from cube.ports.volume_backups import StoredBackup
 from cube.ports.volumes import VolumeSnapshot
 from cube.volumes import backup_runners

@@ -20,14 +20,14 @@ from cube.model.storage.operations import (
     AdvanceVolumeOperation,
     BackupRecord,
     FailureCode,
-    OperationKind,
     OperationStep,
     RecordRepositoryCheck,
-    StartVolumeOperation,
     VolumeFailure,
     VolumeSettings,
 )
+from cube.model.storage.requests import OperationKind
 from cube.ports.log import RaftRole
+from tests.support.volume_operations import request_of
 from cube.scheduler.why.explain import explain
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.scheduler_cluster import Cluster, web
@@ -56,9 +56,7 @@ def running(job: JobSpec, repository: str = ADDRESS) -> Cluster:
 def start(cluster: Cluster, kind: OperationKind, target: NodeId = A) -> str:
     id_ = f"op{cluster.state.index:06}"
     snapshot = "abc" if kind is OperationKind.RESTORE else ""
-    request = StartVolumeOperation(
-        id=id_, kind=kind, names=("data",), source=A, target=target, snapshot=snapshot
-    )
+    request = request_of(kind, id=id_, names=("data",), source=A, target=target, snapshot=snapshot)
     assert not isinstance(cluster.do(request), Rejected)
     return id_
 

@@ -11,7 +11,8 @@ from cube.data.volume_contents import Ending, expected_contents, may_have_emptie
 from cube.drivers.docker.storage.contents import contents_with
 from cube.model.commands.storage import ReportVolumes, SeenVolume
 from cube.model.job import JobSpec, JobType
-from cube.model.storage.operations import Contents, OperationKind, StartVolumeOperation
+from cube.model.storage.operations import Contents
+from cube.model.storage.requests import StartUndo
 from cube.ports.volumes import VolumeSnapshot
 from tests.support.builders import job
 from tests.support.failovers import MANUAL, StandbyCluster, database
@@ -132,9 +133,8 @@ def test_emptied_copy_is_not_offered_and_is_still_missing_after_an_undo() -> Non
     assert not [line for line in remedies(home.state, data_on(home, "a")) if "undo" in line]
     node = home.node("a")
     home.do(
-        StartVolumeOperation(
+        StartUndo(
             id="second",
-            kind=OperationKind.UNDO,
             names=("data",),
             source=node,
             target=node,

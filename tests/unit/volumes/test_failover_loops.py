@@ -16,7 +16,8 @@ from cube.model.ids import JobId, NodeId
 from cube.model.job import DockerOptions, JobSpec, MountSpec, MountType, VolumeOptions
 from cube.model.lifecycle import GossipStatus
 from cube.model.security.apps import App
-from cube.model.storage.operations import FailureCode, OperationKind, OperationStep
+from cube.model.storage.operations import FailureCode, OperationStep
+from cube.model.storage.requests import StartFailover
 from cube.model.storage.standbys import AssignStandby, RecordStandbyRound, StandbyCopy
 from cube.model.task import Task
 from cube.ports.volumes import VolumeDisk
@@ -58,9 +59,7 @@ class Agent:
             propose=FakeCluster(cluster, name).propose,
             new_seed=lambda: str(cluster.state.index),
             disk=lambda: disk,
-            runners={
-                OperationKind.FAILOVER: FailoverRunner(disk=lambda: disk, pull_image=self.pull)
-            },
+            runners={StartFailover: FailoverRunner(disk=lambda: disk, pull_image=self.pull)},
             is_serving=lambda _: False,
         )
         self._tasks = [asyncio.create_task(run()) for run in loops.by_name().values()]

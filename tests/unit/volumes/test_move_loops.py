@@ -19,14 +19,14 @@ from cube.model.storage.operations import (
     MOVED_COPY_KEEP_MS,
     AdvanceVolumeOperation,
     FailureCode,
-    OperationKind,
     OperationStep,
-    StartVolumeOperation,
     VolumeFailure,
     VolumeOperation,
 )
+from cube.model.storage.requests import OperationKind, StartMove
 from cube.model.task import Task
 from cube.ports.volumes import OnProgress, VolumeDisk, VolumeUsage
+from tests.support.volume_operations import request_of
 from cube.volumes.core.leftovers import Leftover, leftovers
 from cube.volumes.core.moves import HOLD_IDLE_MS, needs_another_pass
 from cube.volumes.moves import MoveRunner
@@ -78,7 +78,7 @@ class Moving:
             propose=self.access.propose,
             new_seed=str,
             disk=lambda: disk,
-            runners={OperationKind.MOVE: runner},
+            runners={StartMove: runner},
             is_serving=lambda _: self.is_serving,
         )
         self._tasks += [asyncio.create_task(run()) for run in loops.by_name().values()]
@@ -88,9 +88,7 @@ class Moving:
         source, target = self.cluster.node("a"), self.cluster.node("b")
         snapshot = "backup" if kind is OperationKind.RESTORE else ""
         self.cluster.do(
-            StartVolumeOperation(
-                id=ID, kind=kind, names=("db",), source=source, target=target, snapshot=snapshot
-            )
+            request_of(kind, id=ID, names=("db",), source=source, target=target, snapshot=snapshot)
         )
         for step in steps:
             self.advance(step)

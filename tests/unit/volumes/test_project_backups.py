@@ -35,12 +35,10 @@ from cube.model.storage.operations import (
     BackupRecord,
     FailureCode,
     OperationStep,
-    StartProjectOperation,
-    StartVolumeOperation,
     VolumeFailure,
     VolumeSettings,
-    copied_name,
 )
+from cube.model.storage.requests import StartProjectOperation, StartVolumeOperation, copied_name
 from cube.ports.volume_backups import StoredBackup
 from cube.ports.volumes import VolumeSnapshot, WalSpan
 from cube.postgres.core.archive import Archive, expired_pieces, owner_tag, with_pins

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cube.model.job import VolumeOptions
-from cube.model.storage.operations import OperationKind
+from cube.model.storage.requests import OperationKind
 from cube.ports.volume_backups import Retention, StagedCopy, StoredBackup
 from cube.ports.volumes import VolumeSnapshot
 from cube.volumes import backup_runners

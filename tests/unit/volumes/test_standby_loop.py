@@ -19,7 +19,8 @@ from cube.model.job import DriverName, MountSpec, MountType, VolumeOptions
 from cube.model.launch import LaunchCopy
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done, Rejected
-from cube.model.storage.operations import Contents, FailureCode, OperationKind, StartVolumeOperation
+from cube.model.storage.operations import Contents, FailureCode
+from cube.model.storage.requests import StartMove
 from cube.model.storage.standbys import AssignStandby, EndStandby, RecordStandbyRound, Standby
 from cube.model.task import Task
 from cube.ports.cluster import Proposed
@@ -174,9 +175,7 @@ async def test_rounds_stop_and_release_their_tools(event: str) -> None:
     rounds = Rounds()
     await asyncio.sleep(10.5)
     home, target = rounds.home, rounds.target
-    move = StartVolumeOperation(
-        id="move01", kind=OperationKind.MOVE, names=("db",), source=home, target=target
-    )
+    move = StartMove(id="move01", names=("db",), source=home, target=target)
     if event == "down":
         rounds.machine.down("a", NodeStatus.DOWN)
     else:

@@ -19,10 +19,10 @@ from cube.model.storage.operations import (
     AdvanceVolumeOperation,
     BackupRecord,
     FailureCode,
-    OperationKind,
     OperationStep,
     VolumeSettings,
 )
+from cube.model.storage.requests import StartBackup
 from cube.model.storage.standbys import StandbyCopy
 from cube.ports.volume_backups import StagedCopy
 from cube.scheduler.move_targets import best_target
@@ -158,7 +158,7 @@ async def test_home_finishes_the_backup_that_the_standbys_node_gave_up(is_restar
             states=cluster,
             caught_up=caught_up,
             propose=FakeCluster(cluster, name).propose,
-            runners={OperationKind.BACKUP: runner},
+            runners={StartBackup: runner},
         )
         tasks.append(asyncio.create_task(loop.run()))
         await asyncio.sleep(0)

@@ -2,28 +2,21 @@
 
 from __future__ import annotations
 
-import msgspec
 import pytest
 
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.model.job import DriverName, MountSpec, MountType
-from cube.model.storage.operations import (
-    OperationKind,
-    OperationStep,
-    StartVolumeOperation,
-    VolumeOperation,
-)
+from cube.model.storage.operations import OperationStep, VolumeOperation
+from cube.model.storage.requests import StartMove, StartRestore, StartVolumeOperation
 from cube.model.storage.state import Storage
 from cube.volumes.core.transfer import STOP_MARGIN_MS, served_move, stop_limit_ms
 from cube.volumes.core.transfer_scripts import ScriptResult, has_copied, result_of
 from tests.support.builders import Machine, group, job
 
 N1, N2, N3 = NodeId("id-n1"), NodeId("id-n2"), NodeId("id-n3")
-MOVE = StartVolumeOperation(
-    id="move01", kind=OperationKind.MOVE, names=("data",), source=N1, target=N2
-)
-RESTORE = msgspec.structs.replace(MOVE, kind=OperationKind.RESTORE)
+MOVE = StartMove(id="move01", names=("data",), source=N1, target=N2)
+RESTORE = StartRestore(id=MOVE.id, names=MOVE.names, source=N1, target=N2, snapshot="snapshot")
 TRUNCATED = 'rsync: [sender] read errors mapping "/volumes/data/wal": No data available (61)'
 UNREADABLE = 'rsync: [sender] read errors mapping "/volumes/data/wal": Input/output error (5)'
 UNWRITABLE = 'rsync: [receiver] lsetxattr("/volumes/data/f","user.a") failed: Invalid argument (22)'

@@ -32,12 +32,11 @@ from cube.model.storage.operations import (
     AdvanceVolumeOperation,
     BackupRecord,
     FailureCode,
-    OperationKind,
     OperationStep,
-    StartVolumeOperation,
     VolumeFailure,
     VolumeSettings,
 )
+from cube.model.storage.requests import OperationKind, StartVolumeOperation
 from cube.ports.volumes import CopyProgress, VolumeSnapshot
 from cube.scheduler.volume_drains import next_move
 from tests.fakes.local_volumes import FakeLocalVolumes

@@ -39,13 +39,14 @@ from cube.model.network.certificates import CA_CHARS_MAX, LETS_ENCRYPT, OFF, Cer
 from cube.model.network.ingress import TRUSTED_PROXIES_MAX, IngressSettings, has_valid_punycode
 from cube.model.outcome import Done
 from cube.model.parsing.addresses import is_host_ipv4, is_loopback
-from cube.model.storage.operations import FailureCode, OperationKind, VolumeSettings
+from cube.model.storage.operations import FailureCode, VolumeSettings
 from cube.model.storage.repository import (
     BANDWIDTH_BYTES_PER_S_MIN,
     CREDENTIALS_SECRET,
     PASSWORD_SECRET,
     address_error,
 )
+from cube.model.storage.requests import OperationKind
 from cube.model.storage.stored_values import StoredKind, StoredRef
 from cube.model.units import (
     exact_duration,

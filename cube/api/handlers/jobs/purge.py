@@ -15,15 +15,15 @@ from cube.api.call import Call, Reply
 from cube.api.errors import Problem, invalid
 from cube.api.lookup import find_job, shown
 from cube.api.security.app_scope import may_delete_volume
+from cube.data.belongings import Belonging, Kept, Kind, app_of_job, belongings, is_away
 from cube.data.volume_claims import node_name
 from cube.model import commands
-from cube.model.belongings import Belonging, Kept, Kind, app_of_job, belongings, is_away
 from cube.model.cluster import ClusterState
 from cube.model.images.repository import short
 from cube.model.job import NAME_CHARS_MAX
 from cube.model.proxy_trust import is_operator
 from cube.model.security.apps import NameKind, owner_of
-from cube.model.storage.operations import OperationKind
+from cube.model.storage.requests import OperationKind
 from cube.model.units import listed
 from cube.model.views.belongings import BelongingsView, BelongingView, JobPurged
 

@@ -22,6 +22,7 @@ from cube.api.errors import Problem, refused
 from cube.api.forwarding import read_from
 from cube.api.handlers.storage.plans import has_engine
 from cube.api.lookup import find_node
+from cube.data.anonymous_volumes import is_same_name
 from cube.data.compose_data import (
     Search,
     Takeover,
@@ -41,7 +42,6 @@ from cube.model.outcome import Rejected
 from cube.model.previews import is_preview
 from cube.model.proxy_trust import is_operator
 from cube.model.security.apps import App, NameKind, has_prefix
-from cube.model.storage.anonymous import is_same_name
 from cube.model.units import listed
 from cube.model.views.volumes import ComposeVolume, ComposeVolumes
 from cube.statemachine.apply import apply

@@ -26,21 +26,20 @@ from cube.api.handlers.storage.operations import find_operation, new_operation_i
 from cube.api.handlers.storage.space import local_volumes_of, space_of
 from cube.api.lookup import find_node
 from cube.api.render_volumes import operation_view
+from cube.data.belongings import is_from_project
 from cube.data.explain.failures import describe_export_failure
 from cube.data.explain.missing_data import describe_missing, remedies
 from cube.data.volume_claims import all_volumes, records_named, unassigned_copies
-from cube.model.belongings import is_from_project
 from cube.model.cluster import ClusterState, Node
 from cube.model.errors import Unavailable, VolumeFailed
 from cube.model.storage.operations import (
     ARCHIVE_TYPE,
     SIZE_HEADER,
     FailureCode,
-    OperationKind,
-    StartVolumeOperation,
     VolumeData,
     VolumeOperation,
 )
+from cube.model.storage.requests import OperationKind, StartImport
 from cube.model.units import whole_number
 from cube.model.views.volumes import OperationView, ReplacePlan
 
@@ -75,7 +74,7 @@ async def import_volume(call: Call) -> Reply[OperationView]:
     """Start an import, whose archive must then be uploaded within a minute."""
     body, data = await read_json(call, ImportBody)
 
-    async def make_request(id_: str) -> StartVolumeOperation:
+    async def make_request(id_: str) -> StartImport:
         request, plan = _plan(call.state, id_, call.path("volume"), body.node)
         if plan.consequences and not body.replace:
             raise Problem("refused", f"volume {plan.volumes[0]} exists", hint="set replace to true")
@@ -86,7 +85,7 @@ async def import_volume(call: Call) -> Reply[OperationView]:
 
 def _plan(
     state: ClusterState, id_: str, reference: str, node: str
-) -> tuple[StartVolumeOperation, ReplacePlan]:
+) -> tuple[StartImport, ReplacePlan]:
     name, _, at = reference.partition("@")
     if records_named(state, name) or any(one.name == name for one in unassigned_copies(state)):
         source = find_any_volume(state, reference)[0].node_id
@@ -99,9 +98,7 @@ def _plan(
         lines = []
     if target not in state.nodes:
         raise Problem("refused", "its node was removed", hint="the same command with --node NODE")
-    request = StartVolumeOperation(
-        id=id_, kind=OperationKind.IMPORT, names=(name,), source=source, target=target
-    )
+    request = StartImport(id=id_, names=(name,), source=source, target=target)
     return request, plans.replace_plan(state, request, f"{name}@{source}", lines)
 
 

@@ -12,12 +12,7 @@ from cube.api.handlers.storage.operations import new_operation_id, start_operati
 from cube.api.render_volumes import failover_view, whole_second
 from cube.data.data_names import data_label
 from cube.data.explain.missing_data import remedies
-from cube.data.explain.standbys import (
-    absent_part,
-    describe_salvage,
-    failovers_of,
-    present_primary,
-)
+from cube.data.explain.standbys import absent_part, describe_salvage, failovers_of, present_primary
 from cube.data.failovers import (
     is_gone,
     is_last_copy,
@@ -33,7 +28,8 @@ from cube.data.volume_sets import VolumeSet
 from cube.model.cluster import ClusterState
 from cube.model.lifecycle import GIVE_UP_MS
 from cube.model.storage.copies import main_volume
-from cube.model.storage.operations import OperationKind, StartVolumeOperation, VolumeData
+from cube.model.storage.operations import VolumeData
+from cube.model.storage.requests import StartFailover
 from cube.model.storage.standbys import AcknowledgeFailover, Failover, StandbyCopy
 from cube.model.units import format_duration, format_time, listed
 from cube.model.views.volumes import Acknowledged, FailoverPlan, OperationView
@@ -54,7 +50,7 @@ async def fail_over_volume(call: Call) -> Reply[OperationView]:
     data = await read_empty_body(call)
     _check_quorum(call)
 
-    async def make_request(id_: str) -> StartVolumeOperation:
+    async def make_request(id_: str) -> StartFailover:
         return _plan(call.state, id_, call.path("volume"))[0]
 
     return await start_operation(call, data, make_request)
@@ -77,15 +73,12 @@ def _check_quorum(call: Call) -> None:
         )
 
 
-def _plan(
-    state: ClusterState, id_: str, reference: str
-) -> tuple[StartVolumeOperation, FailoverPlan]:
+def _plan(state: ClusterState, id_: str, reference: str) -> tuple[StartFailover, FailoverPlan]:
     """Return the command that starts a failover, and its effect. Raise Problem if it must fail."""
     data, volume_set = find_volume(state, reference)
     copy = _copy_to_use(state, data, volume_set, reference)
-    request = StartVolumeOperation(
+    request = StartFailover(
         id=id_,
-        kind=OperationKind.FAILOVER,
         names=volume_set.named_volumes,
         source=data.node_id,
         target=copy.node_id,

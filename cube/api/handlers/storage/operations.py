@@ -41,13 +41,11 @@ from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
     FailureCode,
-    OperationKind,
     OperationStep,
-    StartProjectOperation,
-    StartVolumeOperation,
     VolumeFailure,
     VolumeOperation,
 )
+from cube.model.storage.requests import OperationKind, StartProjectOperation, StartVolumeOperation
 from cube.model.views.answers import Page
 from cube.model.views.volumes import (
     MovePlan,

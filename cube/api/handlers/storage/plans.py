@@ -37,11 +37,14 @@ from cube.model.errors import VolumeFailed
 from cube.model.job import DriverName, JobType, MountType
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import RejectReason
-from cube.model.storage.operations import (
-    FailureCode,
+from cube.model.storage.operations import FailureCode, SetAsideCopy
+from cube.model.storage.requests import (
     OperationKind,
-    SetAsideCopy,
+    StartClone,
+    StartMove,
+    StartRestore,
     StartVolumeOperation,
+    new_name,
 )
 from cube.model.storage.standbys import StandbyCopy
 from cube.model.storage.volumes import is_common_host_path
@@ -75,7 +78,7 @@ def check_start(state: ClusterState, request: StartVolumeOperation) -> None:
     if rejection.reason is RejectReason.INVALID:
         raise Problem("refused", problem.detail, hint="cube volume ls")
     target = state.nodes.get(request.target)
-    runs_tasks = request.kind is not OperationKind.BACKUP and not request.as_name
+    runs_tasks = request.kind is not OperationKind.BACKUP and not new_name(request)
     if runs_tasks and target and target.status is NodeStatus.READY and not target.accepts_tasks:
         problem.hint = "\n".join(reopening_commands(target))
     for other in state.storage.active():
@@ -107,9 +110,7 @@ async def plan_move(
             else f"cube volume restore {data.name} --node {target.name}    (uses a backup)",
         )
     names = volume_set.named_volumes
-    request = StartVolumeOperation(
-        id=id_, kind=OperationKind.MOVE, names=names, source=source.id, target=target.id
-    )
+    request = StartMove(id=id_, names=names, source=source.id, target=target.id)
     check_start(state, request)
     check_fit(state, volume_set, target, f"cube volume move {reference}")
     copy = usable_copy(state, volume_set)
@@ -220,9 +221,8 @@ async def plan_restore(
             f"its tasks also use volume {missing[0]}, which is not in that backup",
             hint=f"cube volume restore {choice.reference} --as NAME    (into a new volume)",
         )
-    request = StartVolumeOperation(
+    request = StartRestore(
         id=id_,
-        kind=OperationKind.RESTORE,
         names=(data.name,) if choice.as_name else names,
         source=data.node_id,
         target=target.id,
@@ -293,9 +293,8 @@ def _plan_opening(
     node = state.nodes[aside.node_id]
     if choice.snapshot or choice.at_ms is not None:
         raise Problem("refused", f"{aside.reference} has no backups", hint="leave out --at")
-    request = StartVolumeOperation(
+    request = StartClone(
         id=id_,
-        kind=OperationKind.RESTORE,
         names=(aside.name,),
         source=node.id,
         target=node.id,

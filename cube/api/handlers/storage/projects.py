@@ -28,9 +28,10 @@ from cube.model.cluster import ClusterState, Node
 from cube.model.errors import VolumeFailed
 from cube.model.resources import NOTHING
 from cube.model.security.apps import NameKind, owner_of
-from cube.model.storage.operations import (
+from cube.model.storage.requests import (
     OperationKind,
     StartProjectOperation,
+    StartRestore,
     StartVolumeOperation,
 )
 from cube.model.storage.volumes import written_by
@@ -244,8 +245,8 @@ def _last_commit_ms(sources: Sequence[Source], choice: RestoreChoice, now_ms: in
 
 def _parts(
     state: ClusterState, id_: str, sources: Sequence[Source], point: Point, choice: RestoreChoice
-) -> list[StartVolumeOperation]:
-    parts: list[StartVolumeOperation] = []
+) -> list[StartRestore]:
+    parts: list[StartRestore] = []
     for volume_set, members in itertools.groupby(sources, lambda source: source.volume_set):
         found = [source for source in members if source.key in point.picks]
         picks = {source.data.name: point.picks[source.key] for source in found}
@@ -260,9 +261,8 @@ def _parts(
             reserved = state.reserved.get(target.id, NOTHING) + needed_by(state, volume_set)
             state = replace(state, reserved=state.reserved.set(target.id, reserved))
         parts.append(
-            StartVolumeOperation(
+            StartRestore(
                 id=id_,
-                kind=OperationKind.RESTORE,
                 names=names,
                 source=volume_set.node_id,
                 target=target.id,
@@ -355,7 +355,7 @@ def _newer_commits(state: ClusterState, sources: Sequence[Source], point: Point)
             )
 
 
-def _part_warnings(state: ClusterState, part: StartVolumeOperation, point: Point) -> Iterator[str]:
+def _part_warnings(state: ClusterState, part: StartRestore, point: Point) -> Iterator[str]:
     volume_set = set_or_alone(state, part.source, part.names[0])
     choice = RestoreChoice(reference=part.names[0])
     yield from plans.standby_warnings(state, volume_set, point.at_ms, choice)

@@ -13,7 +13,8 @@ from cube.data.explain.failures import describe_failure
 from cube.data.volume_sets import sets_on
 from cube.model.cluster import ClusterState, Node
 from cube.model.errors import VolumeFailed
-from cube.model.storage.operations import FailureCode, OperationKind
+from cube.model.storage.operations import FailureCode
+from cube.model.storage.requests import OperationKind
 from cube.model.views.volumes import VolumeSpace
 from cube.ports.volumes import LocalVolumes, VolumeUsage
 

@@ -22,12 +22,8 @@ from cube.data.volume_claims import records_named
 from cube.data.volume_sets import set_of, set_or_alone
 from cube.model.cluster import ClusterState
 from cube.model.lifecycle import NodeStatus
-from cube.model.storage.operations import (
-    OperationKind,
-    SetAsideCopy,
-    SetAsideReason,
-    StartVolumeOperation,
-)
+from cube.model.storage.operations import SetAsideCopy, SetAsideReason
+from cube.model.storage.requests import OperationKind, StartUndo
 from cube.model.units import format_time
 from cube.model.views.volumes import OperationView, ReplacePlan
 
@@ -57,7 +53,7 @@ def _plan(state: ClusterState, id_: str, reference: str) -> tuple[Start, Replace
     volume_set = set_or_alone(state, request.source, request.names[0])
     jobs = {record.job for record in volume_set.records}
     restored = {copy.engine_name for job in jobs for copy in _last_restored(state, job)}
-    copy = state.storage.set_aside_with(request.target, request.set_aside)[request.names[0]]
+    copy = state.storage.set_aside_for(request)[request.names[0]]
     warnings = list(migration_warnings(state, request, copy.at_ms))
     if request.set_aside in restored:
         warnings += project_warnings(state, volume_set, "undo")
@@ -82,7 +78,7 @@ def _last_restored(state: ClusterState, project: str) -> list[SetAsideCopy]:
 
 
 def _plan_project(state: ClusterState, id_: str, project: str) -> tuple[Start, ReplacePlan]:
-    parts: list[StartVolumeOperation] = []
+    parts: list[StartUndo] = []
     lines: list[str] = []
     copies = _last_restored(state, project)
     for copy in copies:
@@ -110,9 +106,7 @@ def _plan_project(state: ClusterState, id_: str, project: str) -> tuple[Start, R
     )
 
 
-def _plan_volume(
-    state: ClusterState, id_: str, reference: str
-) -> tuple[StartVolumeOperation, ReplacePlan]:
+def _plan_volume(state: ClusterState, id_: str, reference: str) -> tuple[StartUndo, ReplacePlan]:
     copy = find_set_aside(state, reference, "") or _last_replaced(state, reference)
     owners = [
         data
@@ -122,9 +116,8 @@ def _plan_volume(
     owners = [data for data in owners if data.must_exist or set_of(state, data.node_id, data.name)]
     data, volume_set = find_any_volume(state, f"{copy.name}@{owners[0].node_id if owners else ''}")
     together = state.storage.set_aside_with(copy.node_id, copy.engine_name)
-    request = StartVolumeOperation(
+    request = StartUndo(
         id=id_,
-        kind=OperationKind.UNDO,
         names=tuple(name for name in volume_set.named_volumes if name in together),
         source=data.node_id,
         target=copy.node_id,

@@ -23,6 +23,7 @@ from typing import TypeVar
 import docker.errors
 import msgspec
 
+from cube.data.anonymous_volumes import clean_path
 from cube.drivers.docker.engine.engine import Client, Engine
 from cube.drivers.docker.engine.settings import OwnRegistry
 from cube.drivers.docker.labels import NodeLabels
@@ -37,7 +38,6 @@ from cube.model.images.repository import Blob
 from cube.model.job import MountSpec, MountType
 from cube.model.launch import ROOT_FACT, Launch
 from cube.model.storage import bundles
-from cube.model.storage.anonymous import clean_path
 from cube.model.storage.bundles import Entry, EntryKind, Listing
 from cube.model.storage.copies import FILE_VOLUMES, is_file_volume, volume_at
 from cube.model.storage.surveys import parents_of

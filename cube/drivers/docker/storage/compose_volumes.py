@@ -9,10 +9,11 @@ from collections.abc import Collection
 
 import msgspec
 
+from cube.data.anonymous_volumes import clean_path
 from cube.drivers.docker.engine.engine import Client
 from cube.drivers.docker.labels import LABEL_CLUSTER, Raw
 from cube.host.trees import scan
-from cube.model.storage.anonymous import ANONYMOUS_NAME, clean_path
+from cube.model.storage.operations import ANONYMOUS_NAME
 from cube.model.units import whole_number
 from cube.model.views.volumes import ComposeVolume
 

@@ -17,6 +17,7 @@ from pathlib import PurePosixPath
 
 import docker.errors
 
+from cube.data.anonymous_volumes import SCRATCH_PATHS, clean_path, is_within
 from cube.drivers.docker import containers
 from cube.drivers.docker.engine.engine import Client
 from cube.drivers.docker.engine.hangs import ContainerHung
@@ -25,7 +26,6 @@ from cube.drivers.docker.mounts import anonymous_mounts
 from cube.drivers.docker.storage.scratch import read_entry
 from cube.host.trees import read_start, scan
 from cube.model.ids import TaskId
-from cube.model.storage.anonymous import SCRATCH_PATHS, clean_path, is_within
 from cube.model.storage.operations import Contents, DataDirectory
 from cube.ports.volumes import AnonymousVolume, FoundVolume
 

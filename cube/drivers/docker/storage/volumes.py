@@ -8,6 +8,7 @@ from collections.abc import Mapping
 import docker.errors
 import msgspec
 
+from cube.data.anonymous_volumes import clean_path
 from cube.drivers.docker import containers, image_store
 from cube.drivers.docker.engine.engine import Client
 from cube.drivers.docker.labels import (
@@ -26,8 +27,7 @@ from cube.model.errors import DriverFailed
 from cube.model.job import MountType
 from cube.model.launch import Launch
 from cube.model.security import privileges as allowed
-from cube.model.storage.anonymous import ANONYMOUS_NAME, clean_path
-from cube.model.storage.operations import Contents
+from cube.model.storage.operations import ANONYMOUS_NAME, Contents
 
 VOLUMES_MAX = 10_000  # maximum number of volumes reported per engine
 

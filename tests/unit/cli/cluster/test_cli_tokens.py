@@ -25,12 +25,11 @@ from cube.model.security.trust import (
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
     FailureCode,
-    OperationKind,
     OperationStep,
-    StartVolumeOperation,
     VolumeFailure,
     VolumeSettings,
 )
+from cube.model.storage.requests import StartImport
 from cube.model.storage.stored_values import StoredKind
 from cube.model.task import Task
 from cube.ports.volumes import VolumeSnapshot
@@ -277,9 +276,7 @@ async def test_app_gets_an_imported_volume_only_once_it_is_assigned(
     api: Served, is_done: bool
 ) -> None:
     world, node_id = api.world, api.world.state.node_names["n1"]
-    request = StartVolumeOperation(
-        id="abcdef", kind=OperationKind.IMPORT, names=("shop_old",), source=node_id, target=node_id
-    )
+    request = StartImport(id="abcdef", names=("shop_old",), source=node_id, target=node_id)
     world.do(request)
     if is_done:
         assert not isinstance(

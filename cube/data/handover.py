@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from cube.model.belongings import is_from_project
+from cube.data.belongings import is_from_project
+from cube.data.mount_changes import nests_volumes
 from cube.model.cluster import ClusterState, Job
 from cube.model.images.repository import split_own
 from cube.model.security.app_names import image_aliases, names_in
 from cube.model.security.apps import App, NameKind, has_prefix, owners, split_name
-from cube.model.storage.volumes import nests_volumes
 
 # These are links in most images, and nodes do not mount an application's volume behind a link.
 _LINKS = {"/var/run": "/run", "/var/lock": "/run/lock"}

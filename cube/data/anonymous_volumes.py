@@ -16,7 +16,6 @@ from collections.abc import Iterable
 
 from cube.model.job import DriverName, GroupSpec, JobSpec
 
-ANONYMOUS_NAME = re.compile(r"[0-9a-f]{64}")  # the names that the engine makes up
 STEM_CHARS_MAX = 100  # leaves room in a volume's name for the slot and a suffix
 TARGET_CHARS_MAX = 1024
 SCRATCH_PATHS = ("/tmp", "/var/tmp", "/run", "/var/run", "/var/cache", "/var/log")
