@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 from cube.agent.base import Base
 from cube.agent.dependencies import Outside
-from cube.agent.node import Node
 from cube.model.errors import OutcomeUnknown, Unavailable, VolumeFailed
 from cube.model.launch import ExecResult
 from cube.model.outcome import Done
@@ -26,6 +25,7 @@ from cube.model.task import Task
 from cube.ports.volumes import VolumeDisk, VolumeSnapshot
 from cube.volumes import backup_runners
 from cube.volumes.backup_schedule_loop import BackupScheduleLoop
+from cube.volumes.context import NodeContext
 from cube.volumes.lock_loop import LockLoop
 from cube.volumes.operation_loop import Runner, RunningOperation
 from cube.volumes.standby_loop import StandbyLoop
@@ -131,23 +131,14 @@ class NodeBackups:
         return back_up
 
     def loops(
-        self, node: Node, outside: Outside
+        self, context: NodeContext, watch: VolumeWatch
     ) -> dict[str, Callable[[], Coroutine[Any, Any, None]]]:
-        self._watch = node.volume_watch
-        schedule = BackupScheduleLoop(
-            node_id=node.id,
-            states=outside.feed,
-            caught_up=outside.feed.caught_up,
-            propose=node.proposer.propose,
-            clock=outside.time,
-            new_id=outside.new_id,
-            repository=self.repository,
-            disk=self._disk,
-        )
+        self._watch = watch
+        schedule = BackupScheduleLoop(context, repository=self.repository, disk=self._disk)
         return {
             "volume backups": schedule.run_backups,
             "repository checks": schedule.run_checks,
-            "repository locks": partial(self._locks.run, outside.feed.caught_up),
+            "repository locks": partial(self._locks.run, context.caught_up),
             "backup leftovers": self._recover,
         }
 

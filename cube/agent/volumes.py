@@ -47,6 +47,7 @@ from cube.ports.volumes import CopyProgress, VolumeArchive, VolumeDisk, VolumeSn
 from cube.volumes import backup_runners
 from cube.volumes.adapters.transfer_sockets import TransferTls
 from cube.volumes.adapters.transfers import Transfers
+from cube.volumes.context import NodeContext
 from cube.volumes.core.owners import access_failure
 from cube.volumes.failovers import FailoverRunner
 from cube.volumes.imports import ImportRunner
@@ -266,48 +267,31 @@ class NodeVolumes:
         if not self.has_docker:
             return {}
         self._parts = node, outside
+        context = context_of(node, outside)
         pull_image = functools.partial(prefetch_image, node.id, outside.drivers, outside.values)
         standbys = self.backups.standbys = StandbyLoop(
-            node_id=node.id,
-            states=outside.feed,
-            caught_up=outside.feed.caught_up,
-            clock=outside.time,
-            propose=node.proposer.propose,
+            context,
             disk=lambda: self.disk,
             transfer=self.transfers.receive_standby,
             pull_image=functools.partial(fetch_image, pull_image, self._copy_image),
         )
         loops = VolumeLoops(
-            node_id=node.id,
-            states=outside.feed,
-            caught_up=outside.feed.caught_up,
-            clock=outside.time,
-            propose=node.proposer.propose,
-            new_seed=outside.new_id,
+            context,
             disk=lambda: self.disk,
             runners=self._runners(node, outside),
             is_serving=self.transfers.is_serving,
         )
         self.transfers.wait_until_held = node.wait_until_held
         self.operations = loops.operations
-        by_name = {**loops.by_name(), **self.backups.loops(node, outside)}
+        by_name = {**loops.by_name, **self.backups.loops(context, node.volume_watch)}
         by_name["volume standby rounds"] = standbys.run
         self._salvages = SalvageLoop(
-            node_id=node.id,
-            states=outside.feed,
-            propose=node.proposer.propose,
-            transfer=functools.partial(self.transfers.salvage, outside.time),
+            context, transfer=functools.partial(self.transfers.salvage, outside.time)
         )
         by_name["abandoned files"] = self._salvages.run
         by_name["database standbys"] = self._run_databases
         by_name["database archives"] = self._run_archives
-        self.shutdown = OrderlyShutdown(
-            node_id=node.id,
-            states=outside.feed,
-            propose=node.proposer.propose,
-            anonymous=node.volume_watch,
-            wait_until_held=node.wait_until_held,
-        )
+        self.shutdown = OrderlyShutdown(context, node.volume_watch, node.wait_until_held)
         by_name |= {"volume watch": node.volume_watch.run, "end of shutdown": self.shutdown.run}
         keep_running = node.supervisor.keep_running
         return {
@@ -377,6 +361,17 @@ class NodeVolumes:
     async def _remove_leftovers(self) -> None:
         with contextlib.suppress(VolumeFailed):  # the next helper container retries the removal
             await self.toolbox.remove_leftovers()
+
+
+def context_of(node: Node, outside: Outside) -> NodeContext:
+    return NodeContext(
+        id=node.id,
+        states=outside.feed,
+        caught_up=outside.feed.caught_up,
+        clock=outside.time,
+        proposer=node.proposer.propose,
+        new_id=outside.new_id,
+    )
 
 
 @once_per_change

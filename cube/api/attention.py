@@ -30,6 +30,7 @@ from cube.data.explain.standbys import (
     remaining_names,
     watched_sets,
 )
+from cube.data.project_files import main_volume
 from cube.data.volume_claims import records_named, volume_reference
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.cluster_warnings import Topic, WarningText
@@ -77,7 +78,6 @@ from cube.model.job import DriverName, JobType, Overlap
 from cube.model.launch import DriverInfo
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.reasons import NodeReason
-from cube.model.storage.copies import main_volume
 from cube.model.storage.operations import FailureCode
 from cube.model.task import Task
 from cube.model.units import format_duration, format_time, listed

@@ -20,10 +20,10 @@ from cube.data.explain.standbys import (
     stream_cause,
     was_lossless,
 )
+from cube.data.project_files import main_volume
 from cube.data.standby_tasks import is_checked, is_leaving
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
-from cube.model.storage.copies import main_volume
 from cube.model.storage.operations import (
     MOVED_COPY_KEEP_MS,
     ORIGINAL_SUFFIX,

@@ -12,7 +12,7 @@ from cube.compose.mounts import listed_mounts
 from cube.compose.section import Reading
 from cube.data.anonymous_volumes import clean_path, is_within
 from cube.data.databases import HOME
-from cube.model.storage.copies import FILE_VOLUME_SUFFIX
+from cube.data.project_files import FILE_VOLUME_SUFFIX
 
 SCRIPTS = "/docker-entrypoint-initdb.d"
 

@@ -16,8 +16,8 @@ from cube.compose.notes import NAMES_MAX
 from cube.compose.section import Reading
 from cube.compose.service import group_name
 from cube.data.peers import QUORUM_MIN, Candidate, Family, families, numbered_alike, unnumbered
+from cube.data.project_files import FILE_VOLUME_SUFFIX
 from cube.model.parsing.tree_reader import shown
-from cube.model.storage.copies import FILE_VOLUME_SUFFIX
 from cube.model.storage.volumes import plain_path
 from cube.model.units import listed
 

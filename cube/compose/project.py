@@ -30,6 +30,7 @@ from cube.compose.service import ProjectDefinitions, group_name, read_service
 from cube.compose.stored_values import read_values, stored_names
 from cube.compose.surroundings import ProjectInputs
 from cube.compose.volume_drivers import driver_mount
+from cube.data.written_names import written_name
 from cube.jobfile.keys import GROUP, NAME, NAME_ACCEPTED
 from cube.jobfile.read import parse_tree
 from cube.jobfile.volumes import VOLUME
@@ -49,7 +50,6 @@ from cube.model.parsing.tree_text import FILE
 from cube.model.security.variables import embedded_values, may_be_password
 from cube.model.spelling import COMPOSE, COMPOSE_FILE, Spelling
 from cube.model.storage.stored_values import NAMES_MAX, STORE_BYTES_MAX, StoredKind
-from cube.model.storage.written_names import written_name
 
 FILES_MAX = 64  # maximum number of files that a project may read, besides those on the command line
 MOUNTED_PATHS_MAX = 256  # maximum number of local paths that services may mount

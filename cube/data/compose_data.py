@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from cube.data.anonymous_volumes import clean_path, is_same_name, is_scratch, keeps_volume_at
+from cube.data.project_files import copied_volumes
 from cube.data.similar_names import is_similar
 from cube.data.volume_claims import all_volumes, records_named, unassigned_copies
 from cube.model.cluster import ClusterState, Node
@@ -17,7 +18,6 @@ from cube.model.commands.storage import AdoptVolume
 from cube.model.ids import NodeId
 from cube.model.job import JobSpec, JobType, MountType
 from cube.model.parsing.addresses import is_loopback
-from cube.model.storage.copies import copied_volumes
 from cube.model.views.volumes import ComposeVolume
 
 Listings = Mapping[NodeId, Sequence[ComposeVolume]]

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from cube.data.volume_claims import NAMES_SHOWN_MAX, records_named
+from cube.data.written_names import written_name
 from cube.model.cluster import ClusterState, Job
-from cube.model.storage.written_names import written_name
 from cube.model.units import listed
 
 

@@ -6,8 +6,8 @@ import posixpath
 import re
 
 from cube.data.anonymous_volumes import clean_path, is_within
+from cube.data.project_files import copied_volumes
 from cube.model.job import DriverName, GroupSpec, JobSpec, JobType
-from cube.model.storage.copies import copied_volumes
 from cube.model.storage.volumes import written_by
 
 HOME = "/var/lib/postgresql"  # the official image keeps its data below this directory

@@ -46,7 +46,7 @@ def leases_of_set(state: ClusterState, volume_set: VolumeSet) -> SetLeases:
     waits = [
         (task.name, wait_ms(state.jobs[task.job_id], task))
         for task in tasks_of_set(state, volume_set)
-        if not task.is_fenced
+        if not task.has_stopped_with_engine
     ]
     longest_ms = max((needed_ms or 0 for _, needed_ms in waits), default=0)
     if copy is not None and is_last_copy(state, node_id, copy):
@@ -94,15 +94,15 @@ def given_up_at_ms(state: ClusterState, volume_set: VolumeSet) -> int | None:
     node = state.nodes.get(volume_set.node_id)
     if node is None or not node.engine_down_at_ms:
         return None
-    fenced = tasks_of_set(state, volume_set)
-    if not all(task.is_fenced for task in fenced):
+    stopped = tasks_of_set(state, volume_set)
+    if not all(task.has_stopped_with_engine for task in stopped):
         return None
     released = [
         task
         for task in state.tasks_of_node(node.id)
         if task.released and not set(volume_set.names).isdisjoint(mounted_by(state, task))
     ]
-    ends_ms = [task.finished_at_ms for task in (*fenced, *released)]
+    ends_ms = [task.finished_at_ms for task in (*stopped, *released)]
     return max(ends_ms, default=node.engine_down_at_ms)
 
 

@@ -17,10 +17,10 @@ from cube.data.anonymous_volumes import clean_path, keeps_volume_at
 from cube.data.databases import is_database_path, postgres_major, server_options
 from cube.data.one_offs import one_off_spec
 from cube.data.plan import asks_for_stream
+from cube.data.project_files import copied_volumes
 from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.ids import TaskId, TaskIds
 from cube.model.job import GroupSpec, JobSpec, JobType, MountSpec, MountType
-from cube.model.storage.copies import copied_volumes
 from cube.model.storage.operations import VolumeOperation
 from cube.model.storage.requests import UPGRADE_KINDS, StartVolumeOperation
 from cube.model.storage.volumes import Volume, written_by

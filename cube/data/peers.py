@@ -17,10 +17,10 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
+from cube.data.project_files import copied_volumes
 from cube.model.derived import once_per_object
 from cube.model.images.references import canonical, repository
 from cube.model.job import GroupSpec, JobSpec, JobType
-from cube.model.storage.copies import copied_volumes
 from cube.model.storage.volumes import plain_path, shared_by, written_by
 
 QUORUM_MIN = 3  # fewer members cannot lose one and keep a majority

@@ -1,7 +1,8 @@
 """Decide which tasks have a *project lease*, which stops them before their copied data fails over.
 
 A lease rules out a second writer. Where there can be none it is only an outage, so a task has one
-only while an automatic failover is possible.
+only while an automatic failover is possible. That includes one which would be delayed, by a lack of
+room or by earlier failovers.
 
 Invariant: while Task.has_project_lease is set, the task's node enforces the lease. The leader relies
 on nothing else. A new task may start with the flag. A running one changes in these steps:
@@ -22,7 +23,7 @@ from cube.data.plan import is_joined_volume, stores_joined_data
 from cube.data.protection import protection_of
 from cube.data.volume_claims import records_named
 from cube.data.volume_sets import VolumeSet, set_or_alone, sets_of_task
-from cube.model.cluster import ClusterState, Job
+from cube.model.cluster import ClusterState, Job, Node
 from cube.model.ids import NodeId, TaskId
 from cube.model.job import GroupSpec
 from cube.model.storage.volumes import volumes_of
@@ -38,6 +39,8 @@ def needs_lease(state: ClusterState, volume_set: VolumeSet) -> bool:
     protection = protection_of(state, volume_set)
     if not (protection.copied and protection.is_automatic):
         return False
+    if _refuses_tasks(state, volume_set, state.nodes[copy.node_id]):
+        return False
     # Without an engine the copy ages, but there may be no new writes to lose.
     is_too_old = state.now_ms - copy.at_ms > protection.max_loss_ms and not node.engine_down_at_ms
     if is_too_old or not are_streams_in_sync(state, volume_set):
@@ -45,6 +48,14 @@ def needs_lease(state: ClusterState, volume_set: VolumeSet) -> bool:
     # The state does not say who votes, but the standby's node alone is never a quorum of three.
     third_nodes = (node_id for node_id in state.nodes if node_id not in (node.id, copy.node_id))
     return not all(_is_absent(state, node_id) for node_id in third_nodes)
+
+
+def _refuses_tasks(state: ClusterState, volume_set: VolumeSet, target: Node) -> bool:
+    """Return True if the node with the copy will not run the set's tasks until somebody acts."""
+    if not target.eligible or target.drain_deadline_ms is not None:
+        return True
+    standbys = state.storage.standbys_of(volume_set.node_id, volume_set.names)
+    return any(standby.image_differs for standby in standbys if standby.target == target.id)
 
 
 def _is_absent(state: ClusterState, node_id: NodeId) -> bool:

@@ -13,14 +13,14 @@ from msgspec.structs import replace
 
 from cube.data.anonymous_volumes import clean_path, keeps_volume_at
 from cube.data.databases import is_database_path
+from cube.data.project_files import FILE_VOLUME_SUFFIX, copied_volumes
 from cube.data.volume_claims import NAMES_SHOWN_MAX
+from cube.data.written_names import written_name
 from cube.model.checkouts import Checkout
 from cube.model.cluster import ClusterState
 from cube.model.job import GroupSpec, JobSpec, MountType
 from cube.model.spelling import COMPOSE, Spelling
-from cube.model.storage.copies import FILE_VOLUME_SUFFIX, copied_volumes
 from cube.model.storage.volumes import Volume, retired_id, shared_by, volumes_of
-from cube.model.storage.written_names import written_name
 from cube.model.units import listed
 
 

@@ -8,13 +8,13 @@ from msgspec.structs import replace
 
 from cube.data.one_offs import one_off_spec
 from cube.data.plan import asks_for_stream, streamed_volume
+from cube.data.project_files import volume_at
 from cube.data.volume_contents import anonymous_volumes_of, mounted_by
 from cube.data.volume_sets import VolumeSet, jobs_of_set, set_of, tasks_of_set
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, JobSpec, MountSpec, MountType
 from cube.model.lifecycle import TaskState
-from cube.model.storage.copies import volume_at
 from cube.model.storage.operations import SetAsideCopy, VolumeData
 from cube.model.storage.requests import set_aside_source
 from cube.model.storage.standbys import Standby

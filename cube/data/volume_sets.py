@@ -7,13 +7,13 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 import msgspec
 
 from cube.data.plan import is_joined_volume
+from cube.data.project_files import copied_volumes
 from cube.data.volume_contents import mounted_by
 from cube.model.cluster import ClusterState, Job
 from cube.model.derived import once_per_change
 from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.lifecycle import TaskState
 from cube.model.security.apps import App, NameKind, owners
-from cube.model.storage.copies import copied_volumes
 from cube.model.storage.operations import VolumeOperation
 from cube.model.storage.requests import OperationKind
 from cube.model.storage.standbys import OWNER_STANDBYS_MAX, STANDBYS_MAX, Standby

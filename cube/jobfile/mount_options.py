@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import re
 
+from cube.data.project_files import is_file_volume
 from cube.model.job import MountSpec, MountType
 from cube.model.parsing.tree_reader import Table, shown
 from cube.model.storage import filesystems
-from cube.model.storage.copies import is_file_volume
 from cube.model.storage.stored_values import NAME, NAME_ACCEPTED
 
 _TMPFS_MODE = re.compile(r"0?[0-7]{3,4}")

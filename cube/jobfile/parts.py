@@ -8,6 +8,7 @@ from dataclasses import replace
 
 import msgspec
 
+from cube.data.project_files import FILE_VOLUME_SUFFIX, is_copy_name, is_file_volume, volume_at
 from cube.jobfile.command_keys import ABSOLUTE_PATH
 from cube.jobfile.group_keys import (
     AFFINITY,
@@ -38,7 +39,6 @@ from cube.model.job import (
 from cube.model.parsing import patterns
 from cube.model.parsing.tree_reader import Table, as_text, kind, shown, text_problem
 from cube.model.storage.bundles import VOLUME_PREFIX
-from cube.model.storage.copies import FILE_VOLUME_SUFFIX, is_copy_name, is_file_volume, volume_at
 from cube.model.storage.operations import COPY_SEPARATOR, STAGING_PREFIX
 from cube.model.storage.volumes import plain_path
 

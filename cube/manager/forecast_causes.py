@@ -17,13 +17,13 @@ from cube.data.leases import lost_after_ms
 from cube.data.protection import protection_of
 from cube.data.volume_claims import NAMES_SHOWN_MAX, volume_reference
 from cube.data.volume_sets import VolumeSet, set_or_alone, standby_limit
+from cube.data.written_names import is_project_path
 from cube.manager.host_loss import HostLoss, Lack, MissingPath
 from cube.model.cluster import Job
 from cube.model.diagnostics.explain import Obstacle
 from cube.model.images.references import split_registry
 from cube.model.job import JobType
 from cube.model.storage.volumes import Volume, shared_by, volumes_of
-from cube.model.storage.written_names import is_project_path
 from cube.model.units import format_duration, listed
 from cube.model.views.forecast import STAYS_DOWN, GroupForecastView
 from cube.scheduler import filters

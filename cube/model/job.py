@@ -212,7 +212,7 @@ class MountSpec(msgspec.Struct, frozen=True):
     - `target`: for a process, just the file's name.
     - `shared`: all of the job's tasks that use the mount run on the node that stores its data.
     - `create`: create the bind directory if it is missing, and keep the slot on that node.
-    - `copy_to`: for a secret, a config or a bundle of files; see cube.model.storage.copies.
+    - `copy_to`: for a secret, a config or a bundle of files; see cube.data.project_files.
     - `options`: comma-separated mount options; for a bind mount, its propagation.
     - `options_secret`: a secret with more options of a file system, such as its password.
     """

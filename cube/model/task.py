@@ -184,7 +184,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         return self.state is TaskState.LOST and self.reason in GIVE_UPS
 
     @property
-    def is_fenced(self) -> bool:
+    def has_stopped_with_engine(self) -> bool:
         """Return True if the task has been given up, and has certainly stopped.
 
         It stopped by `finished_at_ms`, and does not run again while the state shows it as lost.

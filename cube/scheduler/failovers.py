@@ -16,6 +16,7 @@ from cube.data.failovers import (
     are_streams_in_sync,
     given_up_at_ms,
     is_gone,
+    is_stranded,
     lacks_last_copy,
     leases_of_set,
     unacknowledged_failovers,
@@ -93,6 +94,7 @@ def failover_outlook(
     """
     storage = state.storage
     protection = protection_of(state, volume_set)
+    # If a database has a fault, this is its standby.
     standby = storage.standby_of_any(volume_set.node_id, volume_set.names)
     if standby is not None and (running := storage.failover_of(standby)):
         return Outlook(Blocker.IN_PROGRESS, running.id)
@@ -111,20 +113,10 @@ def failover_outlook(
         return blocked
     if lacks_last_copy(state, node.id, copy):
         return Outlook(Blocker.SHUT_DOWN)
-    is_down = is_gone(state, node.id)
-    estimate_ms = node.status_at_ms - NODE_GRACE_MS if is_down else now_ms
-    last_seen_ms = estimate_ms if silent_ms is None else now_ms - silent_ms
     wait_ms = max(protection.failover_after_ms, leases.wait_ms)
-    due_ms = last_seen_ms + wait_ms
-    if (given_up_ms := given_up_at_ms(state, volume_set)) is not None:
-        is_down = True
-        estimate_ms = given_up_ms
-        last_seen_ms = given_up_ms
-        due_ms = given_up_ms + wait_ms
-        if not tasks_of_set(state, volume_set):  # otherwise the node has waited for its engine
-            due_ms = max(due_ms, node.engine_down_at_ms + GIVE_UP_MS)
+    written_until_ms, due_ms = _timing(state, volume_set, wait_ms, now_ms, silent_ms)
     is_complete = copy.in_sync or node.shutdown is not None
-    if not is_complete and min(estimate_ms, last_seen_ms) - copy.at_ms > protection.max_loss_ms:
+    if not is_complete and written_until_ms - copy.at_ms > protection.max_loss_ms:
         return Outlook(Blocker.TOO_OLD)
     if standby.failed_failovers >= FAILOVER_ATTEMPTS_MAX:
         return Outlook(Blocker.GAVE_UP)
@@ -135,7 +127,7 @@ def failover_outlook(
             return Outlook(Blocker.IMAGE_DIFFERS, other.missing_image)
     if leases.unleased:  # this comes last, because several of the other blockers end the leases
         return Outlook(Blocker.NO_LEASE, leases.unleased)
-    if not is_down:
+    if not is_stranded(state, volume_set):
         if not (standby.stream and standby.fault and node.status is NodeStatus.READY):
             return Outlook(Blocker.NODE_UP)
         if standby.fault is ServerFault.RECOVERING:
@@ -148,6 +140,20 @@ def failover_outlook(
     if rejection := refusal(state, _request(volume_set, copy.node_id, seed="")):
         return Outlook(Blocker.REFUSED, rejection.message)
     return Outlook(at_ms=max(due_ms, _retry_at_ms(state, volume_set, standby.failed_failovers)))
+
+
+def _timing(
+    state: ClusterState, volume_set: VolumeSet, wait_ms: int, now_ms: int, silent_ms: int | None
+) -> tuple[int, int]:
+    """Return when the set's host or engine was last known to work, and when a failover is due."""
+    node = state.nodes[volume_set.node_id]
+    if (given_up_ms := given_up_at_ms(state, volume_set)) is not None:
+        if tasks_of_set(state, volume_set):  # the node has already waited for its engine
+            return given_up_ms, given_up_ms + wait_ms
+        return given_up_ms, max(given_up_ms + wait_ms, node.engine_down_at_ms + GIVE_UP_MS)
+    estimate_ms = node.status_at_ms - NODE_GRACE_MS if is_gone(state, node.id) else now_ms
+    last_seen_ms = estimate_ms if silent_ms is None else now_ms - silent_ms
+    return min(estimate_ms, last_seen_ms), last_seen_ms + wait_ms
 
 
 def _after_earlier_losses(
@@ -179,7 +185,7 @@ def next_step(
 ) -> FenceFailover | StartFailover | None:
     """Return the command with which the leader fences or starts a failover now, or None.
 
-    `silent_ms` is Liveness.silent_ms. `seed` determines a new failover's id.
+    `silent_ms` has only the nodes that are down. `seed` determines a new failover's id.
     """
     if fence := next(_fences(state, term, silent_ms), None):
         return fence

@@ -13,8 +13,8 @@ from collections.abc import Iterable
 
 import immutables
 
+from cube.jobfile.warnings import PATHS_MAX
 from cube.model.cluster import ClusterState, Job, Node, in_mesh, port_key
-from cube.model.diagnostics.warnings import PATHS_MAX
 from cube.model.exposure import openings
 from cube.model.ids import JobId, TaskId
 from cube.model.job import GroupSpec, JobSpec, PortSpec

@@ -22,6 +22,7 @@ from cube.data.plan import (
     plan,
     streamed_volume,
 )
+from cube.data.project_files import copied_volumes
 from cube.data.protection import (
     FAILOVER_NODES_MIN,
     borrowed_volumes,
@@ -32,13 +33,12 @@ from cube.data.protection import (
 )
 from cube.data.volume_claims import NAMES_SHOWN_MAX, node_name, records_named, volume_reference
 from cube.data.volume_sets import jobs_of_set, set_or_alone, tasks_of_set
+from cube.data.written_names import is_project_path, written_name
 from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.ids import JobId
 from cube.model.job import FailoverMode, JobSpec
 from cube.model.lifecycle import NodeStatus
 from cube.model.spelling import Spelling
-from cube.model.storage.copies import copied_volumes
-from cube.model.storage.written_names import is_project_path, written_name
 from cube.model.units import exact_duration, listed
 from cube.model.views.dry_runs import NeededMove
 from cube.scheduler.projects import best_host, can_run, joined_sets, storing_groups

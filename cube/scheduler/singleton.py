@@ -68,16 +68,13 @@ def leased_slots(
     """
     waits: dict[int, LeaseWait] = {}
     if not group.is_leased:
-        tasks = [
-            task
-            for task in tasks
-            # A failover has waited already, and the next leader must not wait again.
-            if task.has_project_lease and task.stop_reason is not StopReason.VOLUME_FAILED_OVER
-        ]
+        tasks = [task for task in tasks if task.has_project_lease and not _was_awaited(state, task)]
     for task in tasks:
         if task.released or not (group.at_most_one or task.state is TaskState.LOST):
             continue
-        if task.is_fenced and (task.ending or _is_replaced_by(job, group, slots, task)):
+        if task.has_stopped_with_engine and (
+            task.ending or _is_replaced_by(job, group, slots, task)
+        ):
             continue
         if task.is_abandoned and not group.at_most_one:
             continue
@@ -88,6 +85,15 @@ def leased_slots(
             if slot in slots and _is_longer(wait, waits.get(slot)):
                 waits[slot] = wait
     return waits
+
+
+def _was_awaited(state: ClusterState, task: Task) -> bool:
+    """Return True if a failover has waited for the task's lease, so that no later leader need."""
+    return task.stop_reason is StopReason.VOLUME_FAILED_OVER and not any(
+        failover.was_source_up
+        for failover in state.storage.failovers
+        if failover.source == task.node_id and failover.at_ms >= task.created_at_ms
+    )
 
 
 def _is_replaced_by(job: Job, group: GroupSpec, slots: Sequence[int], task: Task) -> bool:
@@ -142,7 +148,7 @@ def may_run(
     task has no lease, the scheduler does not wait for it.
     """
     node = state.nodes.get(task.node_id)
-    if task.is_fenced or task.is_abandoned:
+    if task.has_stopped_with_engine or task.is_abandoned:
         return False
     if node is None or node.status not in _DEAD_STATUSES:
         return True

@@ -1,6 +1,6 @@
 """Choose the node for each volume set's standby, and decide when to replace or end a standby.
 
-A set's own node proposes these changes (cube.volumes.assignment_loop), so nothing changes while
+A set's own node proposes these changes (cube.volumes.node_loops), so nothing changes while
 that node is down. A new target does not endanger the last good copy, which is kept until the new
 target has one.
 """

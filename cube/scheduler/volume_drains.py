@@ -1,6 +1,6 @@
 """Choose the volume moves for a draining node, and keep the affected tasks running meanwhile.
 
-The draining node proposes the moves itself (cube.volumes.drain_loop), normally one at a time.
+The draining node proposes the moves itself (cube.volumes.node_loops), normally one at a time.
 """
 
 from __future__ import annotations

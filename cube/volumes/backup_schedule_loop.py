@@ -3,23 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable
 
-from cube.cluster.proposer import Propose
-from cube.cluster.state_feed import States
-from cube.model.commands import Body
-from cube.model.errors import OutcomeUnknown, Unavailable, VolumeFailed
-from cube.model.ids import NodeId
+from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import (
     CheckStage,
     FailureCode,
     RecordRepositoryCheck,
     VolumeFailure,
 )
-from cube.ports.clock import Clock
 from cube.ports.volume_backups import BackupRepository
 from cube.ports.volumes import VolumeDisk, VolumeSnapshot
+from cube.volumes.context import NodeContext
 from cube.volumes.core import backup_schedule as schedule
 from cube.volumes.core.moves import space_needed_bytes
 from cube.volumes.core.retention import expired_backups
@@ -30,45 +25,35 @@ POLL_S = 5.0
 CHECK_DELAY_S = 600.0
 TRIAL_SPACE_FACTOR = 2  # a trial restore leaves at least half of the free space to the tasks
 
-_log = logging.getLogger(__name__)
-
 
 class BackupScheduleLoop:
     """The loops that start backups and repository checks when they are due.
 
     The schedule is defined in cube.volumes.core.backup_schedule. `repository` and `disk` may raise
-    VolumeFailed. `clock` gives cluster time.
+    VolumeFailed.
     """
 
     def __init__(
         self,
+        node: NodeContext,
         *,
-        node_id: NodeId,
-        states: States,
-        caught_up: asyncio.Event,
-        propose: Propose,
-        clock: Clock,
-        new_id: Callable[[], str],
         repository: Callable[[], BackupRepository],
         disk: Callable[[], VolumeDisk],
     ) -> None:
-        self._node_id = node_id
-        self._states = states
-        self._caught_up = caught_up
-        self._propose = propose
-        self._clock = clock
-        self._new_id = new_id
+        self._node = node
         self._repository = repository
         self._disk = disk
 
     async def run_backups(self) -> None:
         while True:
             await self._wait_for_repository()
-            state = self._states.state
-            now_ms = self._clock.now_ms()
-            due = schedule.next_backup(state, self._node_id, now_ms)
+            state = self._node.state
+            now_ms = self._node.clock.now_ms()
+            due = schedule.next_backup(state, self._node.id, now_ms)
             if due is not None:
-                await self._try_to_propose(schedule.command_for(state, due, self._new_id()))
+                await self._node.try_to_propose(
+                    schedule.command_for(state, due, self._node.new_id())
+                )
 
     async def run_checks(self) -> None:
         while True:
@@ -76,7 +61,7 @@ class BackupScheduleLoop:
             if self._is_check_due():
                 await asyncio.sleep(CHECK_DELAY_S)
                 if self._is_check_due():
-                    await self._try_to_propose(await self.check())
+                    await self._node.try_to_propose(await self.check())
 
     async def check(self) -> RecordRepositoryCheck:
         """Check the repository, restore one backup as a trial, and then delete old backups.
@@ -85,7 +70,7 @@ class BackupScheduleLoop:
         readable ones. If only the trial's own files cannot be restored, other volumes' backups
         still expire.
         """
-        state = self._states.state
+        state = self._node.state
         stage = CheckStage.CHECK
         failure = None
         volume = "" if state.storage.check is None else state.storage.check.volume
@@ -105,7 +90,7 @@ class BackupScheduleLoop:
                 backups = [other for other in backups if failed.isdisjoint(other.snapshot.series)]
             else:
                 stage = CheckStage.PRUNE
-            await repository.forget(expired_backups(self._states.state, backups))
+            await repository.forget(expired_backups(self._node.state, backups))
             await repository.prune()
         except VolumeFailed as error:
             failure = failure or error.failure
@@ -133,17 +118,11 @@ class BackupScheduleLoop:
         return failure
 
     def _is_check_due(self) -> bool:
-        return schedule.is_check_due(self._states.state, self._node_id, self._clock.now_ms())
+        return schedule.is_check_due(self._node.state, self._node.id, self._node.clock.now_ms())
 
     async def _wait_for_repository(self) -> None:
         """Wait until a backup repository is configured, then sleep for POLL_S."""
-        await self._caught_up.wait()
-        while not (state := self._states.state).settings.volumes.repository:
-            await self._states.changed(state.index)
+        await self._node.caught_up.wait()
+        while not (state := self._node.state).settings.volumes.repository:
+            await self._node.states.changed(state.index)
         await asyncio.sleep(POLL_S)
-
-    async def _try_to_propose(self, body: Body) -> None:
-        try:
-            await self._propose(body, actor=f"node:{self._node_id}")
-        except (Unavailable, OutcomeUnknown) as error:  # the work stays due, so it is retried
-            _log.info("backup_command_delayed command=%s cause=%s", type(body).__name__, error)

@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Callable
 
 from cube.asyncutil.timeouts import within
-from cube.cluster.proposer import Propose
-from cube.cluster.state_feed import States
 from cube.model.errors import OutcomeUnknown, Unavailable, VolumeFailed
-from cube.model.ids import NodeId
 from cube.model.storage.operations import ForgetVolumeCopy
 from cube.model.storage.state import Storage
-from cube.ports.clock import Clock
 from cube.ports.volumes import VolumeDisk
+from cube.volumes.context import NodeContext
 from cube.volumes.core.leftovers import Leftover, leftovers
 
 CHECK_INTERVAL_S = 60.0  # also the pause before a failed deletion is tried again
@@ -27,34 +23,26 @@ _log = logging.getLogger(__name__)
 class CleanupLoop:
     """A loop that deletes leftover Docker volumes (see cube.volumes.core.leftovers).
 
-    `clock` gives cluster time. `is_running` is OperationLoop.is_running.
+    `is_running` is OperationLoop.is_running.
     """
 
     def __init__(
         self,
+        node: NodeContext,
         *,
-        node_id: NodeId,
-        states: States,
-        caught_up: asyncio.Event,
-        clock: Clock,
-        propose: Propose,
         disk: Callable[[], VolumeDisk],
         is_running: Callable[[str], bool],
     ) -> None:
-        self._node_id = node_id
-        self._states = states
-        self._caught_up = caught_up
-        self._clock = clock
-        self._propose = propose
+        self._node = node
         self._disk = disk
         self._is_running = is_running
         self._deleted: set[Leftover] = set()
         self._failing: set[Leftover] = set()  # each failure is logged only once
 
     async def run(self) -> None:
-        await self._caught_up.wait()
+        await self._node.caught_up.wait()
         while True:
-            storage = self._states.state.storage
+            storage = self._node.state.storage
             failing = set(self._failing)
             is_waiting = await self._clean()
             pause_s = CHECK_INTERVAL_S if self._failing <= failing else FIRST_RETRY_S
@@ -62,12 +50,12 @@ class CleanupLoop:
             await within(pause_s, self._storage_changed(storage))
 
     async def _storage_changed(self, storage: Storage) -> None:
-        state = self._states.state
+        state = self._node.state
         while state.storage.differs_only_in_standbys(storage):
-            state = await self._states.changed(state.index)
+            state = await self._node.states.changed(state.index)
 
     def _leftovers(self) -> list[Leftover]:
-        return leftovers(self._states.state, self._node_id, self._clock.now_ms())
+        return leftovers(self._node.state, self._node.id, self._node.clock.now_ms())
 
     async def _clean(self) -> bool:
         """Delete the leftover volumes. Return True if a cancelled operation still uses one."""
@@ -88,8 +76,8 @@ class CleanupLoop:
         try:
             await self._disk().remove(name, leftover.app)
             if not leftover.operation_id:
-                forget = ForgetVolumeCopy(self._node_id, name)
-                await self._propose(forget, actor=f"node:{self._node_id}")
+                forget = ForgetVolumeCopy(self._node.id, name)
+                await self._node.propose(forget)
         except (VolumeFailed, Unavailable, OutcomeUnknown) as error:
             if leftover not in self._failing:
                 _log.warning("volume_copy_kept name=%s cause=%s", name, error)

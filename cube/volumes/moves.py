@@ -9,14 +9,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 from cube.asyncutil.timeouts import within
-from cube.cluster.state_feed import States
 from cube.data.failovers import is_out_of_reach
 from cube.data.standby_tasks import database_task
 from cube.data.volume_sets import VolumeSet, have_stopped, set_of, tasks_of_set
 from cube.model.cluster import ClusterState
 from cube.model.diagnostics.refusals import PORT_TAKEN
 from cube.model.errors import DriverFailed, VolumeFailed
-from cube.model.ids import NodeId
 from cube.model.lifecycle import TaskState
 from cube.model.storage.operations import FailureCode, OperationStep, VolumeFailure, engine_name
 from cube.model.storage.requests import OperationKind, StartMove, StartVolumeOperation
@@ -27,8 +25,9 @@ from cube.ports.standbys import Promoter
 from cube.ports.volumes import VolumeDisk, VolumeTransfer
 from cube.scheduler.move_targets import move_obstacles, running_batch_task
 from cube.scheduler.peer_moves import awaited_turn
+from cube.volumes.context import NodeContext
 from cube.volumes.core import moves
-from cube.volumes.operation_loop import RunningOperation, StepProposer
+from cube.volumes.operation_loop import RunningOperation, fail_operation
 
 PULL_TIMEOUT_S = 1_800.0  # for the images of all tasks together
 HOLD_CHECK_INTERVAL_S = 1.0
@@ -229,47 +228,30 @@ async def check_space(disk: VolumeDisk, size_bytes: int) -> None:
         raise VolumeFailed(FailureCode.NO_SPACE, f"{needed_bytes} {free_bytes}")
 
 
-class HoldWatchdog:
-    """A loop that fails a move if this node's tasks are stopped for it but nothing is being copied.
+async def watch_holds(node: NodeContext, is_serving: Callable[[str], bool]) -> None:
+    """Fail a move if this node's tasks are stopped for it, but nothing is being copied.
 
     `is_serving` returns True while this node is handling a request for the move with the given id.
     Such requests have their own timeouts. An idle connection does not count as progress.
     """
-
-    def __init__(
-        self,
-        *,
-        node_id: NodeId,
-        states: States,
-        clock: Clock,
-        steps: StepProposer,
-        is_serving: Callable[[str], bool],
-    ) -> None:
-        self._node_id = node_id
-        self._states = states
-        self._clock = clock
-        self._steps = steps
-        self._is_serving = is_serving
-
-    async def run(self) -> None:
-        idle_since_ms: dict[str, int] = {}
-        while True:
-            state = self._states.state
-            now_ms = self._clock.monotonic_ms()
-            holding = [
-                operation.request
-                for operation in state.storage.operations
-                if operation.step is OperationStep.HOLDING
-                and operation.request.kind is OperationKind.MOVE
-                and operation.request.source == self._node_id
-            ]
-            idle = [request for request in holding if not self._is_serving(request.id)]
-            idle_since_ms = {request.id: idle_since_ms.get(request.id, now_ms) for request in idle}
-            for request in idle:
-                if now_ms - idle_since_ms[request.id] >= moves.hold_idle_max_ms(state, request):
-                    target = state.name_of_node(request.target)
-                    await self._steps.fail(request.id, VolumeFailure(FailureCode.STALLED, target))
-            if holding:
-                await asyncio.sleep(HOLD_CHECK_INTERVAL_S)
-            else:
-                await self._states.changed(state.index)
+    idle_since_ms: dict[str, int] = {}
+    while True:
+        state = node.state
+        now_ms = node.clock.monotonic_ms()
+        holding = [
+            operation.request
+            for operation in state.storage.operations
+            if operation.step is OperationStep.HOLDING
+            and operation.request.kind is OperationKind.MOVE
+            and operation.request.source == node.id
+        ]
+        idle = [request for request in holding if not is_serving(request.id)]
+        idle_since_ms = {request.id: idle_since_ms.get(request.id, now_ms) for request in idle}
+        for request in idle:
+            if now_ms - idle_since_ms[request.id] >= moves.hold_idle_max_ms(state, request):
+                target = state.name_of_node(request.target)
+                await fail_operation(node, request.id, VolumeFailure(FailureCode.STALLED, target))
+        if holding:
+            await asyncio.sleep(HOLD_CHECK_INTERVAL_S)
+        else:
+            await node.states.changed(state.index)

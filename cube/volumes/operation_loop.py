@@ -8,11 +8,9 @@ import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from typing import Any, Generic, TypeVar
 
-from cube.cluster.proposer import Propose
-from cube.cluster.state_feed import States, until
+from cube.cluster.state_feed import until
 from cube.model.cluster import ClusterState
-from cube.model.errors import OutcomeUnknown, Unavailable, VolumeFailed
-from cube.model.ids import NodeId
+from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
     BackupRecord,
@@ -22,6 +20,7 @@ from cube.model.storage.operations import (
 )
 from cube.model.storage.requests import OperationKind, StartVolumeOperation, is_standby_backup
 from cube.ports.volumes import CopyProgress
+from cube.volumes.context import NodeContext
 
 PROPOSAL_RETRY_S = 0.5  # pause before a step is proposed again
 
@@ -43,48 +42,36 @@ def failing_alone(id_: str) -> Iterator[None]:
         ) from error
 
 
-class StepProposer:
-    """A helper that proposes volume operation steps. Steps are idempotent, so it retries."""
+async def advance(node: NodeContext, body: AdvanceVolumeOperation) -> bool:
+    """Propose a step until it is committed or the operation has ended. Steps are idempotent.
 
-    def __init__(self, node_id: NodeId, states: States, propose: Propose) -> None:
-        self._node_id = node_id
-        self._states = states
-        self._propose = propose
+    Return True if the operation is at that step afterwards.
+    """
+    while (operation := node.state.storage.operation(body.id)) and operation.is_active:
+        if await node.try_to_propose(body) is not None:
+            operation = node.state.storage.operation(body.id)
+            break
+        await asyncio.sleep(PROPOSAL_RETRY_S)
+    return operation is not None and operation.step is body.step
 
-    async def advance(self, body: AdvanceVolumeOperation) -> bool:
-        """Propose the step until it is committed or the operation has ended.
 
-        Return True if the operation is at that step afterwards.
-        """
-        while (operation := self._states.state.storage.operation(body.id)) and operation.is_active:
-            try:
-                await self._propose(body, actor=f"node:{self._node_id}")
-            except (Unavailable, OutcomeUnknown) as error:
-                _log.info("volume_step_delayed id=%s step=%s cause=%s", body.id, body.step, error)
-                await asyncio.sleep(PROPOSAL_RETRY_S)
-            else:
-                operation = self._states.state.storage.operation(body.id)
-                break
-        return operation is not None and operation.step is body.step
-
-    async def fail(self, id_: str, failure: VolumeFailure) -> None:
-        _log.warning("volume_operation_failed id=%s code=%s", id_, failure.code.value)
-        await self.advance(AdvanceVolumeOperation(id_, OperationStep.FAILED, failure))
+async def fail_operation(node: NodeContext, id_: str, failure: VolumeFailure) -> None:
+    _log.warning("volume_operation_failed id=%s code=%s", id_, failure.code.value)
+    await advance(node, AdvanceVolumeOperation(id_, OperationStep.FAILED, failure))
 
 
 class RunningOperation(Generic[R]):
     """A move, backup or restore in progress, as seen by the function that carries it out."""
 
-    def __init__(self, request: R, states: States, steps: StepProposer) -> None:
+    def __init__(self, request: R, node: NodeContext) -> None:
         self.request = request
         self.progress = CopyProgress()
-        self._states = states
-        self._steps = steps
+        self._node = node
 
     @property
     def state(self) -> ClusterState:
         """Return this node's newest view of the cluster state."""
-        return self._states.state
+        return self._node.state
 
     def report(self, progress: CopyProgress) -> None:
         self.progress = progress
@@ -94,17 +81,17 @@ class RunningOperation(Generic[R]):
         body = AdvanceVolumeOperation(
             self.request.id, OperationStep.HOLDING, is_switchover=is_switchover
         )
-        if not await self._steps.advance(body):
+        if not await advance(self._node, body):
             raise VolumeFailed(FailureCode.CANCELLED)
 
     async def announce_ready(self, backup: BackupRecord) -> None:
         """Let the other parts of a project's backup begin."""
         body = AdvanceVolumeOperation(self.request.id, OperationStep.READY, backup=backup)
-        if not await self._steps.advance(body):
+        if not await advance(self._node, body):
             raise VolumeFailed(FailureCode.CANCELLED)
 
     async def wait_until(self, is_true: Callable[[ClusterState], bool]) -> None:
-        await until(self._states, is_true)
+        await until(self._node.states, is_true)
 
     async def wait_until_fenced(self) -> None:
         """Wait until the leader has advanced a failover to HOLDING. The loop cancels a failed one."""
@@ -112,7 +99,7 @@ class RunningOperation(Generic[R]):
             operation = self.state.storage.operation(self.request.id)
             if operation is not None and operation.step is OperationStep.HOLDING:
                 return
-            await self._states.changed(self.state.index)
+            await self._node.states.changed(self.state.index)
 
 
 # A function that does an operation's work. When it returns, the loop proposes DONE, with the record
@@ -128,22 +115,10 @@ class OperationLoop:
 
     Operations do not survive a restart of the loop. On startup, it fails any that are in progress,
     including moves away from this node. Only failovers continue, because they copy nothing.
-    `caught_up` is StateFeed.caught_up.
     """
 
-    def __init__(
-        self,
-        *,
-        node_id: NodeId,
-        states: States,
-        caught_up: asyncio.Event,
-        propose: Propose,
-        runners: Runners,
-    ) -> None:
-        self._node_id = node_id
-        self._states = states
-        self._caught_up = caught_up
-        self._steps = StepProposer(node_id, states, propose)
+    def __init__(self, node: NodeContext, *, runners: Runners) -> None:
+        self._node = node
         self._runners = runners
         self._running: dict[str, RunningOperation[StartVolumeOperation]] = {}
 
@@ -156,8 +131,8 @@ class OperationLoop:
         return id_ in self._running
 
     async def run(self) -> None:
-        await self._caught_up.wait()
-        state = self._states.state
+        await self._node.caught_up.wait()
+        state = self._node.state
         async with asyncio.TaskGroup() as group:
             tasks = {
                 request.id: group.create_task(self._fail_interrupted(request))
@@ -170,31 +145,31 @@ class OperationLoop:
                 for id_ in sorted(tasks.keys() - needed):
                     tasks.pop(id_).cancel()
                 for id_, request in active.items():
-                    if request.target == self._node_id and id_ not in tasks:
+                    if request.target == self._node.id and id_ not in tasks:
                         tasks[id_] = group.create_task(self._run(request), name=f"volume-{id_}")
-                state = await self._states.changed(state.index)
+                state = await self._node.states.changed(state.index)
 
     def _was_interrupted(self, request: StartVolumeOperation) -> bool:
         return request.kind is not OperationKind.FAILOVER and self._needs_this_node(request)
 
     def _needs_this_node(self, request: StartVolumeOperation) -> bool:
-        is_source = request.kind is OperationKind.MOVE and request.source == self._node_id
-        return is_source or request.target == self._node_id
+        is_source = request.kind is OperationKind.MOVE and request.source == self._node.id
+        return is_source or request.target == self._node.id
 
     async def _fail_interrupted(self, request: StartVolumeOperation) -> None:
-        name = self._states.state.name_of_node(self._node_id)
+        name = self._node.state.name_of_node(self._node.id)
         await self._give_up(request, VolumeFailure(FailureCode.INTERRUPTED, name))
 
     async def _give_up(self, request: StartVolumeOperation, failure: VolumeFailure) -> None:
         if is_standby_backup(request):
             _log.warning("standby_backup_handed_back id=%s code=%s", request.id, failure.code.value)
-            await self._steps.advance(AdvanceVolumeOperation(request.id, OperationStep.COPYING))
+            await advance(self._node, AdvanceVolumeOperation(request.id, OperationStep.COPYING))
         else:
-            await self._steps.fail(request.id, failure)
+            await fail_operation(self._node, request.id, failure)
 
     async def _run(self, request: StartVolumeOperation) -> None:
         _log.info("volume_operation_started id=%s kind=%s", request.id, request.kind.value)
-        running = self._running[request.id] = RunningOperation(request, self._states, self._steps)
+        running = self._running[request.id] = RunningOperation(request, self._node)
         try:
             runner = self._runners.get(type(request))
             if runner is None:
@@ -202,7 +177,7 @@ class OperationLoop:
             with failing_alone(request.id):
                 backup = await runner(running)
                 done = AdvanceVolumeOperation(request.id, OperationStep.DONE, backup=backup)
-                await self._steps.advance(done)
+                await advance(self._node, done)
         except VolumeFailed as error:
             await self._give_up(request, error.failure)
         finally:

@@ -10,17 +10,15 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 
-from cube.cluster.proposer import Propose
-from cube.cluster.state_feed import States
 from cube.data.abandoned_copies import AbandonedCopy, abandoned_copies, find_unsalvaged
 from cube.data.failovers import is_gone
 from cube.model.backoff import doubling_ms
 from cube.model.errors import OutcomeUnknown, Unavailable, VolumeFailed
-from cube.model.ids import NodeId
 from cube.model.storage.operations import FailureCode, SetAsideCopy
 from cube.model.storage.requests import OperationKind
 from cube.model.storage.standbys import RecordSalvage
 from cube.model.views.volumes import LeftOutFiles, SalvageView
+from cube.volumes.context import NodeContext
 from cube.volumes.core.salvage import Selection
 from cube.volumes.operation_loop import failing_alone
 
@@ -37,16 +35,9 @@ class SalvageLoop:
     """A loop that counts a copy's files when its node returns. `transfer` is Transfers.salvage."""
 
     def __init__(
-        self,
-        *,
-        node_id: NodeId,
-        states: States,
-        propose: Propose,
-        transfer: Callable[[AbandonedCopy, bool], Awaitable[Selection]],
+        self, node: NodeContext, *, transfer: Callable[[AbandonedCopy, bool], Awaitable[Selection]]
     ) -> None:
-        self._node_id = node_id
-        self._states = states
-        self._propose = propose
+        self._node = node
         self._transfer = transfer
         self._busy = asyncio.Lock()
 
@@ -54,19 +45,19 @@ class SalvageLoop:
         tasks: dict[SetAsideCopy, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as group:
             while True:
-                state = self._states.state
+                state = self._node.state
                 due = {copy.old: copy for copy in abandoned_copies(state) if self._is_due(copy)}
                 for old in tasks.keys() - due.keys():
                     tasks.pop(old).cancel()
                 for old in due.keys() - tasks.keys():
                     tasks[old] = group.create_task(self._count(due[old]))
                 await asyncio.sleep(POLL_S)
-                await self._states.changed(state.index)
+                await self._node.states.changed(state.index)
 
     def _is_due(self, copy: AbandonedCopy) -> bool:
-        if copy.status.files is not None or copy.current.node_id != self._node_id:
+        if copy.status.files is not None or copy.current.node_id != self._node.id:
             return False
-        state = self._states.state
+        state = self._node.state
         node_id = copy.old.node_id
         is_back = not is_gone(state, node_id) and not state.nodes[node_id].engine_down_at_ms
         return is_back and not self._is_unsettled(copy)
@@ -85,7 +76,7 @@ class SalvageLoop:
     async def salvage(self, old: SetAsideCopy, *, is_dry_run: bool) -> SalvageView:
         """Implement LocalVolumes.salvage."""
         async with self._busy:
-            copy = find_unsalvaged(self._states.state, old.node_id, old.engine_name)
+            copy = find_unsalvaged(self._node.state, old.node_id, old.engine_name)
             if copy is None:  # another request has salvaged it meanwhile
                 return SalvageView()
             self._check(copy)
@@ -95,7 +86,7 @@ class SalvageLoop:
             count = len(selection.files)
             if not is_dry_run or count != copy.status.files:
                 record = RecordSalvage(old.node_id, old.engine_name, count, is_done=not is_dry_run)
-                await self._propose(record, actor=f"node:{self._node_id}")
+                await self._node.propose(record)
         added = sorted(set(selection.files) - set(selection.partial))
         return SalvageView(
             count=count,
@@ -115,12 +106,12 @@ class SalvageLoop:
             raise VolumeFailed(FailureCode.TRANSFER, detail)
 
     def _is_unsettled(self, copy: AbandonedCopy) -> bool:
-        storage = self._states.state.storage
-        data = storage.data_of(self._node_id, copy.old.name)
+        storage = self._node.state.storage
+        data = storage.data_of(self._node.id, copy.old.name)
         if data.missing_since_ms or data.copy_id != copy.current.copy_id:
             return True
         others = (one for one in storage.active() if one.request.kind is not OperationKind.BACKUP)
-        return any(operation.uses(self._node_id, data.name) for operation in others)
+        return any(operation.uses(self._node.id, data.name) for operation in others)
 
 
 def _printable(paths: list[bytes]) -> tuple[str, ...]:

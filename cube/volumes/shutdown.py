@@ -15,15 +15,15 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from cube.asyncutil.timeouts import within
-from cube.cluster.proposer import Propose
-from cube.cluster.state_feed import States, until
+from cube.cluster.state_feed import until
 from cube.data.failovers import is_gone, lacks_last_copy
 from cube.model.cluster import ClusterState
 from cube.model.errors import OutcomeUnknown, Unavailable
-from cube.model.ids import NodeId, TaskId
+from cube.model.ids import TaskId
 from cube.model.restarts import SHUTDOWN_HOLD, AnnounceShutdown, ShutdownStep
 from cube.model.storage.standbys import Standby
 from cube.model.task import Task
+from cube.volumes.context import NodeContext
 from cube.volumes.core.standby_rounds import copied_set
 
 SHUTDOWN_S_MAX = 75  # how long the host's shutdown may be delayed
@@ -43,13 +43,11 @@ class AnonymousVolumes(Protocol):
     async def look(self) -> None: ...
 
 
-@dataclass(kw_only=True)
+@dataclass
 class OrderlyShutdown:
     """A node's part in its host's shutdown. `wait_until_held` is WorkerLoop.wait_until_held."""
 
-    node_id: NodeId
-    states: States
-    propose: Propose
+    node: NodeContext
     anonymous: AnonymousVolumes
     wait_until_held: Callable[[str], Awaitable[None]]
     _has_begun: bool = False
@@ -57,12 +55,12 @@ class OrderlyShutdown:
     async def run(self) -> None:
         """End the shutdown that an earlier agent announced, so that its tasks start again."""
         while True:
-            await until(self.states, self._is_outdated)
+            await until(self.node.states, self._is_outdated)
             await self._announce(ShutdownStep.OVER)
             await asyncio.sleep(RETRY_S)
 
     def _is_outdated(self, state: ClusterState) -> bool:
-        node = state.nodes.get(self.node_id)
+        node = state.nodes.get(self.node.id)
         return not self._has_begun and node is not None and node.shutdown is not None
 
     async def prepare(self) -> None:
@@ -72,7 +70,7 @@ class OrderlyShutdown:
             _log.warning("last_copies_not_sent cause=timeout")
 
     async def _send_last_copies(self) -> None:
-        state = self.states.state
+        state = self.node.state
         tasks = tuple(task.id for task in self.anonymous.undecided())
         failures = {one.id: one.failures for one in self._standbys(state)}
         if not (failures or tasks):
@@ -85,7 +83,7 @@ class OrderlyShutdown:
 
         def is_over(state: ClusterState) -> bool:
             return not any(
-                lacks_last_copy(state, self.node_id, one.copy)
+                lacks_last_copy(state, self.node.id, one.copy)
                 and one.failures < failures.get(one.id, 0) + FAILED_ROUNDS_MAX
                 and not is_gone(state, one.target)
                 and copied_set(state, one)
@@ -95,22 +93,21 @@ class OrderlyShutdown:
 
         # Repeating the step changes nothing, but fails if the other hosts are going down too.
         while await self._announce(ShutdownStep.STOPPED):
-            if await within(PROBE_S, until(self.states, is_over)):
+            if await within(PROBE_S, until(self.node.states, is_over)):
                 return
 
     def _standbys(self, state: ClusterState) -> list[Standby]:
-        return [one for one in state.storage.standbys if one.source == self.node_id]
+        return [one for one in state.storage.standbys if one.source == self.node.id]
 
     async def _announce(self, step: ShutdownStep, tasks: tuple[TaskId, ...] = ()) -> bool:
         """Propose the step. Return False if no leader has answered within ANNOUNCE_S_MAX."""
-        body = AnnounceShutdown(self.node_id, step, tasks)
+        body = AnnounceShutdown(self.node.id, step, tasks)
         if not (is_done := await within(ANNOUNCE_S_MAX, self._insist(body))):
             _log.warning("shutdown_step_not_recorded step=%s cause=no_leader", step)
         return is_done
 
     async def _insist(self, body: AnnounceShutdown) -> None:
         while True:
-            with contextlib.suppress(Unavailable, OutcomeUnknown):
-                await self.propose(body, actor=f"node:{self.node_id}")
+            if await self.node.try_to_propose(body) is not None:
                 return
             await asyncio.sleep(RETRY_S)

@@ -17,19 +17,16 @@ import msgspec
 
 from cube.asyncutil.timeouts import within
 from cube.asyncutil.turns import Turns
-from cube.cluster.proposer import Propose
-from cube.cluster.state_feed import States
 from cube.data.volume_sets import standby_owner, tasks_of_set
 from cube.model.cluster import ClusterState
-from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable, VolumeFailed
-from cube.model.ids import NodeId
+from cube.model.errors import DriverFailed, VolumeFailed
 from cube.model.images.references import REFERENCE_CHARS_MAX
 from cube.model.outcome import Done
 from cube.model.storage.operations import DETAIL_CHARS_MAX, FailureCode, VolumeFailure, engine_name
 from cube.model.storage.standbys import RecordStandbyRound, Standby, StandbyCopy
-from cube.ports.clock import Clock
 from cube.ports.standbys import StandbyTransfer
 from cube.ports.volumes import VolumeDisk
+from cube.volumes.context import NodeContext
 from cube.volumes.core import standby_rounds as rounds
 from cube.volumes.core.moves import app_of_volume
 from cube.volumes.moves import PULL_TIMEOUT_S, PullImage
@@ -62,26 +59,18 @@ class _Pace:
 class StandbyLoop:
     """A loop that runs the rounds of each standby in an asyncio task, and pulls its tasks' images.
 
-    `clock` gives cluster time. `disk` and `transfer` return the adapters, and may raise VolumeFailed.
+    `disk` and `transfer` return the adapters, and may raise VolumeFailed.
     """
 
     def __init__(
         self,
+        node: NodeContext,
         *,
-        node_id: NodeId,
-        states: States,
-        caught_up: asyncio.Event,
-        clock: Clock,
-        propose: Propose,
         disk: Callable[[], VolumeDisk],
         transfer: Callable[[Standby], StandbyTransfer],
         pull_image: PullImage,
     ) -> None:
-        self._node_id = node_id
-        self._states = states
-        self._caught_up = caught_up
-        self._clock = clock
-        self._propose = propose
+        self._node = node
         self._disk = disk
         self._transfer = transfer
         self._pull_image = pull_image
@@ -109,8 +98,8 @@ class StandbyLoop:
 
         At most one more round completes during the block, so a long block makes the standby late.
         """
-        standby = self._states.state.storage.standby(standby_id)
-        if standby is None or standby.copy is None or standby.copy.node_id != self._node_id:
+        standby = self._node.state.storage.standby(standby_id)
+        if standby is None or standby.copy is None or standby.copy.node_id != self._node.id:
             yield None
             return
         self._read.append(standby.copy.copy_id)
@@ -124,7 +113,7 @@ class StandbyLoop:
 
         Return False at once if the standby is failing, or if its rounds are not running here.
         """
-        standby = self._states.state.storage.standby(standby_id)
+        standby = self._node.state.storage.standby(standby_id)
         if standby is None or standby.failure is not None or not self.is_running(standby_id):
             return False
         pace = self._paces[standby_id]
@@ -136,18 +125,18 @@ class StandbyLoop:
         return request.done() and not request.cancelled()
 
     async def run(self) -> None:
-        await self._caught_up.wait()
+        await self._node.caught_up.wait()
         async with asyncio.TaskGroup() as group:
             while True:
-                state = self._states.state
+                state = self._node.state
                 self._reconcile(state, group)
                 if self._stopping:
-                    await within(POLL_S, self._states.changed(state.index))
+                    await within(POLL_S, self._node.states.changed(state.index))
                 else:
-                    await self._states.changed(state.index)
+                    await self._node.states.changed(state.index)
 
     def _reconcile(self, state: ClusterState, group: asyncio.TaskGroup) -> None:
-        own = [one for one in state.storage.standbys if one.target == self._node_id]
+        own = [one for one in state.storage.standbys if one.target == self._node.id]
         # A standby keeps its id when its volumes change, but its transfer must then be replaced.
         earlier, self._names = self._names, {one.id: one.names for one in own}
         wanted = [one.id for one in own if rounds.may_run(state, one)]
@@ -183,7 +172,7 @@ class StandbyLoop:
             accepted = None  # the number of the last round that this task saw accepted
             while True:
                 pace.wake.clear()
-                standby = self._states.state.storage.standby(id_)
+                standby = self._node.state.storage.standby(id_)
                 wait_s = None if standby is None else self._wait_s(standby, pace)
                 if standby is None or wait_s is None:
                     _answer(pace.requests, is_done=False)
@@ -203,7 +192,7 @@ class StandbyLoop:
 
     def _wait_s(self, standby: Standby, pace: _Pace) -> float | None:
         """Return the time until the next round, or None if no round is wanted."""
-        state = self._states.state
+        state = self._node.state
         if (volume_set := rounds.copied_set(state, standby)) is None:
             return None
         if standby.spare_id in self._read:
@@ -211,17 +200,17 @@ class StandbyLoop:
         if pace.ended_ms is None or pace.requests:
             return 0
         gap_ms = rounds.round_gap_ms(state, volume_set, standby, pace.took_ms)
-        return (pace.ended_ms + gap_ms - self._clock.monotonic_ms()) / 1000
+        return (pace.ended_ms + gap_ms - self._node.clock.monotonic_ms()) / 1000
 
     async def _run_round(
         self, standby: Standby, pace: _Pace, connect: Callable[[Standby], StandbyTransfer]
     ) -> int | None:
         """Fill the spare and record the result. Return the round's number if it was accepted."""
         number = standby.round + 1
-        began_ms = self._clock.monotonic_ms()
+        began_ms = self._node.clock.monotonic_ms()
         requests, pace.requests = pace.requests, []
         try:
-            async with self._turns.take(standby_owner(self._states.state, standby)):
+            async with self._turns.take(standby_owner(self._node.state, standby)):
                 with failing_alone(standby.id):
                     record = await self._fill(standby, connect(standby))
         except VolumeFailed as error:
@@ -230,13 +219,13 @@ class StandbyLoop:
                 _log.warning("standby_round_failed id=%s cause=%r", standby.id, str(error))
             record = RecordStandbyRound(id=standby.id, round=number, failure=failure)
         # The state machine would turn the copy into this failure, unknown to refresh().
-        if missing := self._states.state.storage.missing(standby.source, standby.names):
+        if missing := self._node.state.storage.missing(standby.source, standby.names):
             failure = VolumeFailure(FailureCode.NO_DATA, missing[0])
             record = RecordStandbyRound(id=standby.id, round=number, failure=failure)
         if record.failure is not None:
             record = msgspec.structs.replace(record, deleted=await self._deleted(standby))
         accepted = await self._record(record)
-        pace.ended_ms = self._clock.monotonic_ms()
+        pace.ended_ms = self._node.clock.monotonic_ms()
         pace.took_ms = pace.ended_ms - began_ms
         _answer(requests, is_done=accepted is not None and record.copy is not None)
         if record.failure is not None:
@@ -247,46 +236,42 @@ class StandbyLoop:
         # If the good copy was deleted by hand, it must stay missing, or it would pass for empty.
         copy_id = standby.spare_id
         for name in standby.names:
-            app = app_of_volume(self._states.state, name)
+            app = app_of_volume(self._node.state, name)
             await self._disk().create(engine_name(name, copy_id), app)
         began_ms, at_ms = self._read_clocks()
         if (result := await transfer.prepare(copy_id)) is None:
             began_ms, at_ms = self._read_clocks()
             result = await transfer.fill(copy_id)
-        if not result.size_bytes and rounds.must_have_files(self._states.state, standby):
-            raise VolumeFailed(
-                FailureCode.NO_DATA, standby.names[0]
-            )  # the primary has lost its data
+        if not result.size_bytes and rounds.must_have_files(self._node.state, standby):
+            # The primary has lost its data.
+            raise VolumeFailed(FailureCode.NO_DATA, standby.names[0])
         copy = StandbyCopy(
-            node_id=self._node_id,
+            node_id=self._node.id,
             copy_id=copy_id,
             at_ms=at_ms,
             size_bytes=result.size_bytes,
             sent_bytes=result.sent_bytes,
             freeze_ms=result.freeze_ms,
         )
-        age_ms = self._clock.monotonic_ms() - began_ms
+        age_ms = self._node.clock.monotonic_ms() - began_ms
         return RecordStandbyRound(id=standby.id, round=standby.round + 1, copy=copy, age_ms=age_ms)
 
     def _read_clocks(self) -> tuple[int, int]:
         """Return the monotonic time, and a cluster time that has certainly passed."""
-        monotonic_ms = self._clock.monotonic_ms()
+        monotonic_ms = self._node.clock.monotonic_ms()
         # This node's estimate of cluster time may be ahead. The state machine caps the time too,
         # but its cap is too high by however long the record takes to reach the leader.
-        return monotonic_ms, min(self._clock.now_ms(), self._log_epoch_ms + monotonic_ms)
+        return monotonic_ms, min(self._node.clock.now_ms(), self._log_epoch_ms + monotonic_ms)
 
     async def _record(self, record: RecordStandbyRound) -> int | None:
         """Propose the record. Return its number if it is known to have been accepted."""
-        if (standby := self._states.state.storage.standby(record.id)) is not None:
+        if (standby := self._node.state.storage.standby(record.id)) is not None:
             image, differs = self._new_image_fault(standby)
             record = msgspec.structs.replace(record, missing_image=image, image_differs=differs)
-        try:
-            proposed = await self._propose(record, actor=f"node:{self._node_id}")
-        except (Unavailable, OutcomeUnknown) as error:
-            _log.debug("standby_round_unrecorded id=%s cause=%s", record.id, error)
+        if (outcome := await self._node.try_to_propose(record)) is None:
             return None
-        self._log_epoch_ms = self._states.state.now_ms - self._clock.monotonic_ms()
-        return record.round if isinstance(proposed.outcome, Done) else None
+        self._log_epoch_ms = self._node.state.now_ms - self._node.clock.monotonic_ms()
+        return record.round if isinstance(outcome, Done) else None
 
     def _new_image_fault(self, standby: Standby) -> tuple[str, bool]:
         """Return the values that Standby.missing_image and Standby.image_differs should have."""
@@ -299,7 +284,7 @@ class StandbyLoop:
         """Bring the next round forward if somebody has deleted the good copy."""
         while True:
             await asyncio.sleep(COPY_POLL_S)
-            standby = self._states.state.storage.standby(id_)
+            standby = self._node.state.storage.standby(id_)
             if standby is not None and (deleted := await self._deleted(standby)):
                 _log.warning("standby_copy_missing names=%s", ",".join(deleted))
                 pace.ended_ms = None
@@ -321,29 +306,29 @@ class StandbyLoop:
             tuple[str, str, int], tuple[bool, str]
         ] = {}  # whether it differs, and its name
         while True:
-            state = self._states.state
+            state = self._node.state
             standby = state.storage.standby(id_)
             volume_set = None if standby is None else rounds.copied_set(state, standby)
             found = [] if volume_set is None else tasks_of_set(state, volume_set)
             # Until a task has started, nobody knows which image its tag stands for.
             started = (task for task in found if task.live and task.started_at_ms)
             tasks = {(task.job_id, task.group, task.version): task for task in started}
-            due_ms = {key: due_ms.get(key, self._clock.monotonic_ms()) for key in tasks}
+            due_ms = {key: due_ms.get(key, self._node.clock.monotonic_ms()) for key in tasks}
             for key, task in tasks.items():
-                if due_ms[key] > self._clock.monotonic_ms():
+                if due_ms[key] > self._node.clock.monotonic_ms():
                     continue
                 try:
                     async with self._pulling, asyncio.timeout(PULL_TIMEOUT_S):
                         await self._pull_image(state, task)
                 except (DriverFailed, TimeoutError) as error:
                     _log.info("standby_image_not_pulled task=%s cause=%r", task.name, str(error))
-                    due_ms[key] = self._clock.monotonic_ms() + PULL_RETRY_MS
+                    due_ms[key] = self._node.clock.monotonic_ms() + PULL_RETRY_MS
                     # An engine that is down is reported as such, and says nothing about the image.
                     code = error.code if isinstance(error, DriverFailed) else ""
                     if code not in _ENGINE_ERRORS and (group := state.group_of(task)) is not None:
                         missing[key] = code == IMAGE_DIFFERS, group.image[:REFERENCE_CHARS_MAX]
                 else:
-                    due_ms[key] = self._clock.monotonic_ms() + PULL_AGAIN_MS
+                    due_ms[key] = self._node.clock.monotonic_ms() + PULL_AGAIN_MS
                     missing.pop(key, None)
             missing = {key: image for key, image in missing.items() if key in tasks}
             # A difference must outlast the primary's tasks, because a failover is then at hand.

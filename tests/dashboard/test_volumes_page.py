@@ -20,7 +20,7 @@ from cube.model.storage.operations import (
     VolumeFailure,
     VolumeSettings,
 )
-from cube.model.storage.requests import OperationKind
+from cube.model.storage.requests import OperationKind, StartRestore
 from cube.model.units import format_time
 from cube.ports.volumes import CopyProgress, VolumeSnapshot
 from tests.dashboard import sample
@@ -107,8 +107,8 @@ async def test_user_can_back_up_move_and_restore_a_volume_from_the_dashboard(
         assert world.state.storage.active() == []
         await dialog.get_by_role("button", name="Restore", exact=True).click()
         await expect(operations).to_contain_text("Restore of shop_db")
-        [restore] = world.state.storage.active()
-        assert (restore.request.snapshot, restore.request.target) == (OLD, world.node("off-2"))
+        [restore] = world.state.storage.running(StartRestore)
+        assert (restore.snapshot, restore.target) == (OLD, world.node("off-2"))
 
 
 async def test_anonymous_volume_shows_its_path_and_that_its_data_is_missing(tmp_path: Path) -> None:
@@ -191,3 +191,32 @@ async def test_user_can_fail_over_and_acknowledge_from_the_dashboard(tmp_path: P
 
         await page.goto(f"http://{api.address}/ui/")
         await expect(page.locator("#forecast")).to_contain_text("off-1, the only host that is up")
+
+
+async def test_changes_that_would_end_a_failover_need_a_confirmation(tmp_path: Path) -> None:
+    world = shop()
+    protect(world, "shop")
+    record_round(world, assign_standby(world, "off-1", "off-2", "shop_db").id)
+    async with open_dashboard(world, tmp_path) as (api, browser):
+        page = await browser.open(f"http://{api.address}/ui/nodes/off-2")
+        dialog = page.locator("dialog")
+        await page.get_by_role("button", name="Cordon").click()
+        await expect(dialog).to_contain_text("could not fail over")
+        assert world.state.nodes[world.node("off-2")].eligible
+
+        await page.goto(f"http://{api.address}/ui/jobs/shop")
+        await page.get_by_role("button", name="Change…").click()
+        await dialog.get_by_label("Image").fill("redis:7")
+        await dialog.get_by_role("button", name="Roll out").click()
+        await expect(dialog).to_contain_text("appendonly")
+        await dialog.get_by_role("button", name="Cancel").click()
+
+        jobs = world.state.jobs
+        await page.get_by_role("button", name="Scale…").click()
+        await dialog.get_by_label("Tasks").fill("2")
+        await dialog.get_by_role("button", name="Scale").click()
+        await expect(dialog).to_contain_text("would no longer fail over")
+        assert world.state.jobs is jobs
+        await dialog.get_by_role("button", name="Continue").click()
+        await expect(page.get_by_text("shop is being changed.")).to_be_visible()
+        assert world.state.storage.protected == ()

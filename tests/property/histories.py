@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import cache
+from typing import get_args
 
 import msgspec
 from hypothesis import strategies as st
@@ -42,7 +43,7 @@ from cube.model.security.trust import GossipKey, RevokeTokens, TokenRecord, Toke
 from cube.model.storage import operations as v
 from cube.model.storage import standbys as sb
 from cube.model.storage import streams
-from cube.model.storage.requests import OperationKind, StartProjectOperation, StartVolumeOperation
+from cube.model.storage.requests import StartProjectOperation, StartVolumeOperation
 from cube.model.storage.stored_values import StoredKind
 from cube.model.storage.volumes import RelocateVolume
 from cube.scheduler.cron import jobs_that_ran_early
@@ -394,17 +395,22 @@ def image_bodies() -> st.SearchStrategy[c.Body]:
 
 @cache
 def volume_bodies() -> st.SearchStrategy[c.Body]:
+    fields: dict[str, st.SearchStrategy[object]] = {
+        "id": OPERATIONS,
+        "names": st.lists(VOLUMES, max_size=2).map(tuple),
+        "source": NODES,
+        "target": NODES,
+        "snapshot": st.sampled_from(["", "snapshot"]),
+        "as_name": st.sampled_from(["", "", "data"]),
+        "set_aside": VOLUMES,
+    }
+
+    def requests(kind: type[StartVolumeOperation]) -> st.SearchStrategy[StartVolumeOperation]:
+        own = {name: fields[name] for name in kind.__struct_fields__ if name in fields}
+        return st.builds(kind, **own)
+
     return st.one_of(
-        st.builds(
-            StartVolumeOperation,
-            id=OPERATIONS,
-            kind=st.sampled_from(OperationKind),
-            names=st.lists(VOLUMES, max_size=2).map(tuple),
-            source=NODES,
-            target=NODES,
-            snapshot=st.sampled_from(["", "snapshot"]),
-            as_name=st.sampled_from(["", "", "data"]),
-        ),
+        st.sampled_from(get_args(StartVolumeOperation)).flatmap(requests),
         st.builds(
             v.AdvanceVolumeOperation,
             OPERATIONS,

@@ -16,7 +16,7 @@ from cube.jobfile.one_task import book_task
 from cube.jobfile.read import parse_json, parse_toml, parse_tree
 from cube.jobfile.render import diff, render
 from cube.jobfile.toml import job_toml
-from cube.model.diagnostics.warnings import warnings
+from cube.jobfile.warnings import warnings
 from cube.model.errors import BadConfig, ConfigError
 from cube.model.job import (
     CheckType,

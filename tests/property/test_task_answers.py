@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from cube.api.logs.lines import Lines
 from cube.asyncutil.loop_supervisor import LoopSupervisor
+from cube.data.project_files import encode_manifest, parse_manifest
 from cube.drivers.docker.storage.files import owner_of
 from cube.drivers.docker.storage.scratch import read_entry
 from cube.model import commands as c
@@ -27,7 +28,6 @@ from cube.model.ids import TaskId
 from cube.model.job import ID_MAX, CheckType, Hook
 from cube.model.launch import ExecResult, LogChunk
 from cube.model.sessions import ExecOrder, ExecOutput, is_one_line
-from cube.model.storage.copies import encode_manifest, parse_manifest
 from cube.model.storage.operations import DETAIL_CHARS_MAX, VolumeSettings
 from cube.model.storage.streams import RecordStream, StreamStep
 from cube.ports.hooks import HookRunner

@@ -128,7 +128,9 @@ class World:
         self.check_stopped()
         for task in self.leader.state.tasks.values():
             if (seen := self.host.attempts.get(task.id)) and seen.state is RunState.RUNNING:
-                assert not (task.is_fenced or task.released), "the state counts on its being dead"
+                assert not (task.has_stopped_with_engine or task.released), (
+                    "the state counts on its being dead"
+                )
         if self.worker.settled_holds:
             assert all(seen.state is not RunState.RUNNING for seen in self.host.attempts.values())
             assert not any(isinstance(one, do.Start) for one in self.under_way)

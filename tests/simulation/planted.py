@@ -238,7 +238,7 @@ def copy_is_dated_at_its_end(patch: pytest.MonkeyPatch) -> None:
 
     async def fill_and_date(loop: Any, *args: Any) -> Any:
         record: Any = await fill(loop, *args)
-        copy = msgspec.structs.replace(record.copy, at_ms=loop._clock.now_ms())
+        copy = msgspec.structs.replace(record.copy, at_ms=loop._node.clock.now_ms())
         return msgspec.structs.replace(record, copy=copy, age_ms=0)
 
     patch.setattr(StandbyLoop, "_fill", fill_and_date)

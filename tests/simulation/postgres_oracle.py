@@ -14,7 +14,7 @@ from cube.agent.node import Loops
 from cube.model.cluster import ClusterState
 from cube.model.ids import TaskIds
 from cube.model.launch import Launch
-from cube.model.storage.operations import engine_name
+from cube.model.storage.operations import CopyId, engine_name
 from cube.model.storage.standbys import Standby
 from cube.model.storage.streams import RUN_DIRECTORY, Database
 from cube.model.task import Task
@@ -154,7 +154,7 @@ class Databases(Servers):
         ledger, wal = self.ledgers.get(data.lineage, ()), data.database.wal if data.database else ()
         return 0 if extends(wal, ledger) else len(set(ledger) - set(wal))
 
-    def _copy(self, node_id: str, name: str, copy_id: str) -> Data:
+    def _copy(self, node_id: str, name: str, copy_id: CopyId) -> Data:
         host = self.cluster.hosts[node_id.removeprefix("id-")]
         return self.on(host).get(engine_name(name, copy_id), Data())
 

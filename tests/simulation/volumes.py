@@ -15,12 +15,19 @@ from typing import TYPE_CHECKING, TypeVar
 
 from cube.agent.dependencies import Outside
 from cube.agent.node import Loops
+from cube.agent.volumes import context_of
 from cube.model.errors import Unavailable, VolumeFailed
 from cube.model.ids import NodeId
 from cube.model.job import MountType
 from cube.model.launch import Launch, RunState
 from cube.model.storage.operations import FailureCode, VolumeOperation, engine_name
-from cube.model.storage.requests import StartFailover, StartMove, StartRestore, StartVolumeOperation
+from cube.model.storage.requests import (
+    StartFailover,
+    StartMove,
+    StartRestore,
+    StartVolumeOperation,
+    is_for_drain,
+)
 from cube.model.storage.standbys import Standby
 from cube.ports.standbys import Promoter, RoundResult
 from cube.ports.volumes import LocalVolumes, OnProgress, VolumeUsage
@@ -108,7 +115,7 @@ class Volumes:
 
     def _count(self, operation: VolumeOperation) -> None:
         request, failure = operation.request, operation.failure
-        kind = "drain's move" if request.for_drain else request.kind.value
+        kind = "drain's move" if is_for_drain(request) else request.kind.value
         what = f"{kind} {operation.step}" + ("" if failure is None else f", {failure.code}")
         self.cluster.note(f"{what}: {request.id} {request.names} to {request.target}")
         # A correction of the time changes finished operations again.
@@ -141,23 +148,15 @@ class Volumes:
             clock=outside.time,
             promoter=get_promoter,
         )
+        context = context_of(node, outside)
         standbys = StandbyLoop(
-            node_id=node.id,
-            states=outside.feed,
-            caught_up=outside.feed.caught_up,
-            clock=outside.time,
-            propose=node.proposer.propose,
+            context,
             disk=lambda: disk,
             transfer=lambda standby: Rounds(self, agent.host, disk, standby),
             pull_image=pull_image,
         )
         loops = VolumeLoops(
-            node_id=node.id,
-            states=outside.feed,
-            caught_up=outside.feed.caught_up,
-            clock=outside.time,
-            propose=node.proposer.propose,
-            new_seed=outside.new_id,
+            context,
             disk=lambda: disk,
             runners={
                 StartMove: move,
@@ -167,7 +166,7 @@ class Volumes:
             # Simulated transfers end long before the watchdog's timeout.
             is_serving=lambda _id: False,
         )
-        by_name = {**loops.by_name(), "standbys": standbys.run}
+        by_name = {**loops.by_name, "standbys": standbys.run}
         return {name: run() for name, run in by_name.items()} | dict(database_loops)
 
     def database_loops(

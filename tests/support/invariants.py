@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from collections import Counter
 
+from cube.data.protection import plan_set
+from cube.data.volume_sets import sets_on
 from cube.model.cluster import OUTCOMES_MAX, ClusterState, port_key, published_keys
 from cube.model.cron_runs import RUNS_ACTIVE_MAX, RUNS_KEPT, RunStatus
 from cube.model.deployment import DEPLOYMENTS_MAX
@@ -20,6 +22,7 @@ from cube.model.resources import NOTHING, Resources
 from cube.model.security.join_tokens import JOIN_TOKENS_MAX, JOIN_USES_MAX
 from cube.model.security.rotation import RotationPhase, sealed_with
 from cube.model.security.trust import GOSSIP_KEYS_MAX, HASH_BYTES, REMOVED_NODES_MAX, TOKENS_MAX
+from cube.model.storage.requests import StartFailover
 from cube.model.storage.stored_values import STORE_BYTES_MAX, StoredKind
 from cube.model.storage.volumes import records_of, written_by
 from cube.model.tally import tally_of
@@ -40,6 +43,7 @@ def violations(state: ClusterState) -> list[str]:
         *_volumes(state),
         *_anonymous_volumes(state),
         *_standbys(state),
+        *_protected_sets(state),
         *_outcomes(state),
         *_trust(state),
         *_stored(state),
@@ -402,12 +406,22 @@ def _anonymous_volumes(state: ClusterState) -> list[str]:
     return problems
 
 
+def _protected_sets(state: ClusterState) -> list[str]:
+    """Compare the records, which are updated node by node, with a plan of the whole cluster."""
+    nodes = {record.node_id for of_job in state.volumes.values() for record in of_job.values()}
+    plans = (plan_set(state, found) for node_id in nodes for found in sets_on(state, node_id))
+    stale = {found for found in plans if found.members} ^ set(state.storage.protected)
+    return [f"the protected set {found.members} is out of date" for found in stale]
+
+
 def _standbys(state: ClusterState) -> list[str]:
     storage, problems = state.storage, []
     volumes = [(one.source, name) for one in storage.standbys for name in one.names]
     if len(set(volumes)) < len(volumes):
         problems.append("a volume has two standbys")
-    roles = [place for one in storage.standbys for place in one.docker_volumes()]
+    roles: list[tuple[NodeId, str, object]] = [
+        place for one in storage.standbys for place in one.docker_volumes()
+    ]
     roles += [(one.node_id, one.name, one.copy_id) for one in storage.discarded]
     kept = {(one.node_id, one.name, one.copy_id) for one in storage.copies()}
     if len(set(roles)) < len(roles) or not kept.isdisjoint(roles):
@@ -424,7 +438,10 @@ def _standbys(state: ClusterState) -> list[str]:
         source = state.nodes.get(operation.request.source)
         is_back = source and source.status == "ready" and not source.engine_down_at_ms
         found = storage.standby_of(operation.request.source, operation.request.names[0])
-        if found and (found.fault or (found.in_sync and not operation.request.is_automatic)):
+        is_automatic = (
+            isinstance(operation.request, StartFailover) and operation.request.is_automatic
+        )
+        if found and (found.fault or (found.in_sync and not is_automatic)):
             continue  # a database may leave a node that is up
         if operation.request.kind == "failover" and is_back:
             problems.append(f"failover {operation.id} continues although its node is back")

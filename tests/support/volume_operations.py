@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Callable
 from typing import Any
 
 from msgspec.structs import replace
 
+from cube.cluster.proposer import Propose
+from cube.cluster.state_feed import States
 from cube.model.ids import NodeId
 from cube.model.job import FailoverMode, MountSpec, MountType
 from cube.model.outcome import Done, Outcome, Rejected
@@ -24,7 +28,9 @@ from cube.model.storage.standbys import (
     Standby,
     StandbyCopy,
 )
+from cube.volumes.context import NodeContext
 from tests.support.builders import TERM, Machine
+from tests.support.virtual_time import VirtualClock
 
 
 def volumes(*names: str, shared: bool = False) -> tuple[MountSpec, ...]:
@@ -140,3 +146,19 @@ def finish_failover(machine: Machine, silent_ms: int = 60_000) -> None:
     machine.do(FenceFailover(term=TERM, id=operation.id, silent_ms=silent_ms))
     advance(machine, "done", operation.id)
     assert machine.state.storage.failovers[-1].id == operation.id
+
+
+def node_context(
+    id_: NodeId, states: States, propose: Propose, new_id: Callable[[], str] = str
+) -> NodeContext:
+    """Return the context of a node that has caught up with the log."""
+    caught_up = asyncio.Event()
+    caught_up.set()
+    return NodeContext(
+        id=id_,
+        states=states,
+        caught_up=caught_up,
+        clock=VirtualClock(),
+        proposer=propose,
+        new_id=new_id,
+    )

@@ -16,14 +16,16 @@ from cube.cli.output import note
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
 from cube.compose.project import Composed
+from cube.data import project_files
+from cube.data.checkout_changes import exact_roots, is_below
+from cube.data.surveys import parents_of, roots_of
 from cube.jobfile.read import parse_tree
-from cube.model.checkouts import NAMES_SHOWN_MAX, ROOTS_MAX, Checkout, Roots, exact_roots, is_below
+from cube.model.checkouts import NAMES_SHOWN_MAX, ROOTS_MAX, Checkout, Roots
 from cube.model.errors import BadConfig
 from cube.model.images.manifests import OCI_IMAGE, parse_manifest
 from cube.model.job import JobSpec, MountType
-from cube.model.storage import bundles, copies
+from cube.model.storage import bundles
 from cube.model.storage.bundles import EntryKind, Listing
-from cube.model.storage.surveys import parents_of, roots_of
 from cube.model.units import listed, plural
 
 NO_REPOSITORY = "without a Git repository, Cube cannot tell whether they are data"
@@ -127,14 +129,14 @@ def _copied(spec: JobSpec | None, listing_of: Callable[[str], Listing]) -> dict[
     found: dict[str, _Copied] = {}
     for name, group in spec.groups.items() if spec else ():
         for mount in group.mounts:
-            volume = copies.volume_at(mount.copy_to, group.mounts) if mount.copy_to else None
-            if volume is None or copies.is_file_volume(volume):
+            volume = project_files.volume_at(mount.copy_to, group.mounts) if mount.copy_to else None
+            if volume is None or project_files.is_file_volume(volume):
                 continue
             entries = found[volume.source].entries if volume.source in found else {}
             if volume.source not in found or not volume.read_only:
                 found[volume.source] = _Copied(name, mount.copy_to, entries)
             if mount.type is not MountType.FILES:
-                entries[copies.name_in(volume, mount.target)] = False
+                entries[project_files.name_in(volume, mount.target)] = False
             elif not entries:
                 bundled = listing_of(mount.source).entries
                 entries |= {entry.name: entry.kind is EntryKind.DIRECTORY for entry in bundled}

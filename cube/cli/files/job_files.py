@@ -246,7 +246,7 @@ def read_spec(files: JobFiles, *, show_all_notes: bool = False) -> JobSpec:
     Report on stderr any ignored keys and any secrets or configs that would have to be stored.
     """
     from cube.jobfile.read import parse_json, parse_toml
-    from cube.model.diagnostics.warnings import warnings
+    from cube.jobfile.warnings import warnings
     from cube.model.errors import BadConfig
 
     found, format_ = _read(files)

@@ -12,9 +12,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
+from cube.data.surveys import Present, read_survey
 from cube.model.sessions import ExecOrder, FileOrder
 from cube.model.storage import bundles
-from cube.model.storage.surveys import Present, read_survey
 
 TAR_OVERHEAD_BYTES = 64 << 10
 

@@ -15,11 +15,11 @@ from cube.client.errors import ApiProblem, ClientError
 from cube.compose.hostpaths import TAG_CHARS_MAX, path_name
 from cube.compose.preparation import BundleToSend
 from cube.compose.surroundings import ProjectInputs
+from cube.data import project_files
+from cube.data.surveys import roots_of
 from cube.model.job import JobSpec, MountSpec
-from cube.model.storage import copies
 from cube.model.storage.bundles import BYTES_MAX, bundles_in, repository_of
 from cube.model.storage.stored_values import KIND_OF_MOUNT, StoredRef
-from cube.model.storage.surveys import roots_of
 from cube.model.units import format_size
 from cube.model.views.tasks import TaskView
 
@@ -119,7 +119,7 @@ def copy_conflicts(
             conflicts += [
                 f"{origin} has changed locally and may also have changed in volume {volume}: "
                 "checking requires a running task, an operator's token and a file of at most "
-                + format_size(BYTES_MAX if bundle else copies.FILE_BYTES_MAX)
+                + format_size(BYTES_MAX if bundle else project_files.FILE_BYTES_MAX)
                 for origin in changed
             ]
     if len(conflicts) > CONFLICTS_SHOWN_MAX:
@@ -131,7 +131,7 @@ def _copied(spec: JobSpec | None) -> Iterator[tuple[MountSpec, MountSpec]]:
     """Yield each mount that is copied, after the volume that receives it."""
     for group in spec.groups.values() if spec else ():
         for mount in group.mounts:
-            if mount.copy_to and (volume := copies.volume_at(mount.copy_to, group.mounts)):
+            if mount.copy_to and (volume := project_files.volume_at(mount.copy_to, group.mounts)):
                 yield volume, mount
 
 
@@ -150,40 +150,47 @@ def _copies_by_volume(spec: JobSpec, values: Mapping[StoredRef, PendingValue]) -
     for volume, mount in _copied(spec):
         kind = KIND_OF_MOUNT.get(mount.type)
         if kind and (value := values.get(StoredRef(kind, mount.source))):
-            by_volume.setdefault(volume.source, {})[copies.name_in(volume, mount.target)] = value
+            by_volume.setdefault(volume.source, {})[project_files.name_in(volume, mount.target)] = (
+                value
+            )
     return by_volume
 
 
 def _conflicts_in(
     client: Client, task: TaskView, volume: MountSpec, files: Copies, item: BundleToSend | None
 ) -> Iterator[str]:
-    directory = copies.directory_in_task(volume)
+    directory = project_files.directory_in_task(volume)
     manifest = read_file(
-        client, task.id, f"{directory}/{copies.MANIFEST}", copies.MANIFEST_BYTES_MAX
+        client, task.id, f"{directory}/{project_files.MANIFEST}", project_files.MANIFEST_BYTES_MAX
     )
-    records = copies.parse_manifest(manifest)
+    records = project_files.parse_manifest(manifest)
     base = {name: record.mark for name, record in records.items()}
     origins = {name: one.value.origin for name, one in files.items()}
-    wanted = {name: copies.digest_of(one.value.data) for name, one in files.items()}
+    wanted = {name: project_files.digest_of(one.value.data) for name, one in files.items()}
     if item is not None:
         listing = item.bundle.listing
-        for entry in copies.entries_in(volume, volume.target, listing):
-            wanted[entry.name] = copies.mark_of(entry)
+        for entry in project_files.entries_in(volume, volume.target, listing):
+            wanted[entry.name] = project_files.mark_of(entry)
             origins[entry.name] = item.origin + ("" if listing.is_file else f"/{entry.name}")
     changed = {
-        name for name, mark in wanted.items() if mark not in (base.get(name), copies.DIRECTORY_MARK)
+        name
+        for name, mark in wanted.items()
+        if mark not in (base.get(name), project_files.DIRECTORY_MARK)
     }
     present: dict[str, str] = {}
     for name in changed if item is None else ():
-        data = read_file(client, task.id, f"{directory}/{name}", copies.FILE_BYTES_MAX)
-        present |= {} if data is None else {name: copies.digest_of(data)}
+        data = read_file(client, task.id, f"{directory}/{name}", project_files.FILE_BYTES_MAX)
+        present |= {} if data is None else {name: project_files.digest_of(data)}
     for root in () if item is None else roots_of(changed):
         found = survey(client, task.id, directory, root, changed)
         present |= {name: one.mark for name, one in found.items() if not one.is_link}
     for name, mark in sorted(present.items()):
-        step = copies.copy_step(base.get(name), mark, wanted[name])
-        if step is copies.CopyStep.CONFLICT and mark not in ("", copies.DIRECTORY_MARK):
+        step = project_files.copy_step(base.get(name), mark, wanted[name])
+        if step is project_files.CopyStep.CONFLICT and mark not in (
+            "",
+            project_files.DIRECTORY_MARK,
+        ):
             yield (
                 f"{origins[name]} has changed both locally and in {task.name}; the task's version would "
-                f"be moved to {directory}/{copies.backup_name(name, mark)}"
+                f"be moved to {directory}/{project_files.backup_name(name, mark)}"
             )

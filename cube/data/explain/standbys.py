@@ -16,6 +16,7 @@ from cube.data.explain.failures import describe_round_failure, volumes_named
 from cube.data.failovers import is_gone, is_out_of_reach, is_stranded, usable_copy
 from cube.data.freeze_budget import BUDGET_PERCENT, forced_age_ms
 from cube.data.plan import database_of
+from cube.data.project_files import main_volume
 from cube.data.protection import FAILOVER_NODES_MIN, has_spare_node, protection_of
 from cube.data.standby_tasks import database_task
 from cube.data.volume_claims import NAMES_SHOWN_MAX, node_name, records_named, volume_reference
@@ -31,7 +32,6 @@ from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.model.job import FailoverMode
 from cube.model.lifecycle import NodeStatus
-from cube.model.storage.copies import main_volume
 from cube.model.storage.operations import FailureCode, SetAsideCopy, VolumeFailure, engine_name
 from cube.model.storage.protected_sets import ProtectedSet
 from cube.model.storage.standbys import Failover, Standby, StandbyCopy

@@ -13,11 +13,11 @@ import os
 import msgspec
 
 from cube.data.anonymous_volumes import clean_path
+from cube.data.project_files import has_own_owner
 from cube.drivers.docker.labels import NodeLabels, Raw
 from cube.model.errors import DriverFailed
 from cube.model.job import MountSpec, MountType
 from cube.model.launch import Launch
-from cube.model.storage.copies import has_own_owner
 from cube.model.storage.filesystems import host_flag, location_options
 from cube.model.storage.operations import ANONYMOUS_NAME
 

@@ -1,1 +1,1 @@
-"""Types and rules for volumes, backups, standbys, secrets and configs."""
+"""The records of volumes, backups, standbys, secrets and configs."""

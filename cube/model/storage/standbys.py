@@ -174,6 +174,11 @@ class Failover(msgspec.Struct, frozen=True, kw_only=True):
     fault: ServerFault | None = None
 
     @property
+    def was_source_up(self) -> bool:
+        """Return True if the fence waited for nothing, and left it to the node to stop its tasks."""
+        return self.stopped_by_ms == self.last_seen_ms
+
+    @property
     def had_last_copy(self) -> bool:
         """Return True if the copy was made after the old tasks had stopped for a shutdown."""
         return 0 < self.stopped_by_ms < self.good_until_ms

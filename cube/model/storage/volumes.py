@@ -43,7 +43,7 @@ class Volume(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     The state machine writes it when it places the slot's first task that mounts the volume.
     `lost_with` is the node's name if that node has been removed. `target` is set for an anonymous
-    volume, which no spec names, and is the path at which the slot mounts it (see anonymous.py).
+    volume, which no spec names, and is the path at which the slot mounts it (see data.anonymous_volumes).
     `unmounted_in` is the job version whose task has no use for such a volume, or 0. Once that version
     is stable, the record is retired and `is_dropped`.
     """

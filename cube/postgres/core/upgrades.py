@@ -15,8 +15,8 @@ from typing import NamedTuple
 
 from cube.data.anonymous_volumes import clean_path, is_within
 from cube.data.databases import HOME, server_options
+from cube.data.project_files import MANIFEST
 from cube.model.job import GroupSpec
-from cube.model.storage.copies import MANIFEST
 from cube.model.storage.operations import DETAIL_CHARS_MAX
 from cube.model.storage.volumes import volumes_of
 from cube.postgres.core.scripts import SESSION_OPTIONS

@@ -16,9 +16,9 @@ from cube.data.explain.standbys import (
     watched_sets,
 )
 from cube.data.failovers import is_gone, is_last_copy
+from cube.data.project_files import main_volume
 from cube.data.volume_claims import WARNINGS_MAX, volume_reference
 from cube.model.cluster import ClusterState, Node
-from cube.model.storage.copies import main_volume
 from cube.model.storage.operations import OperationStep, VolumeOperation
 from cube.model.storage.requests import OperationKind
 from cube.model.storage.standbys import Standby

@@ -286,8 +286,8 @@ def _revive(draft: Draft, node_id: NodeId) -> None:
 
 def _give_up(draft: Draft, task: Task, item: c.TaskReport) -> bool:
     """Mark the task as lost at its node's request, or record that a lost task has stopped."""
-    is_fenced = item.reason == TaskReason.ENGINE_GONE
-    is_news = task.state is TaskState.LOST and is_fenced and not task.is_fenced
+    is_given_up = item.reason == TaskReason.ENGINE_GONE
+    is_news = task.state is TaskState.LOST and is_given_up and not task.has_stopped_with_engine
     if item.attempt != task.attempt or (task.ended and not is_news):
         return False
     message = item.message[:MESSAGE_CHARS_MAX]

@@ -15,6 +15,7 @@ from cube.data.anonymous_volumes import (
 )
 from cube.data.dropped_volumes import after_mounting
 from cube.data.plan import asks_for_stream
+from cube.data.project_files import is_copy_name
 from cube.data.volume_claims import records_named, unassigned_copies
 from cube.data.volume_contents import (
     after_seeing,
@@ -39,7 +40,6 @@ from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.reasons import StopReason
 from cube.model.security.app_names import names_in
 from cube.model.security.apps import NameKind, owner_of
-from cube.model.storage.copies import is_copy_name
 from cube.model.storage.operations import (
     ANONYMOUS_NAME,
     UNASSIGNED_MAX,

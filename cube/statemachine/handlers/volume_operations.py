@@ -17,6 +17,7 @@ from cube.data.failovers import (
     usable_copy,
 )
 from cube.data.major_upgrades import upgrade_tasks
+from cube.data.project_files import is_copy_name
 from cube.data.protection import is_disposable_set
 from cube.data.standby_backups import backup_node
 from cube.data.standby_tasks import newest_task
@@ -39,7 +40,6 @@ from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.previews import room_for
 from cube.model.reasons import StopReason
 from cube.model.resources import NOTHING
-from cube.model.storage.copies import is_copy_name
 from cube.model.storage.operations import (
     ACTIVE_OPERATIONS_MAX,
     COPY_SEPARATOR,
@@ -183,10 +183,9 @@ def refusal(state: ClusterState, request: StartVolumeOperation) -> Rejected | No
 
 def _set_of_request(state: ClusterState, request: StartVolumeOperation) -> VolumeSet | None:
     """Return the volume set that the operation reads. Set-aside data is a set without tasks."""
-    if isinstance(request, StartUndo | StartClone):
-        copies = state.storage.set_aside_for(request)
-        if not copies.keys() >= set(request.names):
-            return None
+    copies = state.storage.set_aside_for(request)
+    if isinstance(request, StartUndo | StartClone) and copies.keys() != set(request.names):
+        return None
     if isinstance(request, StartClone):
         is_named = copies[request.names[0]].engine_name == request.set_aside
         alone = VolumeSet(node_id=request.source, names=request.names, slots=(), records=())
@@ -210,6 +209,11 @@ def _malformed(request: StartVolumeOperation) -> str:
             return "data that was set aside can be restored only under a new name on its own node"
         case StartRestore(snapshot=""):
             return "a restore needs a snapshot"
+        case _:
+            return _bad_new_name(request)
+
+
+def _bad_new_name(request: StartVolumeOperation) -> str:
     if len(request.names) > 1 and new_name(request) and not request.project:
         return "only one volume can be restored under a new name"
     is_new = new_name(request) or isinstance(request, StartImport)

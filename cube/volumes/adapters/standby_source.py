@@ -7,6 +7,7 @@ import contextlib
 from cube.asyncutil.timeouts import within
 from cube.asyncutil.turns import Turns
 from cube.cluster.state_feed import States, until
+from cube.data.project_files import is_file_volume
 from cube.data.volume_options import backup_options
 from cube.data.volume_sets import VolumeSet, standby_owner, tasks_of_set
 from cube.drivers.docker.labels import LABEL_APP, LABEL_CLUSTER
@@ -14,7 +15,6 @@ from cube.drivers.docker.storage.copies import LABEL_SINGLE_FILE
 from cube.model.cluster import ClusterState
 from cube.model.errors import VolumeFailed
 from cube.model.job import MountSpec
-from cube.model.storage.copies import is_file_volume
 from cube.model.storage.operations import FailureCode, engine_name
 from cube.model.storage.standbys import Standby
 from cube.volumes.adapters.staging import EngineStaging, Stage

@@ -52,7 +52,7 @@ def local_of(wanted: AssignedTask) -> LocalTask:
         attempt=wanted.task.attempt,
         view=view,
         acknowledged=view,
-        promised=wanted.task.attempt if wanted.task.is_fenced else 0,
+        promised=wanted.task.attempt if wanted.task.has_stopped_with_engine else 0,
     )
 
 

@@ -10,6 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from cube.api import attention
+from cube.data import project_leases
 from cube.model.findings import FailedOver
 from cube.model.storage.standbys import Standby
 from cube.ports.standbys import RoundResult
@@ -45,9 +46,14 @@ def abandoned_files_go_unmentioned(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(attention, "_of_abandoned_files", lambda _: ())
 
 
+def lease_outlives_the_standby(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(project_leases, "_is_absent", lambda *_: False)
+
+
 # The violation that must expose each bug.
 PLANTED_IN_THE_YEAR: dict[Callable[[pytest.MonkeyPatch], None], str] = {
     rounds_copy_nothing: "shop is said to be protected, but a dead host loses",
+    lease_outlives_the_standby: ".* has a lease while no failover is possible",
     failover_hangs: "shop was protected, but .* stay down",
     notice_names_no_remedy: "the project does not recover: .*failed over",
     abandoned_files_go_unmentioned: r"the project does not recover: \d+ uploads are not back",

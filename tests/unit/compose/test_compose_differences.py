@@ -12,7 +12,7 @@ from cube.compose.notes import Weight, summarize_notes
 from cube.compose.project import Composed
 from cube.compose.section import NOTES_MAX
 from cube.compose.surroundings import LocalFile, LocalFiles
-from cube.model.diagnostics.warnings import warnings
+from cube.jobfile.warnings import warnings
 from cube.model.spelling import JOB_FILE
 from tests.unit.compose.composing import around, composed
 

@@ -14,9 +14,9 @@ import pytest
 from cube.compose.hostpaths import FILES_MAX
 from cube.compose.project import API, Composed
 from cube.compose.surroundings import Bundle, LocalFile, LocalFiles
+from cube.data.project_files import inner_paths
 from cube.model.job import MountType
 from cube.model.storage.bundles import Listing
-from cube.model.storage.copies import inner_paths
 from cube.model.storage.stored_values import CONFIG_BYTES_MAX, SECRET_BYTES_MAX
 from tests.unit.compose.composing import around, composed, errors
 

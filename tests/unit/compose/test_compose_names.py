@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from cube.compose.surroundings import LocalFile, LocalFiles
-from cube.model.diagnostics.warnings import warnings
+from cube.jobfile.warnings import warnings
 from cube.model.spelling import JOB_FILE
 from tests.unit.compose.composing import around, composed, service
 

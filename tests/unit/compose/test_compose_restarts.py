@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from cube.model.diagnostics.warnings import warnings
+from cube.jobfile.warnings import warnings
 from cube.model.spelling import JOB_FILE
 from tests.unit.compose.composing import composed, service, service_errors
 

@@ -12,14 +12,15 @@ from cube.model.outcome import Done
 from cube.model.storage.operations import Contents, DataDirectory, FailureCode, VolumeFailure
 from cube.model.storage.requests import StartFailover
 from cube.model.storage.standbys import FenceFailover
-from cube.model.storage.streams import ReleaseCommits
+from cube.model.storage.streams import RecordStream, ReleaseCommits, ServerFault, StreamStep
 from cube.model.storage.volumes import volumes_of
 from cube.scheduler.failovers import Blocker, failover_outlook
 from cube.scheduler.project_plans import must_gather, needed_moves
+from cube.scheduler.reconcile import reconcile
 from tests.fakes.served import served
 from tests.support.command_line import cube
 from tests.support.compose_cluster import LINE, VOTERS, ComposeCluster, Tree, service
-from tests.support.volume_operations import complete
+from tests.support.volume_operations import complete, finish_failover
 from tests.unit.data.test_joined_sets import WEB, protected, set_with
 from tests.unit.manager.test_project_verdicts import POSTGRES
 
@@ -85,6 +86,36 @@ def test_recent_copy_does_not_excuse_a_stream_that_is_out_of_sync() -> None:
     assert cluster.do(request) == Done()
     cluster.do(FenceFailover(term=cluster.term, id="first1", silent_ms=30_000))
     assert cluster.state.storage.operations[-1].failure == VolumeFailure(FailureCode.NEEDS_CONSENT)
+
+
+@pytest.mark.parametrize("cause", ["fault", "missing data", "dead host"])
+def test_replacements_wait_for_the_leases_unless_the_failover_has(cause: str) -> None:
+    cluster = edited(database("more:/dumps"))
+    volume_set = set_with(cluster)
+    source = volume_set.node_id
+    stream, _ = cluster.state.storage.standbys_of(source, volume_set.names)
+    if cause == "fault":
+        cluster.do(RecordStream(id=stream.id, step=StreamStep.PROBED, fault=ServerFault.DOWN))
+    elif cause == "missing data":
+        for contents in Contents.FILLED, Contents.ABSENT:
+            cluster.do(
+                ReportVolumes(source, seen=(SeenVolume("shop_more", "shop_more", contents),))
+            )
+    else:
+        cluster.down("a")
+    request = StartFailover(
+        id="first1", names=volume_set.names, source=source, target=stream.target
+    )
+    assert cluster.do(request) == Done()
+    finish_failover(cluster, silent_ms=30_000 if cause == "dead host" else 0)
+    cluster.down("a")  # it was cut off, and has not heard of the failover
+
+    def replaced_after(silent_ms: int) -> set[str]:
+        work = reconcile(cluster.state, cluster.shop, cluster.now_ms, {source: silent_ms})
+        return {request.group for request in work.requests}
+
+    assert replaced_after(10_000) == ({"db", "web"} if cause == "dead host" else set())
+    assert replaced_after(30_000) == {"db", "web"}
 
 
 def test_standby_gets_the_projects_files_but_no_other_volume() -> None:

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from cube.jobfile.diff import spec_changes
 from cube.jobfile.read import parse_toml, parse_tree
 from cube.jobfile.toml import job_toml
+from cube.jobfile.warnings import warnings
 from cube.model.autoscaling import Autoscale
-from cube.model.diagnostics.warnings import warnings
 from cube.model.errors import BadConfig
 from cube.model.job import JobSpec
 from cube.model.spelling import JOB_FILE

@@ -5,7 +5,7 @@ import importlib.resources
 import pytest
 
 from cube.jobfile.read import parse_toml
-from cube.model.diagnostics.warnings import warnings
+from cube.jobfile.warnings import warnings
 from cube.model.spelling import JOB_FILE
 
 EXAMPLES = importlib.resources.files("cube") / "examples"

@@ -11,7 +11,7 @@ from cube.jobfile.read import parse_toml, parse_tree
 from cube.jobfile.render import render
 from cube.jobfile.toml import job_toml
 from cube.jobfile.volumes import BACKUP_MS_MIN, PAUSE_MS_MAX
-from cube.model.diagnostics.warnings import warnings
+from cube.jobfile.warnings import warnings
 from cube.model.errors import BadConfig
 from cube.model.job import JobSpec, VolumeOptions
 from cube.model.spelling import JOB_FILE

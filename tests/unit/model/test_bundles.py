@@ -11,13 +11,13 @@ from pathlib import Path
 import pytest
 
 from cube.cli.files import bundles as sending
+from cube.data.project_files import MANIFEST, Record, encode_manifest, mark_of
+from cube.data.surveys import roots_of
 from cube.drivers.docker.storage.bundles import PackReader
 from cube.drivers.docker.storage.edits import EditFinder
 from cube.model.errors import DriverFailed
 from cube.model.images.repository import Blob
 from cube.model.storage.bundles import Listing, encode_listing, parse_listing
-from cube.model.storage.copies import MANIFEST, Record, encode_manifest, mark_of
-from cube.model.storage.surveys import roots_of
 
 EMPTY = hashlib.sha256(b"").hexdigest()
 PACK = Blob(f"sha256:{'1' * 64}", 1 << 30)

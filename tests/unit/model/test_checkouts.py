@@ -10,18 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cube.drivers.docker.storage.edits import EditFinder
-from cube.model.checkouts import (
-    BYTES_MAX,
-    Checkout,
-    emptied_variables,
-    exact_roots,
-    is_below,
-    next_manifest,
-    within_limit,
-)
-from cube.model.storage.bundles import Listing, encode_listing, parse_listing
-from cube.model.storage.copies import (
+from cube.data.checkout_changes import emptied_variables, exact_roots, is_below, next_manifest
+from cube.data.project_files import (
     KEPT,
     MANIFEST,
     TRACKED,
@@ -30,7 +20,10 @@ from cube.model.storage.copies import (
     encode_manifest,
     parse_manifest,
 )
-from cube.model.storage.surveys import roots_of
+from cube.data.surveys import roots_of
+from cube.drivers.docker.storage.edits import EditFinder
+from cube.model.checkouts import BYTES_MAX, Checkout, within_limit
+from cube.model.storage.bundles import Listing, encode_listing, parse_listing
 from tests.unit.compose.composing import around, composed
 
 ALL_TRACKED = Checkout(untracked={"v": ()})

@@ -6,9 +6,9 @@ import json
 
 import pytest
 
+from cube.data.project_files import CopyStep, copy_step, parse_manifest
 from cube.jobfile.read import parse_tree
 from cube.model.errors import BadConfig
-from cube.model.storage.copies import CopyStep, copy_step, parse_manifest
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ import pytest
 
 from cube.agent.network import INSPECTIONS_MAX, inspect_host
 from cube.host.file_disk import FileDisk
-from cube.model.diagnostics.warnings import warnings
+from cube.jobfile.warnings import warnings
 from cube.model.errors import Unavailable
 from cube.model.job import Protocol
 from cube.model.network.addressing import Mesh, MeshKind

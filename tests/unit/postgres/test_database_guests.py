@@ -13,6 +13,7 @@ from cube.model.ids import JobId
 from cube.model.job import VERSIONS_MAX
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.outcome import JobAccepted, Rejected, RejectReason
+from cube.model.storage.requests import StartCheck
 from cube.postgres.core.upgrades import untrusted_roles
 from tests.support.builders import World
 from tests.support.compose_cluster import Tree
@@ -123,7 +124,7 @@ def test_only_an_operator_may_trust_roles() -> None:
     refusal = shop.do(upgrade, actor="token:deployer")
     assert isinstance(refusal, Rejected) and refusal.reason is RejectReason.FORBIDDEN
     shop.do(upgrade)
-    assert [one.request.trusted_roles for one in shop.state.storage.active()] == [("blog",)]
+    assert [check.trusted_roles for check in shop.state.storage.running(StartCheck)] == [("blog",)]
 
 
 @pytest.mark.parametrize(

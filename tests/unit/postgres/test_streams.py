@@ -25,7 +25,7 @@ from cube.model.storage.operations import (
     OperationStep,
     VolumeFailure,
 )
-from cube.model.storage.requests import OperationKind, StartRestore, StartVolumeOperation
+from cube.model.storage.requests import StartClone, StartFailover
 from cube.model.storage.standbys import EndStandby
 from cube.model.storage.streams import (
     Database,
@@ -211,9 +211,8 @@ def test_stale_copy_never_fails_over_by_itself(end: Action) -> None:
     cluster.down("a")
     outlook = failover_outlook(cluster.state, cluster.volume_set(), cluster.now_ms)
     assert outlook.blocker is Blocker.NOT_IN_SYNC
-    request = StartVolumeOperation(  # from a leader that has not heard of the change
+    request = StartFailover(  # from a leader that has not heard of the change
         id="first1",
-        kind=OperationKind.FAILOVER,
         names=("data",),
         source=cluster.node("a"),
         target=cluster.node("b"),
@@ -379,7 +378,7 @@ def test_untouched_old_home_is_set_aside_again_if_its_successor_is_lost(lose: Ac
 def test_old_home_is_not_overwritten_while_it_is_restored_under_another_name() -> None:
     cluster = Streaming()
     cluster.lose_home()
-    request = StartRestore(
+    request = StartClone(
         id="second",
         names=("data",),
         source=cluster.node("a"),

@@ -27,6 +27,7 @@ from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Rejected
 from cube.model.restarts import AnnounceRestart
 from cube.model.storage.operations import FailureCode
+from cube.model.storage.standbys import RecordStandbyRound
 from cube.model.task import Task
 from cube.scheduler import project_plans
 from cube.scheduler.failovers import next_step
@@ -137,6 +138,14 @@ def test_report_of_an_earlier_guard_does_not_confirm_a_later_lease() -> None:
     assert cluster.live("wiki")[0].has_project_lease
 
 
+def find_another_image(cluster: StandbyCluster) -> None:
+    [standby] = cluster.state.storage.standbys
+    number = standby.round + 1
+    cluster.do(
+        RecordStandbyRound(id=standby.id, round=number, missing_image="wiki", image_differs=True)
+    )
+
+
 def outlive_the_copy(cluster: StandbyCluster) -> None:
     cluster.now_ms += 61_000
     cluster.round(FailureCode.NO_SPACE)
@@ -152,6 +161,10 @@ def outlive_the_copy(cluster: StandbyCluster) -> None:
         (lambda cluster: [cluster.down(name) for name in "cd"], False),
         (lambda cluster: cluster.submit(replace(wiki(), failover=MANUAL)), False),
         (outlive_the_copy, False),
+        (lambda cluster: cluster.do(c.SetEligibility(cluster.node("b"), False)), False),
+        (lambda cluster: cluster.do(c.SetDrain(cluster.node("b"), 60_000)), False),
+        (lambda cluster: cluster.do(c.SetEligibility(cluster.node("c"), False)), True),
+        (find_another_image, False),
     ],
 )
 def test_task_has_a_lease_exactly_while_a_failover_is_possible(

@@ -12,13 +12,13 @@ from cube.data.handover import plan_handover
 from cube.model import commands as c
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.storage.operations import VolumeSettings
-from cube.model.storage.requests import StartBackup
+from cube.model.storage.requests import StartBackup, StartRestore
 from cube.ports.volume_backups import StagedCopy, StoredBackup
 from cube.volumes import backup_runners
 from cube.volumes.core.retention import expired_backups
 from tests.fakes.local_volumes import FakeLocalVolumes
 from tests.fakes.served import served
-from tests.support.builders import World, job_spec
+from tests.support.builders import Machine, World, job_spec
 from tests.support.command_line import Done, cube
 from tests.unit.volumes.test_restic_output import parse_backups
 from tests.unit.volumes.test_volume_commands import DB
@@ -53,6 +53,11 @@ async def back_up(world: World, id_: str, year: int) -> StoredBackup:
     return parse_backups(json.dumps(listed).encode())[0]
 
 
+def restored_snapshots(world: Machine) -> list[str]:
+    requests = (operation.request for operation in world.state.storage.operations)
+    return [request.snapshot for request in requests if isinstance(request, StartRestore)]
+
+
 async def run(world: World, line: str, *backups: StoredBackup) -> Done:
     async with served(world) as api:
         api.shared.volumes = FakeLocalVolumes(backups=[one.snapshot for one in backups])
@@ -85,7 +90,7 @@ async def test_restore_by_id_asks_and_names_both_applications(options: str) -> N
     assert (code, len(world.state.storage.operations)) == (2, 0), err
     assert "belonged to application shop" in err and "belongs to application blog" in err
     await run(world, f"{line} --yes", backup)
-    assert [one.request.snapshot for one in world.state.storage.operations] == [FIRST]
+    assert restored_snapshots(world) == [FIRST]
 
 
 @pytest.mark.parametrize("app", ["blog", ""])
@@ -96,7 +101,7 @@ async def test_state_from_before_the_first_backup_finds_its_own_backup(app: str)
     foreign = {one["snapshot"]: one["foreign"] for one in history["backups"]}
     assert foreign == {FIRST: True, SECOND: False}
     await run(world, "restore data --yes", *backups)
-    assert [one.request.snapshot for one in world.state.storage.operations] == [SECOND]
+    assert restored_snapshots(world) == [SECOND]
 
 
 @pytest.mark.parametrize(("old", "new"), [("shop", "blog"), ("shop", ""), ("", "blog")])
@@ -123,4 +128,4 @@ async def test_backups_stay_restorable_across_a_handover(is_state_older: bool) -
     backup = await back_up(after if is_state_older else before, FIRST, 2001)
     world = before if is_state_older else after
     await run(world, "restore data --yes", backup)
-    assert [found.request.snapshot for found in world.state.storage.operations] == [FIRST]
+    assert restored_snapshots(world) == [FIRST]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import Any
 from unittest.mock import AsyncMock, MagicMock
 
@@ -36,6 +35,7 @@ from cube.volumes.backup_schedule_loop import BackupScheduleLoop
 from cube.volumes.core import backup_schedule as schedule
 from cube.volumes.core.backup_schedule import MINUTE_MS
 from tests.fakes.scheduler_cluster import Cluster
+from tests.support.volume_operations import node_context
 from tests.support.volume_operations import start as start_operation
 from tests.unit.volumes.test_backup_status import (
     ADDRESS,
@@ -212,12 +212,7 @@ async def test_files_that_fail_a_trial_restore_do_not_keep_other_backups_from_ex
 
 async def check(state: ClusterState, repository: AsyncMock) -> RecordRepositoryCheck:
     loop = BackupScheduleLoop(
-        node_id=A,
-        states=MagicMock(state=state),
-        caught_up=asyncio.Event(),
-        propose=AsyncMock(),
-        clock=MagicMock(),
-        new_id=str,
+        node_context(A, MagicMock(state=state), AsyncMock()),
         repository=lambda: repository,
         disk=lambda: AsyncMock(**{"free_bytes.return_value": 1 << 40}),
     )

@@ -31,8 +31,7 @@ from tests.fakes.cluster import FakeCluster
 from tests.fakes.log_node import Leader
 from tests.support.builders import facts
 from tests.support.failovers import PROTECTED, StandbyCluster, database
-from tests.support.virtual_time import VirtualClock
-from tests.support.volume_operations import complete, start
+from tests.support.volume_operations import complete, node_context, start
 from tests.support.waiting import until
 from tests.unit.manager.test_leader_loop import run_with_leader
 from tests.unit.volumes.test_move_loops import virtual
@@ -49,20 +48,19 @@ class Agent:
         self.pulled: list[str] = []
         self.has_registry = True
         self.busy_removals = 0
-        caught_up, disk = asyncio.Event(), cast("VolumeDisk", self)
-        caught_up.set()
+        disk = cast("VolumeDisk", self)
         loops = VolumeLoops(
-            node_id=cluster.node(name),
-            states=cluster,
-            caught_up=caught_up,
-            clock=VirtualClock(),
-            propose=FakeCluster(cluster, name).propose,
-            new_seed=lambda: str(cluster.state.index),
+            node_context(
+                cluster.node(name),
+                cluster,
+                FakeCluster(cluster, name).propose,
+                lambda: str(cluster.state.index),
+            ),
             disk=lambda: disk,
             runners={StartFailover: FailoverRunner(disk=lambda: disk, pull_image=self.pull)},
             is_serving=lambda _: False,
         )
-        self._tasks = [asyncio.create_task(run()) for run in loops.by_name().values()]
+        self._tasks = [asyncio.create_task(run()) for run in loops.by_name.values()]
 
     async def pull(self, state: ClusterState, task: Task) -> None:
         if not self.has_registry:
@@ -251,6 +249,7 @@ def test_leader_fences_a_failover_when_the_home_has_been_silent_for_its_lease() 
         assert not feed.state.storage.operations
         await asyncio.sleep(2)
         (operation,) = feed.state.storage.operations
+        assert isinstance(operation.request, StartFailover)
         assert (operation.request.is_automatic, operation.step) == (True, OperationStep.HOLDING)
 
     run_with_leader(test)

@@ -17,6 +17,7 @@ from cube.scheduler.why.standbys import standby_warnings
 from cube.volumes.shutdown import OrderlyShutdown
 from tests.fakes.cluster import FakeCluster
 from tests.support.failovers import StandbyCluster
+from tests.support.volume_operations import node_context
 from tests.unit.volumes.test_move_loops import virtual
 
 
@@ -25,9 +26,7 @@ class Host(StandbyCluster):
 
     def agent(self) -> OrderlyShutdown:
         return OrderlyShutdown(
-            node_id=self.node("a"),
-            states=self,
-            propose=self._propose,
+            node_context(self.node("a"), self, self._propose),
             anonymous=Mock(undecided=list, look=AsyncMock()),
             wait_until_held=AsyncMock(),
         )

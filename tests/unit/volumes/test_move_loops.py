@@ -26,7 +26,6 @@ from cube.model.storage.operations import (
 from cube.model.storage.requests import OperationKind, StartMove
 from cube.model.task import Task
 from cube.ports.volumes import OnProgress, VolumeDisk, VolumeUsage
-from tests.support.volume_operations import request_of
 from cube.volumes.core.leftovers import Leftover, leftovers
 from cube.volumes.core.moves import HOLD_IDLE_MS, needs_another_pass
 from cube.volumes.moves import MoveRunner
@@ -35,6 +34,7 @@ from tests.fakes.cluster import FakeCluster
 from tests.fakes.scheduler_cluster import Cluster
 from tests.support.builders import GIB, facts, group, job
 from tests.support.virtual_time import VirtualClock, run_virtual
+from tests.support.volume_operations import node_context, request_of
 
 ID = "abc123"
 COPY = f"db.cube-{ID}"
@@ -64,24 +64,17 @@ class Moving:
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start_agent(self, name: str) -> None:
-        caught_up = asyncio.Event()
-        caught_up.set()
         disk = cast("VolumeDisk", self)
         runner = MoveRunner(
             disk=lambda: disk, transfer=lambda _: self, pull_image=self.pull, clock=VirtualClock()
         )
         loops = VolumeLoops(
-            node_id=self.cluster.node(name),
-            states=self.cluster,
-            caught_up=caught_up,
-            clock=VirtualClock(),
-            propose=self.access.propose,
-            new_seed=str,
+            node_context(self.cluster.node(name), self.cluster, self.access.propose),
             disk=lambda: disk,
             runners={StartMove: runner},
             is_serving=lambda _: self.is_serving,
         )
-        self._tasks += [asyncio.create_task(run()) for run in loops.by_name().values()]
+        self._tasks += [asyncio.create_task(run()) for run in loops.by_name.values()]
         await asyncio.sleep(0.001)
 
     def begin(self, *steps: OperationStep, kind: OperationKind = OperationKind.MOVE) -> None:

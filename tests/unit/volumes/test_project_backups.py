@@ -113,7 +113,7 @@ class Shop(Cluster):
         async with self.api() as api:
             return (await cube(api, f"volume {line} --timeout 1s")).err
 
-    def parts(self) -> dict[str, StartVolumeOperation]:
+    def parts(self) -> dict[str, Any]:
         return {part.request.names[0]: part.request for part in self.state.storage.active()}
 
     def finish(self) -> None:

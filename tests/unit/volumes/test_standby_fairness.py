@@ -22,8 +22,7 @@ from tests.fakes.cluster import FakeCluster
 from tests.fakes.standbys import FakeStandbyTransfer, FakeVolumeDisk
 from tests.support.builders import job
 from tests.support.failovers import PROTECTED, StandbyCluster, database
-from tests.support.virtual_time import VirtualClock
-from tests.support.volume_operations import start
+from tests.support.volume_operations import node_context, start
 from tests.unit.volumes.test_move_loops import virtual
 
 
@@ -92,10 +91,9 @@ def test_one_owner_cannot_use_up_the_operations_with_automatic_failovers() -> No
 
 @virtual
 async def test_slow_rounds_of_one_owner_do_not_make_other_standbys_miss_theirs() -> None:
-    cluster, disk, caught_up = crowded(12), FakeVolumeDisk(), asyncio.Event()
+    cluster, disk = crowded(12), FakeVolumeDisk()
     standbys = cluster.state.storage.standbys
     source = FakeVolumeDisk({one.names[0]: {"table": b"rows"} for one in standbys})
-    caught_up.set()
 
     def transfer(standby: Standby) -> FakeStandbyTransfer:
         fill_s = 1 if standby.names == ("data",) else 3_600
@@ -105,11 +103,7 @@ async def test_slow_rounds_of_one_owner_do_not_make_other_standbys_miss_theirs()
         pass
 
     loop = StandbyLoop(
-        node_id=cluster.node("b"),
-        states=cluster,
-        caught_up=caught_up,
-        clock=VirtualClock(),
-        propose=FakeCluster(cluster, "b", "b").propose,
+        node_context(cluster.node("b"), cluster, FakeCluster(cluster, "b", "b").propose),
         disk=lambda: disk,
         transfer=transfer,
         pull_image=pull_image,

@@ -32,7 +32,7 @@ from tests.fakes.cluster import FakeCluster
 from tests.fakes.scheduler_cluster import Cluster
 from tests.fakes.standbys import TORN, FakeStandbyTransfer, FakeVolumeDisk, Files
 from tests.support.builders import group, job
-from tests.support.virtual_time import VirtualClock
+from tests.support.volume_operations import node_context
 from tests.unit.volumes.test_move_loops import virtual
 
 ID = "abc123"
@@ -67,14 +67,8 @@ class Rounds:
         self.delayed: list[c.Body] | None = None  # if set, proposals end up here
         self.pulled: list[int] = []
         self.pull_error = ""
-        caught_up = asyncio.Event()
-        caught_up.set()
         self.loop = StandbyLoop(
-            node_id=self.target,
-            states=machine,
-            caught_up=caught_up,
-            clock=VirtualClock(),
-            propose=self._propose,
+            node_context(self.target, machine, self._propose),
             disk=lambda: self.disk,
             transfer=lambda _: self.transfer,
             pull_image=self._pull,

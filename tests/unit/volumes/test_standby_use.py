@@ -34,7 +34,7 @@ from tests.fakes.cluster import FakeCluster
 from tests.fakes.standbys import FakeVolumeDisk
 from tests.support.failovers import MANUAL, PROTECTED, StandbyCluster, database
 from tests.support.virtual_time import VirtualClock
-from tests.support.volume_operations import advance, data_on, start
+from tests.support.volume_operations import advance, data_on, node_context, start
 from tests.support.waiting import until
 
 RECORD = BackupRecord(snapshot="abc", at_ms=1)
@@ -58,7 +58,7 @@ def worker(cluster: StandbyCluster) -> str:
 
 def running(cluster: StandbyCluster) -> Any:
     request = cluster.state.storage.operations[-1].request
-    return RunningOperation(request, cluster, AsyncMock())
+    return RunningOperation(request, node_context(request.target, cluster, AsyncMock()))
 
 
 def test_drain_prefers_the_standby_to_a_better_node_until_it_has_failed() -> None:
@@ -143,8 +143,7 @@ def test_backup_on_the_standbys_node_does_not_delay_a_failover() -> None:
 
 @pytest.mark.parametrize("is_restarted", [False, True])
 async def test_home_finishes_the_backup_that_the_standbys_node_gave_up(is_restarted: bool) -> None:
-    cluster, caught_up = with_repository(), asyncio.Event()
-    caught_up.set()
+    cluster = with_repository()
     runners = {
         "a": AsyncMock(return_value=RECORD),
         "b": AsyncMock(side_effect=VolumeFailed(FailureCode.UNREACHABLE)),
@@ -154,10 +153,7 @@ async def test_home_finishes_the_backup_that_the_standbys_node_gave_up(is_restar
         if name == "b" and is_restarted:
             start_backup(cluster)
         loop = OperationLoop(
-            node_id=cluster.node(name),
-            states=cluster,
-            caught_up=caught_up,
-            propose=FakeCluster(cluster, name).propose,
+            node_context(cluster.node(name), cluster, FakeCluster(cluster, name).propose),
             runners={StartBackup: runner},
         )
         tasks.append(asyncio.create_task(loop.run()))

@@ -11,6 +11,7 @@ import msgspec
 import pytest
 
 from cube.data.explain.missing_data import missing_data_warnings
+from cube.data.project_files import MANIFEST, digest_of
 from cube.drivers.docker.storage.edits import EditFinder
 from cube.manager.forecast import forecast, forecast_job
 from cube.model import commands as c
@@ -20,7 +21,6 @@ from cube.model.diagnostics.forecast import Surroundings
 from cube.model.ids import JobId, TaskId
 from cube.model.job import Constraint, DriverName, GroupSpec, MountSpec, MountType, Placement
 from cube.model.lifecycle import Desired, NodeStatus
-from cube.model.storage.copies import MANIFEST, digest_of
 from cube.model.storage.operations import MOVED_COPY_KEEP_MS, Contents
 from cube.model.storage.stored_values import StoredKind
 from cube.model.task import Task

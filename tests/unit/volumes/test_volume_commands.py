@@ -36,7 +36,7 @@ from cube.model.storage.operations import (
     VolumeFailure,
     VolumeSettings,
 )
-from cube.model.storage.requests import OperationKind, StartVolumeOperation
+from cube.model.storage.requests import OperationKind, StartRestore, StartVolumeOperation, new_name
 from cube.ports.volumes import CopyProgress, VolumeSnapshot
 from cube.scheduler.volume_drains import next_move
 from tests.fakes.local_volumes import FakeLocalVolumes
@@ -86,7 +86,7 @@ class Shop:
         if request.kind is OperationKind.MOVE:
             self.world.do(AdvanceVolumeOperation(request.id, OperationStep.HOLDING))
         self.world.do(AdvanceVolumeOperation(request.id, OperationStep.DONE))
-        if request.as_name:
+        if new_name(request):
             return
         for task in self.world.state.tasks.values():
             if task.desired is Desired.STOP and not task.ended:
@@ -304,6 +304,7 @@ async def test_restore_uses_the_volumes_newest_backup_that_is_not_after_the_time
     command, request = await shop.started(
         f"volume restore data -y {'' if hours is None else '--at ' + at}"
     )
+    assert isinstance(request, StartRestore)
     assert (request.snapshot, request.names, request.target) == (
         snapshot,
         ("data", "wal"),
@@ -315,6 +316,7 @@ async def test_restore_uses_the_volumes_newest_backup_that_is_not_after_the_time
 
 async def test_restore_under_new_name_asks_nothing_and_accepts_a_foreign_backup(shop: Shop) -> None:
     command, request = await shop.started("volume restore data --as check --at cccccccc")
+    assert isinstance(request, StartRestore)
     assert (request.snapshot, request.names, request.as_name) == (FOREIGN, ("data",), "check")
     shop.finish(request)
     assert (await command).code == 0
@@ -491,6 +493,7 @@ async def test_node_without_an_engine_reads_the_repository_through_another(shop:
     shop.api.shared.volumes, shop.n2.backups = None, shop.n1.backups
     assert OLD[:8] in (await cube(shop.api, "volume history data")).out
     command, request = await shop.started("volume restore data --yes")
+    assert isinstance(request, StartRestore)
     assert request.snapshot == NEW
     shop.finish(request)
     assert (await command).code == 0
@@ -513,4 +516,5 @@ async def test_restore_by_whole_id_works_when_the_repository_cannot_be_listed(
     [line] = re.findall(r"cube (volume restore .*[0-9a-f]{64})", failed.err)
     command, request = await shop.started(f"{line} --yes")
     shop.finish(request)
+    assert isinstance(request, StartRestore)
     assert (request.snapshot, (await command).code) == (NEW, 0)

@@ -36,11 +36,11 @@ from cube.data.previews import as_preview
 from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render as render_spec
 from cube.jobfile.update import edits_of, reverted_edits
+from cube.jobfile.warnings import warnings
 from cube.model import commands, exposure, site_guards
 from cube.model.checkouts import CHECKOUT_KEY, Checkout, within_limit
 from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.deployment import deployment_id
-from cube.model.diagnostics.warnings import warnings
 from cube.model.errors import BadConfig
 from cube.model.ids import JobId
 from cube.model.job import COUNT_MAX, NAME_CHARS_MAX, JobSpec, JobType

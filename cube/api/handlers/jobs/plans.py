@@ -23,13 +23,14 @@ from cube.api.handlers.storage import adoption
 from cube.api.handlers.storage.plans import drain_warnings, drained_volumes
 from cube.api.lookup import find_node
 from cube.api.security.viewer_scope import hidden_spec
+from cube.data.checkout_changes import emptied_variables
 from cube.data.database_accounts import account_changes
 from cube.data.major_upgrades import image_changes
 from cube.data.volume_claims import all_volumes
 from cube.jobfile.diff import spec_changes
 from cube.jobfile.losses import prepare
 from cube.model import commands
-from cube.model.checkouts import Checkout, emptied_variables
+from cube.model.checkouts import Checkout
 from cube.model.cluster import ClusterState, Job, JobVersion, Node
 from cube.model.diagnostics.dry_run import DryRun, GroupEffect, JobEffect, Move
 from cube.model.ids import JobId

@@ -22,12 +22,12 @@ from cube.data.failovers import (
     usable_copy,
 )
 from cube.data.project_backups import is_project, project_records
+from cube.data.project_files import main_volume
 from cube.data.volume_claims import NAMES_SHOWN_MAX, node_name, records_named
 from cube.data.volume_options import is_wal_archived
 from cube.data.volume_sets import VolumeSet
 from cube.model.cluster import ClusterState
 from cube.model.lifecycle import GIVE_UP_MS
-from cube.model.storage.copies import main_volume
 from cube.model.storage.operations import VolumeData
 from cube.model.storage.requests import StartFailover
 from cube.model.storage.standbys import AcknowledgeFailover, Failover, StandbyCopy

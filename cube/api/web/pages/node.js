@@ -5,7 +5,7 @@ import { html } from "../lib/html.js";
 import { nodeLook, nodeWord } from "../lib/appearance.js";
 import { jobs, may, nodes, status, tasksByNode } from "../lib/store.js";
 import { list, plural } from "../lib/text.js";
-import { act, ask } from "../parts/confirm.js";
+import { act, ask, askIfWeakening } from "../parts/confirm.js";
 import { Ago, Facts, Mark, Meters, Panel } from "../parts/widgets.js";
 import { TaskTable } from "../parts/lists.js";
 import { Missing } from "./missing.js";
@@ -36,13 +36,10 @@ async function drain(node) {
 
 const setEligible = (node, eligible) => api.put(`/v1/nodes/${node.name}/eligibility`, { eligible });
 
-async function cordon(node) {
-  const { losses = [] } = await api.post(`/v1/nodes/${node.name}/plan`, { action: "cordon" });
+function cordon(node) {
   const done = `${node.name} is cordoned.`;
-  const run = () => setEligible(node, false);
-  if (!losses.length) return act(done, run);
-  const text = losses.map((line) => html`<p class="bad">${line}</p>`);
-  ask({ title: `Cordon ${node.name}`, text, button: "Cordon", danger: true, done, command: `cube node cordon ${node.name}`, run });
+  const action = { title: `Cordon ${node.name}`, button: "Cordon", done, command: `cube node cordon ${node.name}`, run: () => setEligible(node, false) };
+  act(done, async () => askIfWeakening((await api.post(`/v1/nodes/${node.name}/plan`, { action: "cordon" })).losses, action));
 }
 
 const Actions = ({ node }) => {
@@ -50,7 +47,7 @@ const Actions = ({ node }) => {
   const undrain = () => act(`${node.name} accepts tasks again.`, () => api.put(`/v1/nodes/${node.name}/drain`, null));
   const uncordon = () => act(`${node.name} accepts tasks again.`, () => setEligible(node, true));
   if (node.draining) return html`<button class="main" onClick=${undrain}>Accept tasks again</button>`;
-  return html`<button onClick=${node.eligible ? () => cordon(node).catch((problem) => act("", () => Promise.reject(problem))) : uncordon}>${node.eligible ? "Cordon" : "Uncordon"}</button><button class="danger" onClick=${() => act("", () => drain(node))}>Drain…</button>`;
+  return html`<button onClick=${node.eligible ? () => cordon(node) : uncordon}>${node.eligible ? "Cordon" : "Uncordon"}</button><button class="danger" onClick=${() => act("", () => drain(node))}>Drain…</button>`;
 };
 
 const Volumes = ({ volumes }) => html`<${Panel} title="Volumes" id="volumes" note=${volumes.length}><ul class="lines">

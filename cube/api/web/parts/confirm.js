@@ -11,7 +11,7 @@ export async function act(done, run) {
   clearTimeout(timer);
   try {
     await run();
-    notice.value = done && { text: done };
+    notice.value = done && !question.value && { text: done }; // the action may have asked a further question
     timer = setTimeout(() => (notice.value = null), 6000);
   } catch (problem) {
     notice.value = { text: `${problem.message} ${problem.hint ?? ""}`, bad: true };
@@ -21,6 +21,12 @@ export async function act(done, run) {
 // { title, text, command, fields: [{ name, label, value, type, options }], details(values), button, danger, done, run(values) }
 export const ask = (one) => (question.value = one);
 effect(() => status.value || (question.value = null)); // close the dialog on sign-out, so that the next user does not see it
+
+// Run the action, but ask first if the agent expects it to weaken the protection of some data.
+export function askIfWeakening(losses = [], action) {
+  if (!losses.length) return action.run();
+  ask({ ...action, danger: true, text: losses.map((line) => html`<p class="bad">${line}</p>`) });
+}
 
 const Check = ({ field, value, onInput }) => html`<label class="check"><input type="checkbox" checked=${Boolean(value)} onChange=${onInput} />${field.label}</label>`;
 

@@ -3,7 +3,7 @@ import { api } from "../lib/api.js";
 import { html } from "../lib/html.js";
 import { may, status } from "../lib/store.js";
 import { plural } from "../lib/text.js";
-import { ask } from "./confirm.js";
+import { ask, askIfWeakening } from "./confirm.js";
 import { remove } from "./removal.js";
 
 const isName = (text) => /^[A-Za-z_][A-Za-z0-9_]*$/.test(text);
@@ -20,6 +20,12 @@ function changed(spec, name, { image, set, unset }) {
   return { ...spec, groups: { ...spec.groups, [name]: group } };
 }
 
+async function edit(job, spec, run) {
+  const isProtected = [job.spec, ...Object.values(job.spec.volumes ?? {})].some((table) => table.max_loss);
+  const { weakenings } = isProtected ? await api.post(`/v1/jobs/prepare${job.format ? `?format=${job.format}` : ""}`, spec) : {};
+  return askIfWeakening(weakenings, { title: `Protect ${job.name} less`, button: "Continue", done: `${job.name} is being changed.`, run });
+}
+
 function update(job, name) {
   const group = job.spec.groups[name];
   const variables = Object.keys(group.env ?? {});
@@ -33,7 +39,8 @@ function update(job, name) {
     command: ({ image, set, unset }) => `cube update ${job.name}/${name}${image && image !== group.image ? ` --image ${image}` : ""}${set ? ` --env ${set}` : ""}${unset ? ` --env-rm ${unset}` : ""}`,
     run: (values) => {
       const image = values.image !== group.image && values.image;
-      return api.post(`/v1/jobs?edit=1${image ? `&image=${encodeURIComponent(image)}` : ""}`, changed(job.spec, name, { unset: "", ...values }), { "If-Match": `"${job.version}"` });
+      const spec = changed(job.spec, name, { unset: "", ...values });
+      return edit(job, spec, () => api.post(`/v1/jobs?edit=1${image ? `&image=${encodeURIComponent(image)}` : ""}`, spec, { "If-Match": `"${job.version}"` }));
     },
   });
 }
@@ -43,7 +50,11 @@ function scale(job, name) {
     title: `Scale ${job.name}.${name}`, button: "Scale", done: `${job.name}.${name} is being scaled.`,
     fields: [{ name: "count", label: "Tasks", type: "number", value: job.spec.groups[name].count }],
     command: ({ count }) => `cube scale ${job.name}/${name}=${count}`,
-    run: ({ count }) => api.post(`/v1/jobs/${job.name}/scale`, { group: name, count: Number(count) }),
+    run: (values) => {
+      const count = Number(values.count);
+      const groups = { ...job.spec.groups, [name]: { ...job.spec.groups[name], count } };
+      return edit(job, { ...job.spec, groups }, () => api.post(`/v1/jobs/${job.name}/scale`, { group: name, count }));
+    },
   });
 }
 

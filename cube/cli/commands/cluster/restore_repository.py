@@ -16,11 +16,7 @@ import msgspec
 from cube.cli.exits import FAILED, NOT_FOUND, USAGE, CommandError, clean
 from cube.cli.output import note
 from cube.model.errors import BadPacket, TooOld, VolumeFailed
-from cube.model.storage.repository import (
-    address_error,
-    is_credential_key,
-    restic_environment,
-)
+from cube.model.storage.repository import address_error, is_credential_key, restic_environment
 from cube.model.units import plural
 
 if TYPE_CHECKING:
@@ -123,7 +119,8 @@ def _read(file: str) -> bytes:
 def explained(what: str, again: str) -> Iterator[None]:
     """Convert a failure to read the repository to a CommandError. `again` is the command to retry."""
     from cube.data.explain.failures import describe_failure
-    from cube.model.storage.operations import FailureCode, OperationKind
+    from cube.model.storage.operations import FailureCode
+    from cube.model.storage.requests import OperationKind
 
     try:
         yield

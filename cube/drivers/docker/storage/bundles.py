@@ -24,6 +24,8 @@ import docker.errors
 import msgspec
 
 from cube.data.anonymous_volumes import clean_path
+from cube.data.project_files import FILE_VOLUMES, is_file_volume, volume_at
+from cube.data.surveys import parents_of
 from cube.drivers.docker.engine.engine import Client, Engine
 from cube.drivers.docker.engine.settings import OwnRegistry
 from cube.drivers.docker.labels import NodeLabels
@@ -39,8 +41,6 @@ from cube.model.job import MountSpec, MountType
 from cube.model.launch import ROOT_FACT, Launch
 from cube.model.storage import bundles
 from cube.model.storage.bundles import Entry, EntryKind, Listing
-from cube.model.storage.copies import FILE_VOLUMES, is_file_volume, volume_at
-from cube.model.storage.surveys import parents_of
 from cube.model.units import format_size
 
 LABEL_BUNDLE = "cube.bundle"  # holds the id of the node that unpacked the volume

@@ -1,4 +1,4 @@
-"""Copy a task's writable files into their volumes before it starts. See cube.model.storage.copies."""
+"""Copy a task's writable files into their volumes before it starts. See cube.data.project_files."""
 
 from __future__ import annotations
 
@@ -17,19 +17,8 @@ import docker.errors
 import msgspec
 import requests
 
-from cube.drivers.docker.engine.engine import Client
-from cube.drivers.docker.labels import NodeLabels
-from cube.drivers.docker.storage.files import DIRECTORY, stat_path
-from cube.drivers.docker.storage.scratch import read_entry, scratch_container
-from cube.drivers.docker.storage.tar_writing import Member, Pieces, archive_of
-from cube.drivers.task_files import Owner
-from cube.model.checkouts import Checkout, next_manifest
-from cube.model.errors import DriverFailed
-from cube.model.job import MountSpec, MountType
-from cube.model.launch import Launch, LaunchCopy, LaunchFile
-from cube.model.storage import bundles
-from cube.model.storage.bundles import NO_OWNER, Entry, EntryKind, KeptOwner, Listing, resolve_owner
-from cube.model.storage.copies import (
+from cube.data.checkout_changes import next_manifest
+from cube.data.project_files import (
     DIRECTORY_MARK,
     FILE_BYTES_MAX,
     MANIFEST,
@@ -52,8 +41,20 @@ from cube.model.storage.copies import (
     parse_manifest,
     volume_at,
 )
+from cube.data.surveys import Present, parents_of, read_survey, roots_of
+from cube.drivers.docker.engine.engine import Client
+from cube.drivers.docker.labels import NodeLabels
+from cube.drivers.docker.storage.files import DIRECTORY, stat_path
+from cube.drivers.docker.storage.scratch import read_entry, scratch_container
+from cube.drivers.docker.storage.tar_writing import Member, Pieces, archive_of
+from cube.drivers.task_files import Owner
+from cube.model.checkouts import Checkout
+from cube.model.errors import DriverFailed
+from cube.model.job import MountSpec, MountType
+from cube.model.launch import Launch, LaunchCopy, LaunchFile
+from cube.model.storage import bundles
+from cube.model.storage.bundles import NO_OWNER, Entry, EntryKind, KeptOwner, Listing, resolve_owner
 from cube.model.storage.operations import Contents
-from cube.model.storage.surveys import Present, parents_of, read_survey, roots_of
 
 log = logging.getLogger(__name__)
 

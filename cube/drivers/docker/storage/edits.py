@@ -18,8 +18,7 @@ from typing import BinaryIO
 
 import docker.errors
 
-from cube.drivers.docker.engine.engine import Client
-from cube.model.storage.copies import (
+from cube.data.project_files import (
     DIRECTORY_MARK,
     KEPT,
     MANIFEST,
@@ -27,6 +26,7 @@ from cube.model.storage.copies import (
     link_mark,
     parse_manifest,
 )
+from cube.drivers.docker.engine.engine import Client
 
 SPARE_ENTRIES = 256  # directories besides the manifest's; a volume with more has changed
 DEPTH_MAX = 64

@@ -11,6 +11,7 @@ from functools import partial
 
 import msgspec
 
+from cube.data.project_files import has_own_owner, inner_paths, is_file_volume
 from cube.drivers.docker.engine.engine import Client, Engine
 from cube.drivers.docker.labels import NodeLabels, Raw
 from cube.drivers.docker.mounts import (
@@ -28,7 +29,6 @@ from cube.drivers.task_files import TRAVERSE_OWNER, Owner, TaskFiles
 from cube.model.job import ID_MAX, MountSpec, MountType
 from cube.model.launch import ROOT_FACT, Launch
 from cube.model.storage.bundles import Listing
-from cube.model.storage.copies import has_own_owner, inner_paths, is_file_volume
 
 _IDS = re.compile(r"([0-9]{1,10})(?::([0-9]{1,10}))?")
 OWNERS_CACHED_MAX = 256

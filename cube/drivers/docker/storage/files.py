@@ -27,6 +27,7 @@ import msgspec
 import requests
 
 from cube.data.anonymous_volumes import clean_path
+from cube.data.project_files import MANIFEST_BYTES_MAX
 from cube.drivers.docker import containers
 from cube.drivers.docker.engine.connection import CONNECTION_ERRORS, Connection, connect
 from cube.drivers.docker.engine.engine import Client, Engine
@@ -38,7 +39,6 @@ from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.job import ID_MAX
 from cube.model.sessions import NOT_A_DIRECTORY, ExecOutput, FileOrder, FileOwner
-from cube.model.storage.copies import MANIFEST_BYTES_MAX
 from cube.ports.session import Session
 
 # transferring a chunk takes far less time, so a silence this long means that the engine has hung

@@ -12,6 +12,7 @@ import msgspec
 import requests
 
 from cube.data.anonymous_volumes import clean_path
+from cube.data.project_files import directory_in_task, is_file_volume
 from cube.drivers.docker.engine.engine import Client
 from cube.drivers.docker.labels import Raw
 from cube.drivers.docker.request import check_volume_paths
@@ -19,7 +20,6 @@ from cube.drivers.docker.storage.files import KERNEL_MOUNTS, resolved, stat_path
 from cube.drivers.docker.storage.scratch import scratch_container
 from cube.model.errors import DriverFailed
 from cube.model.job import MountSpec
-from cube.model.storage.copies import directory_in_task, is_file_volume
 
 # Limit the size of labels, because every event and listing repeats a container's labels, and the
 # agent cannot read past an event that is longer than connection.LINE_BYTES_MAX.

@@ -42,7 +42,7 @@ def guards(monkeypatch: pytest.MonkeyPatch) -> Guards:
             return guards.can_start and guards.terms.get(task_id) == attempt
 
     monkeypatch.setattr(worker_world, "FakeDriver", GuardedDriver)
-    # With rounds, the worker would run the checks whose verdicts the tests set.
+    # The tests set the tasks' health, so the worker must not take over their checks.
     monkeypatch.setattr("cube.worker.worker_loop.has_rounds", lambda *_: False)
     return guards
 

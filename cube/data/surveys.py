@@ -11,7 +11,7 @@ import tarfile
 from collections.abc import Collection, Container
 from typing import IO, NamedTuple
 
-from cube.model.storage.copies import DIRECTORY_MARK, link_mark
+from cube.data.project_files import DIRECTORY_MARK, link_mark
 
 ARCHIVES_MAX = 64
 _PIECE_BYTES = 1 << 20

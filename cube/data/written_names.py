@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from cube.data.project_files import FILE_VOLUME_SUFFIX
 from cube.model.spelling import Spelling
-from cube.model.storage.copies import FILE_VOLUME_SUFFIX
 
 
 def is_project_path(spelling: Spelling, volume: str) -> bool:

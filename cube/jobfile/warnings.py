@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from cube.data.project_files import copied_volumes
+from cube.data.written_names import written_name
 from cube.model.autoscaling import TOLERANCE_PERCENT
 from cube.model.job import DriverName, GroupSpec, JobSpec, SecretRef, UpdateOrder
 from cube.model.parsing.addresses import is_loopback, is_node_loopback
 from cube.model.parsing.tree_reader import join
 from cube.model.spelling import Spelling
-from cube.model.storage.copies import copied_volumes
 from cube.model.storage.volumes import shared_by, volumes_of
-from cube.model.storage.written_names import written_name
 from cube.model.units import listed
 
 # Almost any word is a top-level domain nowadays, so only those commonly used for APIs are listed.
