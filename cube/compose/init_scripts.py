@@ -1,6 +1,6 @@
 """Mount PostgreSQL's initialisation scripts read-only, even if the file omits `:ro`.
 
-They would otherwise become a second volume, which rules out a streaming standby.
+They would otherwise become a second volume, which would end the database's WAL archive.
 """
 
 from __future__ import annotations

@@ -402,9 +402,12 @@ def count_failed_failover(draft: Draft, request: StartFailover, failure: VolumeF
     if failure.code in (FailureCode.CANCELLED, FailureCode.NEEDS_CONSENT):
         count = FAILOVER_ATTEMPTS_MAX
     after = msgspec.structs.replace(standby, failed_failovers=count)
+    standbys = [after if other is standby else other for other in draft.storage.standbys]
     if failure.code is FailureCode.NO_DATA:
-        after = _without_copies(after, (failure.detail,))
-    _store(draft, [after if one is standby else one for one in draft.storage.standbys])
+        for at, other in enumerate(standbys):
+            if other.source == request.source and failure.detail in other.names:
+                standbys[at] = _without_copies(other, (failure.detail,))
+    _store(draft, standbys)
 
 
 def _without_copies(standby: Standby, deleted: Collection[str]) -> Standby:

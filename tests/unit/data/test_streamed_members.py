@@ -4,12 +4,20 @@ from __future__ import annotations
 
 import pytest
 
+from cube.data.failovers import usable_copy
 from cube.data.protection import protection_of
 from cube.data.standby_tasks import database_task, standby_spec
 from cube.manager.host_loss import HostLoss
 from cube.model.commands.storage import ReportVolumes, SeenVolume
 from cube.model.outcome import Done
-from cube.model.storage.operations import Contents, DataDirectory, FailureCode, VolumeFailure
+from cube.model.storage.operations import (
+    AdvanceVolumeOperation,
+    Contents,
+    DataDirectory,
+    FailureCode,
+    OperationStep,
+    VolumeFailure,
+)
 from cube.model.storage.requests import StartFailover
 from cube.model.storage.standbys import FenceFailover
 from cube.model.storage.streams import RecordStream, ReleaseCommits, ServerFault, StreamStep
@@ -20,7 +28,7 @@ from cube.scheduler.reconcile import reconcile
 from tests.fakes.served import served
 from tests.support.command_line import cube
 from tests.support.compose_cluster import LINE, VOTERS, ComposeCluster, Tree, service
-from tests.support.volume_operations import complete, finish_failover
+from tests.support.volume_operations import complete, finish_failover, start
 from tests.unit.data.test_joined_sets import WEB, protected, set_with
 from tests.unit.manager.test_project_verdicts import POSTGRES
 
@@ -116,6 +124,18 @@ def test_replacements_wait_for_the_leases_unless_the_failover_has(cause: str) ->
 
     assert replaced_after(10_000) == ({"db", "web"} if cause == "dead host" else set())
     assert replaced_after(30_000) == {"db", "web"}
+
+
+@pytest.mark.parametrize("deleted", ["shop_tables", "shop_more"])
+def test_copy_that_a_failover_finds_deleted_is_no_longer_offered(deleted: str) -> None:
+    cluster = edited(database("more:/dumps"))
+    volume_set = set_with(cluster)
+    target = cluster.state.name_of_node(cluster.state.storage.standbys[0].target)
+    cluster.down("a")
+    assert start(cluster, "failover", "a", target, volume_set.names) == Done()
+    failure = VolumeFailure(FailureCode.NO_DATA, deleted)
+    cluster.do(AdvanceVolumeOperation("first1", OperationStep.FAILED, failure))
+    assert usable_copy(cluster.state, volume_set) is None
 
 
 def test_standby_gets_the_projects_files_but_no_other_volume() -> None:
