@@ -32,7 +32,6 @@ from cube.model.storage.operations import OperationStep
 from cube.model.storage.requests import OperationKind
 from cube.model.storage.streams import ServerFault
 from cube.postgres.core.commits import STALL_MS
-from tests.support.volume_operations import request_of
 from tests.simulation.cluster import Cluster
 from tests.simulation.failover_faults import SILENCES, STEP_WAIT_S, HostFaults
 from tests.simulation.failover_scenario import HOSTS_MAX, wait_for
@@ -41,6 +40,7 @@ from tests.simulation.postgres_servers import PGDATA, Process
 from tests.simulation.scenario import SETTLE_S, RunResult, form, settle, storm
 from tests.simulation.volume_scenario import Drainer, Owner
 from tests.support.builders import group, job
+from tests.support.volume_operations import request_of
 
 DATABASES = 3
 # How long commits may wait after the loss of one host. Both allow for an election.

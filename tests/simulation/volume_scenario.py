@@ -27,7 +27,6 @@ from cube.model.storage.operations import (
     engine_name,
 )
 from cube.model.storage.requests import OperationKind
-from tests.support.volume_operations import request_of
 from tests.simulation.cluster import Cluster
 from tests.simulation.faults import Faults
 from tests.simulation.operators import Operator
@@ -43,6 +42,7 @@ from tests.simulation.scenario import (
 from tests.simulation.users import REQUEST_TIMEOUT_S, User
 from tests.simulation.volumes import Volumes
 from tests.support.builders import group, job
+from tests.support.volume_operations import request_of
 
 DATABASES = 3
 

@@ -15,9 +15,9 @@ from cube.model.outcome import Outcome, PlanApplied, Rejected, RejectReason
 from cube.model.storage.requests import OperationKind
 from cube.model.task import Task
 from cube.scheduler.one_offs import node_for
-from tests.support.volume_operations import request_of
 from tests.fakes.scheduler_cluster import Cluster
 from tests.support.builders import group, job
+from tests.support.volume_operations import request_of
 
 DAY_MS = 86_400_000
 

@@ -27,10 +27,10 @@ from cube.model.storage.operations import (
 )
 from cube.model.storage.requests import OperationKind
 from cube.ports.log import RaftRole
-from tests.support.volume_operations import request_of
 from cube.scheduler.why.explain import explain
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.scheduler_cluster import Cluster, web
+from tests.support.volume_operations import request_of
 
 HOUR_MS = 3_600_000
 ADDRESS = "s3:host/bucket"
