@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from hypothesis import strategies as st
-from msgspec.structs import replace
 
 from cube.data.project_backups import backups_of, project_sets
 from cube.data.volume_sets import sets_on
@@ -16,7 +15,13 @@ from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage import operations as v
 from cube.model.storage import standbys as sb
-from cube.model.storage.requests import OperationKind, StartFailover, StartProjectOperation
+from cube.model.storage.requests import (
+    OperationKind,
+    StartFailover,
+    StartProjectOperation,
+    StartRestore,
+    StartVolumeOperation,
+)
 from tests.support.volume_operations import request_of
 
 Draw = Callable[[st.SearchStrategy[Any]], Any]
@@ -64,13 +69,16 @@ def likely_operation(draw: Draw, state: ClusterState) -> c.Body | None:
 def _project_operation(
     draw: Draw, state: ClusterState, project: str, kind: OperationKind
 ) -> c.Body:
-    parts = backups_of(project_sets(state, project), f"operation{state.index}x")
+    parts: Sequence[StartVolumeOperation] = backups_of(
+        project_sets(state, project), f"operation{state.index}x"
+    )
     if kind is OperationKind.RESTORE:
         other = draw(st.sampled_from(["", "", "staging"]))
         parts = [
-            replace(
-                part,
-                kind=kind,
+            StartRestore(
+                id=part.id,
+                names=part.names,
+                source=part.source,
                 target=draw(_nodes(state)),
                 snapshot="snapshot",
                 snapshots=((part.names[0], "snapshot"),),

@@ -18,6 +18,7 @@ from cube.model import commands as c
 from cube.model.encoding import codec
 from cube.model.encoding.content import content
 from cube.model.reasons import NodeReason
+from cube.model.storage.requests import StartVolumeOperation
 from cube.statemachine.content import content_digest
 from cube.statemachine.snapshot import differences, dump_slices, load
 from tests.property import histories, outside_services
@@ -88,5 +89,6 @@ def test_generated_histories_cover_every_command_type() -> None:
     drawn = set(
         re.findall(r"\w+", inspect.getsource(histories) + inspect.getsource(outside_services))
     )
+    drawn |= {kind.__name__ for kind in get_args(StartVolumeOperation)}  # drawn from this union
     missing = [kind.__name__ for kind in get_args(c.Body) if kind.__name__ not in drawn]
     assert missing == [], "add these to bodies() in tests/property/histories.py"

@@ -404,9 +404,9 @@ def count_failed_failover(draft: Draft, request: StartFailover, failure: VolumeF
     after = msgspec.structs.replace(standby, failed_failovers=count)
     standbys = [after if other is standby else other for other in draft.storage.standbys]
     if failure.code is FailureCode.NO_DATA:
-        for at, other in enumerate(standbys):
-            if other.source == request.source and failure.detail in other.names:
-                standbys[at] = _without_copies(other, (failure.detail,))
+        holder = draft.storage.standby_of(request.source, failure.detail) or standby
+        at = draft.storage.standbys.index(holder)
+        standbys[at] = _without_copies(standbys[at], (failure.detail,))
     _store(draft, standbys)
 
 

@@ -107,6 +107,7 @@ _STOP_REASONS = {
 
 
 def start(draft: Draft, request: StartVolumeOperation) -> Outcome:
+    """Start an operation on one volume set, and cancel the backups that give way to it."""
     if request.kind in UPGRADE_KINDS:
         return Rejected(RejectReason.INVALID, "only a new version of a job starts an upgrade")
     if request.project or request.batch:
@@ -350,6 +351,7 @@ def _mounted_everywhere(state: ClusterState, names: tuple[str, ...]) -> str:
 
 
 def advance(draft: Draft, body: AdvanceVolumeOperation) -> Outcome:
+    """Take an operation's next step, or fail it if that is no longer possible."""
     operation = draft.storage.operation(body.id)
     if operation is None:
         return Rejected(RejectReason.NOT_FOUND, f"there is no volume operation {body.id}")
@@ -732,6 +734,7 @@ def _record_backup(
 
 
 def forget(draft: Draft, body: ForgetVolumeCopy) -> Outcome:
+    """Drop the record of a copy that its node has deleted."""
     before = draft.storage
     deleted = (body.node_id, body.engine_name)
     draft.storage = msgspec.structs.replace(

@@ -82,9 +82,10 @@ FIELDS: dict[Any, tuple[str, str]] = {
     s.Placement: ("", "policy spread_over max_per_node constraints affinities"),
 }
 FOR_APPS = """SubmitJob ScaleJob RestartJob RollBackJob SteerDeployment StopJob StartJob TriggerJob
-    StartOneOff PurgeJob StartVolumeOperation StartProjectOperation
+    StartOneOff PurgeJob StartBackup StartProjectOperation
     DeleteJob RestartTask StopTask NoteExec StoreVersion RemoveStored PushImage RemoveImage Noop"""
 NOT_FOR_APPS = """InitCluster ChangeSettings RaiseLevel StartRebalance CorrectTime RegisterNode
+    StartMove StartRestore StartClone StartFailover StartImport StartUndo StartCheck StartUpgrade
     SetNodeStatus AnnounceRestart SetEligibility SetDrain SetLabels RemoveNode RelocateVolume ApplyPlan
     ReportTasks InitTrust CreateJoinToken UseJoinToken RemoveJoinToken CreateToken
     RemoveToken InstallGossipKey UseGossipKey RemoveGossipKey BeginCaRotation ResealSecrets

@@ -41,7 +41,7 @@ FOREIGN = {  # Fields that have their own correction rule or are not in cluster 
     ("SiteCertificate", "until_ms"),
     ("SiteReport", "since_ms"),
     ("SiteReport", "tasks_at_ms"),  # after a correction, the node starts a new report
-    ("StartVolumeOperation", "until_ms"),  # compared with a database's own clock
+    ("StartRestore", "until_ms"),  # compared with a database's own clock
 }
 
 

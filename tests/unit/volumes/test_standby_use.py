@@ -58,7 +58,9 @@ def worker(cluster: StandbyCluster) -> str:
 
 def running(cluster: StandbyCluster) -> Any:
     request = cluster.state.storage.operations[-1].request
-    return RunningOperation(request, node_context(request.target, cluster, AsyncMock()))
+    return RunningOperation(
+        request, node_context(request.target, cluster, FakeCluster(cluster, "a").propose)
+    )
 
 
 def test_drain_prefers_the_standby_to_a_better_node_until_it_has_failed() -> None:
