@@ -15,7 +15,22 @@ from cube.client.errors import ApiProblem, ClientError
 from cube.compose.hostpaths import TAG_CHARS_MAX, path_name
 from cube.compose.preparation import BundleToSend
 from cube.compose.surroundings import ProjectInputs
-from cube.data import project_files
+from cube.data.project_files import (
+    DIRECTORY_MARK,
+    FILE_BYTES_MAX,
+    MANIFEST,
+    MANIFEST_BYTES_MAX,
+    CopyStep,
+    backup_name,
+    copy_step,
+    digest_of,
+    directory_in_task,
+    entries_in,
+    mark_of,
+    name_in,
+    parse_manifest,
+    volume_at,
+)
 from cube.data.surveys import roots_of
 from cube.model.job import JobSpec, MountSpec
 from cube.model.storage.bundles import BYTES_MAX, bundles_in, repository_of
@@ -119,7 +134,7 @@ def copy_conflicts(
             conflicts += [
                 f"{origin} has changed locally and may also have changed in volume {volume}: "
                 "checking requires a running task, an operator's token and a file of at most "
-                + format_size(BYTES_MAX if bundle else project_files.FILE_BYTES_MAX)
+                + format_size(BYTES_MAX if bundle else FILE_BYTES_MAX)
                 for origin in changed
             ]
     if len(conflicts) > CONFLICTS_SHOWN_MAX:
@@ -131,7 +146,7 @@ def _copied(spec: JobSpec | None) -> Iterator[tuple[MountSpec, MountSpec]]:
     """Yield each mount that is copied, after the volume that receives it."""
     for group in spec.groups.values() if spec else ():
         for mount in group.mounts:
-            if mount.copy_to and (volume := project_files.volume_at(mount.copy_to, group.mounts)):
+            if mount.copy_to and (volume := volume_at(mount.copy_to, group.mounts)):
                 yield volume, mount
 
 
@@ -150,47 +165,38 @@ def _copies_by_volume(spec: JobSpec, values: Mapping[StoredRef, PendingValue]) -
     for volume, mount in _copied(spec):
         kind = KIND_OF_MOUNT.get(mount.type)
         if kind and (value := values.get(StoredRef(kind, mount.source))):
-            by_volume.setdefault(volume.source, {})[project_files.name_in(volume, mount.target)] = (
-                value
-            )
+            by_volume.setdefault(volume.source, {})[name_in(volume, mount.target)] = value
     return by_volume
 
 
 def _conflicts_in(
     client: Client, task: TaskView, volume: MountSpec, files: Copies, item: BundleToSend | None
 ) -> Iterator[str]:
-    directory = project_files.directory_in_task(volume)
-    manifest = read_file(
-        client, task.id, f"{directory}/{project_files.MANIFEST}", project_files.MANIFEST_BYTES_MAX
-    )
-    records = project_files.parse_manifest(manifest)
+    directory = directory_in_task(volume)
+    manifest = read_file(client, task.id, f"{directory}/{MANIFEST}", MANIFEST_BYTES_MAX)
+    records = parse_manifest(manifest)
     base = {name: record.mark for name, record in records.items()}
     origins = {name: one.value.origin for name, one in files.items()}
-    wanted = {name: project_files.digest_of(one.value.data) for name, one in files.items()}
+    wanted = {name: digest_of(one.value.data) for name, one in files.items()}
     if item is not None:
         listing = item.bundle.listing
-        for entry in project_files.entries_in(volume, volume.target, listing):
-            wanted[entry.name] = project_files.mark_of(entry)
+        for entry in entries_in(volume, volume.target, listing):
+            wanted[entry.name] = mark_of(entry)
             origins[entry.name] = item.origin + ("" if listing.is_file else f"/{entry.name}")
     changed = {
-        name
-        for name, mark in wanted.items()
-        if mark not in (base.get(name), project_files.DIRECTORY_MARK)
+        name for name, mark in wanted.items() if mark not in (base.get(name), DIRECTORY_MARK)
     }
     present: dict[str, str] = {}
     for name in changed if item is None else ():
-        data = read_file(client, task.id, f"{directory}/{name}", project_files.FILE_BYTES_MAX)
-        present |= {} if data is None else {name: project_files.digest_of(data)}
+        data = read_file(client, task.id, f"{directory}/{name}", FILE_BYTES_MAX)
+        present |= {} if data is None else {name: digest_of(data)}
     for root in () if item is None else roots_of(changed):
         found = survey(client, task.id, directory, root, changed)
         present |= {name: one.mark for name, one in found.items() if not one.is_link}
     for name, mark in sorted(present.items()):
-        step = project_files.copy_step(base.get(name), mark, wanted[name])
-        if step is project_files.CopyStep.CONFLICT and mark not in (
-            "",
-            project_files.DIRECTORY_MARK,
-        ):
+        step = copy_step(base.get(name), mark, wanted[name])
+        if step is CopyStep.CONFLICT and mark not in ("", DIRECTORY_MARK):
             yield (
                 f"{origins[name]} has changed both locally and in {task.name}; the task's version would "
-                f"be moved to {directory}/{project_files.backup_name(name, mark)}"
+                f"be moved to {directory}/{backup_name(name, mark)}"
             )
