@@ -214,7 +214,7 @@ async def test_changes_that_would_end_a_failover_need_a_confirmation(tmp_path: P
         jobs = world.state.jobs
         await page.get_by_role("button", name="Scale…").click()
         await dialog.get_by_label("Tasks").fill("2")
-        await dialog.get_by_role("button", name="Scale").click()
+        await dialog.get_by_role("button", name="Scale", exact=True).click()
         await expect(dialog).to_contain_text("would no longer fail over")
         assert world.state.jobs is jobs
         await dialog.get_by_role("button", name="Continue").click()
