@@ -142,8 +142,9 @@ class Ledger:
 
     def _origin_of(self, standby: Data) -> str:
         """Return FAILOVER, unless the copy merely repeats a restore or an undo that was agreed."""
+        records = records_of(standby)  # they may include the write that is being acknowledged
         for data, cause in self._causes.values():
-            if cause in self.may_rewind and records_of(data) == records_of(standby):
+            if cause in self.may_rewind and records_of(data) in (records, records[:-1]):
                 return cause
         return FAILOVER
 
