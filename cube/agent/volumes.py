@@ -141,16 +141,12 @@ class NodeVolumes:
         node, outside = self._parts
         pull_image = functools.partial(prefetch_image, node.id, outside.drivers, outside.values)
         return NodeDatabases(
-            node_id=node.id,
-            states=outside.feed,
-            clock=self._base.time,
+            node=context_of(node, outside),
             values=self._base.values,
             driver=outside.drivers["docker"],
-            propose=node.proposer.propose,
             hold=node.hold,
             supervisor=node.supervisor,
             examine=node.volume_watch.check,
-            new_id=outside.new_id,
             toolbox=lambda: self.toolbox,
             disk=lambda: self.disk,
             staging=lambda: self.backups.staging,

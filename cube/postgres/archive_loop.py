@@ -12,16 +12,12 @@ from typing import Protocol
 
 from cube.asyncutil.loop_supervisor import LoopSupervisor
 from cube.asyncutil.timeouts import within
-from cube.cluster.proposer import Propose
-from cube.cluster.state_feed import States
 from cube.data.volume_options import archives_wal
 from cube.data.volume_sets import set_of
 from cube.model.cluster import ClusterState
 from cube.model.errors import VolumeFailed
-from cube.model.ids import NodeId
 from cube.model.storage.operations import BackupRecord, FailureCode, VolumeFailure
 from cube.model.storage.streams import RecordArchive
-from cube.ports.clock import Clock
 from cube.postgres.core.archive import (
     Archive,
     Piece,
@@ -31,7 +27,8 @@ from cube.postgres.core.archive import (
     needs_base,
     next_piece,
 )
-from cube.postgres.workers import Workers, is_accepted
+from cube.postgres.workers import Workers
+from cube.volumes.context import NodeContext
 from cube.volumes.core.moves import backup_owner
 
 UPLOAD_S = 60.0
@@ -72,10 +69,7 @@ class ArchiveLoop:
     `store` and `start_backup` take a volume's name. The latter returns True if a backup has started.
     """
 
-    node_id: NodeId
-    states: States
-    clock: Clock
-    propose: Propose
+    node: NodeContext
     supervisor: LoopSupervisor = field(default_factory=LoopSupervisor)
     store: Callable[[str], contextlib.AbstractAsyncContextManager[WalStore]]
     start_backup: Callable[[str], Awaitable[bool]]
@@ -83,7 +77,7 @@ class ArchiveLoop:
     _failures: Counter[str] = field(default_factory=Counter)
 
     async def run(self) -> None:
-        await Workers(self.states, self._wanted, self._keep_archiving).run(
+        await Workers(self.node.states, self._wanted, self._keep_archiving).run(
             self.supervisor, "WAL upload"
         )
 
@@ -125,10 +119,10 @@ class ArchiveLoop:
         await self._record(name, None)
 
     async def _record(self, name: str, failure: VolumeFailure | None) -> None:
-        known = self.states.state.storage.data_of(self.node_id, name).archive_failure
+        known = self.node.state.storage.data_of(self.node.id, name).archive_failure
         if (known and known.code) != (failure and failure.code):
-            body = RecordArchive(node_id=self.node_id, name=name, failure=failure)
-            await is_accepted(self.propose, self.node_id, body)
+            body = RecordArchive(node_id=self.node.id, name=name, failure=failure)
+            await self.node.is_accepted(body)
 
     def _wanted(self, state: ClusterState) -> dict[str, object]:
         settings = state.settings.volumes
@@ -138,8 +132,8 @@ class ArchiveLoop:
                 (data.series, backup_owner(state, data.name)),  # a new owner needs a base backup
             )
             for data in state.storage.data.values()
-            if data.timeline and data.node_id == self.node_id and settings.makes_backups
-            if (found := set_of(state, self.node_id, data.name)) is not None
+            if data.timeline and data.node_id == self.node.id and settings.makes_backups
+            if (found := set_of(state, self.node.id, data.name)) is not None
         }
 
     async def _keep_archiving(self, name: str) -> None:
@@ -162,9 +156,9 @@ class _Archiver:
         self._loop = loop
         self._name = name
         self._store = store
-        state = loop.states.state
-        self._timeline = state.storage.data_of(loop.node_id, name).timeline
-        volume_set = set_of(state, loop.node_id, name)
+        state = loop.node.state
+        self._timeline = state.storage.data_of(loop.node.id, name).timeline
+        volume_set = set_of(state, loop.node.id, name)
         self._is_on = volume_set is not None and archives_wal(state, volume_set)
         self._archive: Archive | None = None
         self._uploaded: Position | None = None
@@ -173,7 +167,7 @@ class _Archiver:
         self._backup: BackupRecord | None = None  # the last one before the previous upload
 
     async def run(self) -> None:
-        clock = self._loop.clock
+        clock = self._loop.node.clock
         tidy_at_ms = clock.monotonic_ms() + TIDY_MS
         while True:
             pause_s = UPLOAD_S
@@ -198,14 +192,14 @@ class _Archiver:
     async def upload(self, *, is_forced: bool = False) -> Position | None:
         """Upload any new commits. Return the server's position, or None if it is not archived."""
         async with self._uploading:
-            backup = self._loop.states.state.storage.data_of(self._loop.node_id, self._name).backup
+            backup = self._loop.node.state.storage.data_of(self._loop.node.id, self._name).backup
             # The next piece may have to reach back to the start of a new backup.
             if is_forced or backup != self._backup:
                 self._archive = None
                 is_forced = True
             last = self._uploaded
             unless = ""
-            if last and not is_forced and self._loop.clock.now_ms() < last.at_ms + IDLE_MS:
+            if last and not is_forced and self._loop.node.clock.now_ms() < last.at_ms + IDLE_MS:
                 unless = last.activity
             position = await self._store.position(unless) if self._is_on else None
             if position is not None and position.activity != unless:
@@ -225,7 +219,7 @@ class _Archiver:
 
     async def _ensure_base(self, chain: str) -> None:
         """Start a base backup if one is needed. Raise VolumeFailed while the WAL has a gap."""
-        now_ms = self._loop.clock.now_ms()
+        now_ms = self._loop.node.clock.now_ms()
         if not needs_base(self._archive or Archive(), chain, now_ms):
             return
         archive = await self._read()  # one may have been made meanwhile

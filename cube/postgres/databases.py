@@ -11,8 +11,6 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from cube.asyncutil.loop_supervisor import LoopSupervisor
-from cube.cluster.proposer import Propose
-from cube.cluster.state_feed import States
 from cube.data.standby_tasks import database_task, mount_point
 from cube.model.cluster import ClusterState, Job
 from cube.model.errors import VolumeFailed
@@ -21,7 +19,6 @@ from cube.model.storage.operations import FailureCode
 from cube.model.storage.standbys import Standby
 from cube.model.storage.streams import Database
 from cube.model.task import Task
-from cube.ports.clock import Clock
 from cube.ports.driver import Driver
 from cube.ports.volume_backups import StagedCopy
 from cube.ports.volumes import VolumeDisk
@@ -42,6 +39,7 @@ from cube.volumes.adapters.archives import unpack
 from cube.volumes.adapters.staging import EngineStaging
 from cube.volumes.adapters.tool_shell import output_of
 from cube.volumes.adapters.toolbox import VOLUMES, Tool, Toolbox, ToolMount
+from cube.volumes.context import NodeContext
 from cube.volumes.core.moves import app_of_volume, backup_owner, copy_limit_s
 from cube.volumes.core.tools import Purpose
 from cube.volumes.moves import check_space, pulling
@@ -64,16 +62,12 @@ class Connection(NamedTuple):
 class NodeDatabases:
     """The PostgreSQL services of one node. All methods may raise VolumeFailed."""
 
-    node_id: NodeId
-    states: States
-    clock: Clock
+    node: NodeContext
     values: StoredValues
     driver: Driver
-    propose: Propose
     hold: Hold
     supervisor: LoopSupervisor
     examine: Examine
-    new_id: Callable[[], str]
     toolbox: Callable[[], Toolbox]
     disk: Callable[[], VolumeDisk]
     staging: Callable[[], EngineStaging]
@@ -81,18 +75,12 @@ class NodeDatabases:
 
     def __post_init__(self) -> None:
         self.health = HealthLoop(
-            node_id=self.node_id,
-            states=self.states,
-            clock=self.clock,
-            propose=self.propose,
+            node=self.node,
             probe=lambda task: ShellProbe(self.shell(task)),
             supervisor=self.supervisor,
         )
         self.primaries = PrimaryLoop(
-            node_id=self.node_id,
-            states=self.states,
-            clock=self.clock,
-            propose=self.propose,
+            node=self.node,
             hold=self.hold,
             examine=self.examine,
             primary=self._primary,
@@ -101,11 +89,8 @@ class NodeDatabases:
             supervisor=self.supervisor,
         )
         self.target = TargetLoop(
-            node_id=self.node_id,
-            states=self.states,
-            clock=self.clock,
-            propose=self.propose,
-            new_task_id=lambda: TaskIds(self.new_id()).at(0),
+            node=self.node,
+            new_task_id=lambda: TaskIds(self.node.new_id()).at(0),
             disk=self.disk,
             replica=self._replica,
             create=self._create,
@@ -116,7 +101,7 @@ class NodeDatabases:
 
     def shell(self, task: Task) -> TaskShell:
         def hide(text: str) -> str:
-            return self.values.hide(task.id, text, self.clock.monotonic_ms())
+            return self.values.hide(task.id, text, self.node.clock.monotonic_ms())
 
         return TaskShell(self.driver, task, hide)
 
@@ -124,7 +109,7 @@ class NodeDatabases:
         return PsqlPrimary(self.shell(task), mounted_at)
 
     def _replica(self, standby: Standby, database: Database, task: Task) -> ShellReplica:
-        mounted_at = mount_point(self.states.state, task, standby.names[0])
+        mounted_at = mount_point(self.node.state, task, standby.names[0])
         return ShellReplica(
             self.shell(task),
             database,
@@ -141,7 +126,7 @@ class NodeDatabases:
         return hashlib.blake2b(standby_id.encode(), key=key, person=b"cube-standby").hexdigest()
 
     async def _create(self, engine_name: str, name: str, owner: str) -> None:
-        await self.disk().create(engine_name, app_of_volume(self.states.state, name))
+        await self.disk().create(engine_name, app_of_volume(self.node.state, name))
         await self._run_tool(scripts.GIVE, engine_name, owner)
 
     async def detach(self, engine_name: str) -> None:
@@ -167,7 +152,7 @@ class NodeDatabases:
         elsewhere = (
             task
             for task in state.tasks_of_job(job.id)
-            if task.live and task.node_id != self.node_id
+            if task.live and task.node_id != self.node.id
             if (task.group, task.version) == (group, version)
         )
         task = next(elsewhere, unplaced)
@@ -195,7 +180,7 @@ class NodeDatabases:
 
         Yield None if no server is running, or if its base backup would not have all of the volume.
         """
-        if database_task(self.states.state, self.node_id, name) is None:
+        if database_task(self.node.state, self.node.id, name) is None:
             yield None
             return
         async with self.staging().empty() as volume:
@@ -214,8 +199,8 @@ class NodeDatabases:
 
         Raise VolumeFailed if the server is not suitable for backups.
         """
-        state = self.states.state
-        if (task := database_task(state, self.node_id, name)) is None:
+        state = self.node.state
+        if (task := database_task(state, self.node.id, name)) is None:
             yield None
             return
         mounted_at = mount_point(state, task, name)
@@ -234,13 +219,15 @@ class NodeDatabases:
 
     async def _fill(self, connection: Connection, name: str, volume: str) -> StagedCopy:
         primary = connection.primary
-        current = self.states.state.storage.data_of(self.node_id, name).engine_name
+        current = self.node.state.storage.data_of(self.node.id, name).engine_name
         whole = await self.disk().usage(current) if connection.beside else None
         size_bytes = whole.size_bytes if whole else await primary.size_bytes()
         await check_space(self.disk(), size_bytes)
         before = await wal_position(primary.psql)
-        at_ms = self.clock.now_ms()  # read last, so that VolumeSnapshot.clock_ahead_ms errs low
-        standby = self.states.state.storage.standby_of(self.node_id, name)
+        at_ms = (
+            self.node.clock.now_ms()
+        )  # read last, so that VolumeSnapshot.clock_ahead_ms errs low
+        standby = self.node.state.storage.standby_of(self.node.id, name)
         password = self._password(standby.id) if standby else ""
         async with contextlib.aclosing(primary.base_backup(password)) as chunks:
             await unpack(self.toolbox(), volume, chunks)
@@ -266,8 +253,8 @@ class NodeDatabases:
 
     def _archive_tags(self, name: str, before: Position, after: Position) -> tuple[str, ...]:
         """Return the tags that let a restore replay archived WAL on top of a base backup."""
-        state = self.states.state
-        data = state.storage.data_of(self.node_id, name)
+        state = self.node.state
+        data = state.storage.data_of(self.node.id, name)
         chain = before.chain(data.timeline)
         base = archive.Base(chain, before.timeline, before.flushed, before.at_ms, after.at_ms)
         return archive.owner_tag(name, data.series, backup_owner(state, name)), base.tag

@@ -9,17 +9,14 @@ from collections.abc import AsyncGenerator, Callable
 from dataclasses import dataclass, field
 
 from cube.asyncutil.loop_supervisor import LoopSupervisor
-from cube.cluster.proposer import Propose
-from cube.cluster.state_feed import States
 from cube.data.standby_tasks import database_task
 from cube.model.cluster import ClusterState
-from cube.model.ids import NodeId
 from cube.model.storage.streams import RecordStream, ServerFault, StreamStep
 from cube.model.task import Task
-from cube.ports.clock import Clock
 from cube.postgres.core.health import Outage, Reading, expected_task, reading_of_task
 from cube.postgres.core.interface import Probe
-from cube.postgres.workers import Workers, is_accepted
+from cube.postgres.workers import Workers
+from cube.volumes.context import NodeContext
 
 POLL_S = 2.0
 HEALTHY_POLL_S = 4.0
@@ -41,22 +38,19 @@ class _Session:
 class HealthLoop:
     """A loop that probes each of this node's databases that has a standby."""
 
-    node_id: NodeId
-    states: States
-    clock: Clock  # gives cluster time
-    propose: Propose
+    node: NodeContext
     probe: Callable[[Task], Probe]
     supervisor: LoopSupervisor = field(default_factory=LoopSupervisor)
     _sessions: dict[str, _Session] = field(default_factory=dict)  # by the standby's id
 
     async def run(self) -> None:
-        workers = Workers(self.states, self._wanted, self._keep_probing)
+        workers = Workers(self.node.states, self._wanted, self._keep_probing)
         await workers.run(self.supervisor, "database probe")
 
     def on_answer(self, standby_id: str, position: int) -> None:
         """Note that a server has answered a query, and has flushed its WAL up to `position`."""
         if session := self._sessions.get(standby_id):
-            session.answers_until_ms = self.clock.monotonic_ms() + RECENT_MS
+            session.answers_until_ms = self.node.clock.monotonic_ms() + RECENT_MS
             if position != session.position:
                 session.writes_until_ms = session.answers_until_ms
             session.position = position
@@ -69,10 +63,10 @@ class HealthLoop:
 
     def _wanted(self, state: ClusterState) -> dict[str, object]:
         standbys = state.storage.standbys
-        return {one.id: None for one in standbys if one.stream and one.source == self.node_id}
+        return {one.id: None for one in standbys if one.stream and one.source == self.node.id}
 
     async def _keep_probing(self, id_: str) -> None:
-        outage = Outage(self.clock.monotonic_ms())
+        outage = Outage(self.node.clock.monotonic_ms())
         self._sessions[id_] = _Session()
         try:
             async with contextlib.aclosing(self._readings(id_)) as readings:
@@ -80,9 +74,9 @@ class HealthLoop:
                     if task is None or reading == Reading():
                         await self._record(id_, None)
                         await asyncio.sleep(HEALTHY_POLL_S)
-                        outage = Outage(self.clock.monotonic_ms())
+                        outage = Outage(self.node.clock.monotonic_ms())
                         continue
-                    outage.add(reading, task, self.clock.monotonic_ms())
+                    outage.add(reading, task, self.node.clock.monotonic_ms())
                     if outage.is_lasting:
                         await self._record(id_, outage.fault, outage.age_ms)
                     await asyncio.sleep(POLL_S)
@@ -91,34 +85,34 @@ class HealthLoop:
 
     async def _readings(self, id_: str) -> AsyncGenerator[tuple[Task | None, Reading | None]]:
         """Yield the task whose server should be working, if there is one, with a new reading."""
-        while standby := self.states.state.storage.standby(id_):
-            state = self.states.state
+        while standby := self.node.state.storage.standby(id_):
+            state = self.node.state
             task = expected_task(state, standby)
             if task is None or not self._is_running(task, standby.names[0]):
-                yield task, reading_of_task(state, task, self.clock.now_ms()) if task else None
+                yield task, reading_of_task(state, task, self.node.clock.now_ms()) if task else None
                 continue
             async with contextlib.aclosing(self.probe(task)) as probe:
                 while self._is_running(task, standby.names[0]):
                     yield task, await self._examine(probe, self._sessions[id_])
 
     def _is_running(self, task: Task, name: str) -> bool:
-        running = database_task(self.states.state, self.node_id, name)
+        running = database_task(self.node.state, self.node.id, name)
         return running is not None and (running.id, running.attempt) == (task.id, task.attempt)
 
     async def _examine(self, probe: Probe, session: _Session) -> Reading | None:
-        answers = self.clock.monotonic_ms() < session.answers_until_ms
+        answers = self.node.clock.monotonic_ms() < session.answers_until_ms
         reading = await probe.examine(pings=not answers, timeout_s=POLL_S)
-        writes = self.clock.monotonic_ms() < session.writes_until_ms
+        writes = self.node.clock.monotonic_ms() < session.writes_until_ms
         is_only_slow = writes and reading == Reading(ServerFault.HUNG)
         return Reading() if is_only_slow else reading
 
     async def _record(self, id_: str, fault: ServerFault | None, age_ms: int = 0) -> None:
-        storage = self.states.state.storage
+        storage = self.node.state.storage
         standby = storage.standby(id_)
         if standby is None or standby.fault is fault:
             return
-        if storage.promotion_of(self.node_id, standby.names[0]):
+        if storage.promotion_of(self.node.id, standby.names[0]):
             return
         body = RecordStream(id=id_, step=StreamStep.PROBED, fault=fault, number=age_ms)
-        if await is_accepted(self.propose, self.node_id, body):
+        if await self.node.is_accepted(body):
             _log.warning("database_fault volume=%s fault=%s", standby.names[0], fault or "none")

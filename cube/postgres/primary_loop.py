@@ -12,8 +12,6 @@ from collections.abc import Awaitable, Callable, Container
 from dataclasses import dataclass, field
 
 from cube.asyncutil.loop_supervisor import LoopSupervisor
-from cube.cluster.proposer import Propose
-from cube.cluster.state_feed import States
 from cube.data.failovers import is_gone
 from cube.data.plan import asks_for_stream, streamed_volume
 from cube.data.standby_tasks import database_task, mount_point, standby_task
@@ -23,20 +21,14 @@ from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage.operations import FailureCode, VolumeFailure
 from cube.model.storage.standbys import Standby
-from cube.model.storage.streams import (
-    Database,
-    RecordStream,
-    ReleaseCommits,
-    StreamCommand,
-    StreamStep,
-)
+from cube.model.storage.streams import Database, RecordStream, ReleaseCommits, StreamStep
 from cube.model.task import Task
-from cube.ports.clock import Clock
 from cube.postgres.core.commits import PREFIX, Gate, Replication, Step, standby_name
 from cube.postgres.core.interface import Primary
 from cube.postgres.core.servers import refusal
 from cube.postgres.health_loop import HealthLoop
-from cube.postgres.workers import Workers, is_accepted
+from cube.postgres.workers import Workers
+from cube.volumes.context import NodeContext
 
 POLL_S = 0.4
 RETRY_S = 1.0
@@ -63,10 +55,7 @@ class PrimaryLoop:
     `primary` takes a task and the path of its volume. `password` takes a standby's id.
     """
 
-    node_id: NodeId
-    states: States
-    clock: Clock
-    propose: Propose
+    node: NodeContext
     hold: Hold
     examine: Examine
     primary: Callable[[Task, str], Primary]
@@ -75,7 +64,7 @@ class PrimaryLoop:
     supervisor: LoopSupervisor = field(default_factory=LoopSupervisor)
 
     async def run(self) -> None:
-        await Workers(self.states, self._wanted, self._keep_watching).run(
+        await Workers(self.node.states, self._wanted, self._keep_watching).run(
             self.supervisor, "database"
         )
 
@@ -84,22 +73,22 @@ class PrimaryLoop:
         return {
             data.name: (data.copy_id, task.id, task.attempt, standby and standby.id)
             for data in state.storage.data.values()
-            if data.is_replicated and data.node_id == self.node_id
-            if (task := database_task(state, self.node_id, data.name)) is not None
-            for standby in [_stream_of(state, self.node_id, data.name)]
+            if data.is_replicated and data.node_id == self.node.id
+            if (task := database_task(state, self.node.id, data.name)) is not None
+            for standby in [_stream_of(state, self.node.id, data.name)]
         }
 
     async def _keep_watching(self, name: str) -> None:
-        began_ms = self.clock.monotonic_ms()
+        began_ms = self.node.clock.monotonic_ms()
         failures = 0
         is_released = False
-        while task := database_task(self.states.state, self.node_id, name):
-            mounted_at = mount_point(self.states.state, task, name)
+        while task := database_task(self.node.state, self.node.id, name):
+            mounted_at = mount_point(self.node.state, task, name)
             watch = _Watch(self, name, task, self.primary(task, mounted_at), mounted_at)
             try:
                 if await watch.primary.open():
                     await watch.run()
-                elif self.clock.monotonic_ms() - began_ms >= STARTING_MS_MAX:
+                elif self.node.clock.monotonic_ms() - began_ms >= STARTING_MS_MAX:
                     raise VolumeFailed(
                         FailureCode.NOT_POSTGRES, "the server is not listening on TCP"
                     )
@@ -138,20 +127,20 @@ class _Watch:
         self.primary = primary
         self.is_preparing = False
         self.is_inspected = False
-        state = loop.states.state
-        self._copy_id = state.storage.data_of(loop.node_id, name).copy_id
-        self._standby_id = standby.id if (standby := _stream_of(state, loop.node_id, name)) else ""
+        state = loop.node.state
+        self._copy_id = state.storage.data_of(loop.node.id, name).copy_id
+        self._standby_id = standby.id if (standby := _stream_of(state, loop.node.id, name)) else ""
         self._gate = Gate()
         self._refusal = standby.stream.refusal if standby and standby.stream else None
         self._undone_at_ms = 0  # in cluster time
 
     @property
     def _standby(self) -> Standby | None:
-        return self._loop.states.state.storage.standby(self._standby_id)
+        return self._loop.node.state.storage.standby(self._standby_id)
 
     @property
     def _version(self) -> int:
-        return self._loop.states.state.tasks.get(self._task.id, self._task).version
+        return self._loop.node.state.tasks.get(self._task.id, self._task).version
 
     @property
     def _is_unsafe(self) -> bool:
@@ -161,7 +150,7 @@ class _Watch:
     @property
     def is_on_trial(self) -> bool:
         """Return True if a refusal would make the project copy this database in rounds instead."""
-        job = self._loop.states.state.jobs.get(self._task.job_id)
+        job = self._loop.node.state.jobs.get(self._task.job_id)
         if job is None or not streamed_volume(job, self._task.group) or self.standby_in_sync:
             return False
         found = job.databases.get(self._task.group)
@@ -177,12 +166,12 @@ class _Watch:
         A release would not bring the commits back, and would rule out a failover.
         """
         standby = self._standby
-        if standby is None or is_gone(self._loop.states.state, standby.target):
+        if standby is None or is_gone(self._loop.node.state, standby.target):
             return False
         return standby.in_sync and await self._loop.health.has_fault(self._task)
 
     async def run(self) -> None:
-        now_ms = self._loop.clock.monotonic_ms
+        now_ms = self._loop.node.clock.monotonic_ms
         inspect_at_ms = 0
         name = standby_name(self._standby_id) if self._standby_id else ""
         checkpoints: asyncio.Task[None] | None = None
@@ -231,12 +220,12 @@ class _Watch:
                 await asyncio.sleep(RETRY_S)
 
     def _is_target_ready(self) -> bool:
-        node = self._loop.states.state.nodes.get(self._standby.target) if self._standby else None
+        node = self._loop.node.state.nodes.get(self._standby.target) if self._standby else None
         return node is not None and node.status is NodeStatus.READY
 
     def _may_join(self) -> bool:
         standby = self._standby
-        is_running = standby is not None and standby_task(self._loop.states.state, standby)
+        is_running = standby is not None and standby_task(self._loop.node.state, standby)
         return bool(is_running) and self._refusal is None
 
     async def _take(self, step: Step, seen: Replication, name: str) -> None:
@@ -291,7 +280,7 @@ class _Watch:
             beside=server.beside,
         )
         if stream.refusal or (stream.database, stream.checked_version) != (database, self._version):
-            await self._propose(
+            await self._loop.node.is_accepted(
                 RecordStream(id=standby.id, step=StreamStep.PREPARED, database=database)
             )
 
@@ -300,7 +289,7 @@ class _Watch:
         version = self._version
         if stream and (stream.refusal, stream.checked_version) != (failure, version):
             step = StreamStep.REFUSED
-            await self._propose(
+            await self._loop.node.is_accepted(
                 RecordStream(id=self._standby_id, step=step, number=version, failure=failure)
             )
 
@@ -333,21 +322,21 @@ class _Watch:
 
     async def _finish(self) -> None:
         """Undo the preparation once the option is off, and then stop watching the database."""
-        state = self._loop.states.state
+        state = self._loop.node.state
         if asks_for_stream(state.jobs.get(self._task.job_id), self._name):
             return  # the next standby has yet to be assigned
         if not self._undone_at_ms:
             await self.primary.undo_preparation()
             self._undone_at_ms = state.now_ms + CLEARED_MARGIN_MS
         # A round may have copied the old settings, and a failover would then bring them back.
-        standby = state.storage.standby_of(self._loop.node_id, self._name)
+        standby = state.storage.standby_of(self._loop.node.id, self._name)
         if standby is None or (standby.copy and standby.copy.at_ms > self._undone_at_ms):
             await self._release(is_final=True)
 
     async def _release(self, *, has_waited: bool = False, is_final: bool = False) -> bool:
-        return await self._propose(
+        return await self._loop.node.is_accepted(
             ReleaseCommits(
-                node_id=self._loop.node_id,
+                node_id=self._loop.node.id,
                 name=self._name,
                 copy_id=self._copy_id,
                 has_waited=has_waited,
@@ -356,10 +345,9 @@ class _Watch:
         )
 
     async def _record(self, step: StreamStep, *, number: int) -> None:
-        await self._propose(RecordStream(id=self._standby_id, step=step, number=number))
-
-    async def _propose(self, body: StreamCommand) -> bool:
-        return await is_accepted(self._loop.propose, self._loop.node_id, body)
+        await self._loop.node.is_accepted(
+            RecordStream(id=self._standby_id, step=step, number=number)
+        )
 
 
 def _stream_of(state: ClusterState, node_id: NodeId, name: str) -> Standby | None:

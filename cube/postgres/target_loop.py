@@ -10,23 +10,22 @@ from dataclasses import dataclass, field
 
 from cube.asyncutil.loop_supervisor import LoopSupervisor
 from cube.asyncutil.timeouts import within
-from cube.cluster.proposer import Propose
-from cube.cluster.state_feed import States, until
+from cube.cluster.state_feed import until
 from cube.data.failovers import is_gone
 from cube.data.standby_tasks import database_task, standby_task
 from cube.model.backoff import doubling_ms
 from cube.model.cluster import ClusterState
 from cube.model.errors import DriverFailed, VolumeFailed
-from cube.model.ids import NodeId, TaskId
+from cube.model.ids import TaskId
 from cube.model.storage.operations import FailureCode, VolumeFailure, engine_name
 from cube.model.storage.standbys import Standby
 from cube.model.storage.streams import Database, RecordStream, StartStandbyTask, StreamStep
 from cube.model.task import Task
-from cube.ports.clock import Clock
 from cube.ports.volumes import VolumeDisk
 from cube.postgres.core.interface import Following, Replica
 from cube.postgres.core.reuse import Refill, refill_of
-from cube.postgres.workers import Workers, is_accepted
+from cube.postgres.workers import Workers
+from cube.volumes.context import NodeContext
 from cube.volumes.moves import check_space
 
 POLL_S = 1.0
@@ -53,10 +52,7 @@ class TargetLoop:
     - `pull_image` makes a task's image available, and may raise DriverFailed.
     """
 
-    node_id: NodeId
-    states: States
-    clock: Clock
-    propose: Propose
+    node: NodeContext
     new_task_id: Callable[[], TaskId]
     disk: Callable[[], VolumeDisk]
     replica: Callable[[Standby, Database, Task], Replica]
@@ -67,7 +63,7 @@ class TargetLoop:
     _workers: Workers = field(init=False)
 
     def __post_init__(self) -> None:
-        self._workers = Workers(self.states, self._wanted, self._keep_following)
+        self._workers = Workers(self.node.states, self._wanted, self._keep_following)
 
     async def run(self) -> None:
         await self._workers.run(self.supervisor, "standby")
@@ -76,18 +72,18 @@ class TargetLoop:
         return {
             one.id: one.stream.copy_id
             for one in state.storage.standbys
-            if one.target == self.node_id and one.stream and one.stream.database
+            if one.target == self.node.id and one.stream and one.stream.database
             if not state.storage.promotion_of(one.source, one.names[0])
         }
 
     async def _keep_following(self, id_: str) -> None:
         failures = 0
-        streamed_ms = self.clock.monotonic_ms()
-        while standby := self.states.state.storage.standby(id_):
+        streamed_ms = self.node.clock.monotonic_ms()
+        while standby := self.node.state.storage.standby(id_):
             try:
-                is_stuck = self.clock.monotonic_ms() - streamed_ms >= STUCK_MS
+                is_stuck = self.node.clock.monotonic_ms() - streamed_ms >= STUCK_MS
                 if await self._follow(standby, is_stuck=is_stuck):
-                    streamed_ms = self.clock.monotonic_ms()
+                    streamed_ms = self.node.clock.monotonic_ms()
             except VolumeFailed as error:
                 failures += 1
                 if failures <= FAILURES_MAX:
@@ -110,12 +106,14 @@ class TargetLoop:
             copy = standby and (standby.has_own_copy, standby.in_sync)
             return copy, task and task.id, primary and (primary.id, primary.attempt)
 
-        known = facts(self.states.state, before)
-        await until(self.states, lambda now: facts(now, now.storage.standby(before.id)) != known)
+        known = facts(self.node.state, before)
+        await until(
+            self.node.states, lambda now: facts(now, now.storage.standby(before.id)) != known
+        )
 
     def _primary_task(self, standby: Standby) -> Task | None:
         """Return the database's task if it is running, and its primary has no objection."""
-        state = self.states.state
+        state = self.node.state
         if is_gone(state, standby.source) or standby.stream is None or standby.stream.refusal:
             return None
         return None if standby.fault else database_task(state, standby.source, standby.names[0])
@@ -127,8 +125,8 @@ class TargetLoop:
             _log.warning("standby_copy_missing names=%s", ",".join(standby.names))
             await self._give_up_copy(standby)
             return True
-        is_draining = self.states.state.nodes[self.node_id].drain_deadline_ms is not None
-        if is_draining or not (has_primary or standby_task(self.states.state, standby)):
+        is_draining = self.node.state.nodes[self.node.id].drain_deadline_ms is not None
+        if is_draining or not (has_primary or standby_task(self.node.state, standby)):
             return True
         replica = await self._started(standby)
         condition = Following.EMPTY
@@ -150,14 +148,14 @@ class TargetLoop:
         return True
 
     async def _existing(self, standby: Standby) -> list[str]:
-        is_mounted = standby_task(self.states.state, standby) is not None
+        is_mounted = standby_task(self.node.state, standby) is not None
         return [_volume_of(standby)] if is_mounted else await self.disk().names()
 
     async def _started(self, standby: Standby) -> Replica:
         """Return the standby's copy, after starting its task if necessary."""
         if standby.stream is None or standby.stream.database is None:
             raise VolumeFailed(FailureCode.REPLICATION, "the standby has no database yet")
-        state = self.states.state
+        state = self.node.state
         task_id = standby.stream.task_id
         if (task := state.tasks.get(task_id)) is None or not task.live:
             task_id = await self._place_task(standby, standby.stream.database, task_id)
@@ -167,8 +165,8 @@ class TargetLoop:
             current = now.storage.standby(standby.id)
             return not (task and task.live and current) or bool(standby_task(now, current))
 
-        await within(START_TIMEOUT_S, until(self.states, is_settled))
-        state = self.states.state
+        await within(START_TIMEOUT_S, until(self.node.states, is_settled))
+        state = self.node.state
         current = state.storage.standby(standby.id) or standby
         if (running := standby_task(state, current)) is None:
             task = state.tasks.get(task_id)
@@ -184,13 +182,13 @@ class TargetLoop:
             raise VolumeFailed(FailureCode.IN_USE, volume)
         if primary := self._primary_task(standby):
             try:
-                await self.pull_image(self.states.state, primary)
+                await self.pull_image(self.node.state, primary)
             except DriverFailed as error:
                 raise VolumeFailed(FailureCode.IMAGE, error.message) from error
         if not standby.has_own_copy:
             await self.create(volume, standby.names[0], database.owner)
         body = StartStandbyTask(id=standby.id, task_id=self.new_task_id(), previous=previous)
-        await is_accepted(self.propose, self.node_id, body)
+        await self.node.is_accepted(body)
         return body.task_id
 
     async def _give_up_copy(self, standby: Standby) -> int | None:
@@ -214,8 +212,8 @@ class TargetLoop:
             id=standby.id, step=StreamStep.FILLED, number=number, size_bytes=source.size_bytes
         )
         # The work would be lost if a change of leader kept this from being recorded.
-        while not await is_accepted(self.propose, self.node_id, filled):
-            current = self.states.state.storage.standby(standby.id)
+        while not await self.node.is_accepted(filled):
+            current = self.node.state.storage.standby(standby.id)
             if not (current and current.stream and current.stream.fills == number):
                 return
             if current.has_own_copy:
@@ -233,15 +231,15 @@ class TargetLoop:
                 reported = percent
                 await self._record(standby.id, StreamStep.SEEDING, percent)
 
-        await replica.seed(self.states.state.settings.volumes.bandwidth_bytes_per_s, on_percent)
+        await replica.seed(self.node.state.settings.volumes.bandwidth_bytes_per_s, on_percent)
 
     async def _record(self, id_: str, step: StreamStep, number: int) -> bool:
         body = RecordStream(id=id_, step=step, number=number)
-        return await is_accepted(self.propose, self.node_id, body)
+        return await self.node.is_accepted(body)
 
     async def _record_failure(self, id_: str, failure: VolumeFailure | None) -> None:
         body = RecordStream(id=id_, step=StreamStep.WORKING, failure=failure)
-        await is_accepted(self.propose, self.node_id, body)
+        await self.node.is_accepted(body)
 
     async def prepare_switchover(self, standby: Standby) -> None:
         replica = await self._started(standby)

@@ -24,7 +24,6 @@ from cube.postgres.archive_loop import ArchiveLoop
 from cube.postgres.core import archive, recovery, upgrades
 from cube.postgres.core.archive import Archive, Piece, Position
 from cube.postgres.databases import NodeDatabases
-from cube.postgres.workers import is_accepted
 from cube.volumes import backup_runners
 from cube.volumes.adapters.restic import WORK_TIMEOUT_S, Restic
 from cube.volumes.adapters.tool_shell import open_shell, output_of
@@ -72,10 +71,7 @@ class NodeArchives:
 
     def __post_init__(self) -> None:
         self.loop = ArchiveLoop(
-            node_id=self.databases.node_id,
-            states=self.databases.states,
-            clock=self.databases.clock,
-            propose=self.databases.propose,
+            node=self.databases.node,
             supervisor=self.databases.supervisor,
             store=self._store,
             start_backup=self._start_backup,
@@ -88,19 +84,19 @@ class NodeArchives:
             yield _Store(self, name, ToolMount(cache, SCRATCH.lstrip("/"), True, parent=""))
 
     async def _start_backup(self, name: str) -> bool:
-        node_id = self.databases.node_id
+        node_id = self.databases.node.id
         request = StartBackup(
-            id=self.databases.new_id(),
+            id=self.databases.node.new_id(),
             names=(name,),
             source=node_id,
             target=node_id,
             is_scheduled=True,
         )
-        return await is_accepted(self.databases.propose, node_id, request)
+        return await self.databases.node.is_accepted(request)
 
     async def extend(self, name: str, snapshot: str) -> None:
         """Upload the volume's WAL, and check that its base backup can be replayed up to now."""
-        now_ms = self.databases.clock.now_ms()
+        now_ms = self.databases.node.clock.now_ms()
         is_uploaded = await self.loop.flush(name)
         for backup in await list_backups(self.repository(), name, ""):
             if backup.id == snapshot and backup.wal.last_ms >= now_ms + backup.clock_ahead_ms:
@@ -207,13 +203,13 @@ class _Store:
         self._name = name
         self._cache = cache
         self._databases = databases = archives.databases
-        self._volume = databases.states.state.storage.data_of(databases.node_id, name).engine_name
+        self._volume = databases.node.state.storage.data_of(databases.node.id, name).engine_name
         self._path = ""  # of the data directory in the volume
         self._segment_bytes = 0
 
     @property
     def _owner_tag(self) -> str:
-        return _owner_tag(self._databases.states.state, self._databases.node_id, self._name)
+        return _owner_tag(self._databases.node.state, self._databases.node.id, self._name)
 
     async def position(self, unless: str) -> Position | None:
         async with self._databases.connect(self._name) as connection:

@@ -3,23 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable, Coroutine, Hashable, Mapping
 from functools import partial
 
 from cube.asyncutil.loop_supervisor import LoopSupervisor
 from cube.asyncutil.timeouts import within
-from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States
 from cube.model.cluster import ClusterState
-from cube.model.commands import Body
-from cube.model.errors import OutcomeUnknown, Unavailable
-from cube.model.ids import NodeId
-from cube.model.outcome import Done
 
 STOPPING_POLL_S = 0.1
-
-_log = logging.getLogger(__name__)
 
 
 class Workers:
@@ -65,12 +57,3 @@ class Workers:
         """Wait for a task that the state no longer asks for."""
         if key in self._running:
             await asyncio.wait([self._running[key][1]])
-
-
-async def is_accepted(propose: Propose, node_id: NodeId, body: Body) -> bool:
-    """Propose the command, and return True if it is known to have been accepted."""
-    try:
-        return isinstance((await propose(body, actor=f"node:{node_id}")).outcome, Done)
-    except (Unavailable, OutcomeUnknown) as error:
-        _log.debug("stream_step_unrecorded cause=%s", error)
-        return False

@@ -88,7 +88,7 @@ def leased_slots(
 
 
 def _was_awaited(state: ClusterState, task: Task) -> bool:
-    """Return True if a failover has waited for the task's lease, so that no later leader need."""
+    """Return True if a failover has already waited for the task's lease to expire."""
     return task.stop_reason is StopReason.VOLUME_FAILED_OVER and not any(
         failover.was_source_up
         for failover in state.storage.failovers

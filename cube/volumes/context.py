@@ -13,7 +13,7 @@ from cube.model.cluster import ClusterState
 from cube.model.commands import Body
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId
-from cube.model.outcome import Outcome
+from cube.model.outcome import Done, Outcome
 from cube.ports.clock import Clock
 
 _log = logging.getLogger(__name__)
@@ -48,3 +48,7 @@ class NodeContext:
         except (Unavailable, OutcomeUnknown) as error:
             _log.debug("volume_command_delayed command=%s cause=%s", type(body).__name__, error)
             return None
+
+    async def is_accepted(self, body: Body) -> bool:
+        """Propose a command, and return True if it is known to have been accepted."""
+        return isinstance(await self.try_to_propose(body), Done)

@@ -50,6 +50,7 @@ from cube.worker.hooks import run_post_start
 from tests.fakes.cluster import FakeCluster
 from tests.support.postgres import health, server
 from tests.support.virtual_time import VirtualClock, run_virtual
+from tests.support.volume_operations import node_context
 from tests.unit.postgres.test_streams import Streaming
 from tests.unit.worker import test_prober
 
@@ -192,10 +193,7 @@ async def watch_home(odd: dict[str, bytes]) -> Streaming:
     access, name = FakeCluster(cluster, "a"), standby_name(cluster.standby.id).encode()
     answers = {key: text.replace(b"NAME", name) for key, text in (HOME | odd).items()}
     loop = PrimaryLoop(
-        node_id=cluster.node("a"),
-        states=cluster,
-        clock=VirtualClock(),
-        propose=access.propose,
+        node=node_context(cluster.node("a"), cluster, access.propose),
         hold=lambda _: contextlib.nullcontext(),
         examine=AsyncMock(),
         primary=lambda _, mounted_at: PsqlPrimary(shell_of(answers), mounted_at),
@@ -232,10 +230,7 @@ async def follow(odd: dict[str, bytes]) -> list[c.Body]:
     cluster = Streaming()
     access, shell = FakeCluster(cluster, "b"), shell_of(TARGET | odd)
     loop = TargetLoop(
-        node_id=cluster.node("b"),
-        states=cluster,
-        clock=VirtualClock(),
-        propose=access.propose,
+        node=node_context(cluster.node("b"), cluster, access.propose),
         new_task_id=Mock(),
         disk=lambda: AsyncMock(free_bytes=AsyncMock(return_value=2**80)),
         replica=lambda _, database, __: ShellReplica(
@@ -280,10 +275,7 @@ async def archive(odd: dict[str, bytes]) -> list[Piece]:
 
     store = AsyncMock(position=position, upload=upload, read=AsyncMock(return_value=Archive()))
     loop = ArchiveLoop(
-        node_id=cluster.node("a"),
-        states=cluster,
-        clock=VirtualClock(),
-        propose=access.propose,
+        node=node_context(cluster.node("a"), cluster, access.propose),
         store=lambda _: contextlib.nullcontext(store),
         start_backup=AsyncMock(),
     )

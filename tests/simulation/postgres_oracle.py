@@ -11,6 +11,7 @@ import dataclasses
 
 from cube.agent.dependencies import Outside
 from cube.agent.node import Loops
+from cube.agent.volumes import context_of
 from cube.model.cluster import ClusterState
 from cube.model.ids import TaskIds
 from cube.model.launch import Launch
@@ -67,17 +68,11 @@ class Databases(Servers):
                 data.database = dataclasses.replace(data.database, is_standby=False, waits_for="")
 
         health = HealthLoop(
-            node_id=node.id,
-            states=outside.feed,
-            clock=outside.time,
-            propose=node.proposer.propose,
+            node=context_of(node, outside),
             probe=lambda task: FakeProbe(self, host, task),
         )
         home = PrimaryLoop(
-            node_id=node.id,
-            states=outside.feed,
-            clock=outside.clock,
-            propose=node.proposer.propose,
+            node=context_of(node, outside),
             hold=node.hold,
             examine=node.volume_watch.check,
             primary=lambda task, _: FakePrimary(self, host, task),
@@ -85,10 +80,7 @@ class Databases(Servers):
             health=health,
         )
         target = TargetLoop(
-            node_id=node.id,
-            states=outside.feed,
-            clock=outside.clock,
-            propose=node.proposer.propose,
+            node=context_of(node, outside),
             new_task_id=lambda: TaskIds(outside.new_id()).at(0),
             disk=lambda: disk,
             replica=replica,

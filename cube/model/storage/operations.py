@@ -196,7 +196,7 @@ CopyId = str | Adopted  # a string is the suffix of the Docker volume's name, or
 
 
 class Copy(msgspec.Struct, frozen=True, kw_only=True):
-    """A Docker volume with data of the volume `name`. Each role of a copy has a subclass."""
+    """A Docker volume that holds a copy of the volume `name`. Its subclass gives its role."""
 
     node_id: NodeId
     name: str

@@ -142,7 +142,7 @@ class StartProjectOperation(msgspec.Struct, frozen=True, tag="project_start"):
 
 
 def new_name(request: Request) -> str:
-    """Return the new volume or project that the operation fills instead of its own, or ""."""
+    """Return the name under which the operation restores its data, or "" to keep the name."""
     return request.as_name if isinstance(request, StartRestore | StartClone) else ""
 
 

@@ -175,7 +175,7 @@ class Failover(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def was_source_up(self) -> bool:
-        """Return True if the fence waited for nothing, and left it to the node to stop its tasks."""
+        """Return True if the old node was still up, so that the failover waited for no lease."""
         return self.stopped_by_ms == self.last_seen_ms
 
     @property

@@ -49,7 +49,7 @@ def plant_wal(directory: Path) -> list[str]:
 async def upload(node: BackupRig, restic: Restic, volume: str, files: list[str]) -> None:
     databases = Mock(toolbox=lambda: node.toolbox, disk=lambda: node.disk)
     databases.staging = lambda: node.staging
-    databases.states.state.storage.data_of.return_value.engine_name = volume
+    databases.node.state.storage.data_of.return_value.engine_name = volume
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(wal_archives, "_owner_tag", lambda *_: "owner")
         async with wal_archives.NodeArchives(databases, lambda: restic)._store("db") as store:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from unittest.mock import Mock
 
@@ -28,7 +29,7 @@ from cube.postgres.archive_loop import ArchiveLoop
 from cube.postgres.core.archive import Archive, Base, Piece, Position, replay_to
 from tests.fakes.cluster import FakeCluster
 from tests.support.virtual_time import VirtualClock
-from tests.support.volume_operations import complete, data_on, start
+from tests.support.volume_operations import complete, data_on, node_context, start
 from tests.unit.postgres.test_streams import Streaming
 from tests.unit.volumes.test_move_loops import virtual
 
@@ -85,10 +86,10 @@ async def archiving(cluster: Streaming | None = None) -> AsyncIterator[Store]:
     cluster.state = replace(cluster.state, settings=settings)
     store = Store(data_on(cluster, "a").timeline)
     loop = ArchiveLoop(
-        node_id=cluster.node("a"),
-        states=cluster,
-        clock=store.clock,
-        propose=FakeCluster(cluster, "a").propose,
+        node=dataclasses.replace(
+            node_context(cluster.node("a"), cluster, FakeCluster(cluster, "a").propose),
+            clock=store.clock,
+        ),
         store=lambda _: contextlib.nullcontext(store),
         start_backup=store.back_up,
     )

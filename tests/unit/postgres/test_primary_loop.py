@@ -23,7 +23,7 @@ from cube.postgres.primary_loop import PrimaryLoop
 from cube.scheduler.failovers import failover_outlook
 from tests.fakes.cluster import FakeCluster
 from tests.support.postgres import health, server
-from tests.support.virtual_time import VirtualClock
+from tests.support.volume_operations import node_context
 from tests.unit.postgres.test_streams import Streaming
 from tests.unit.volumes.test_move_loops import virtual
 
@@ -33,10 +33,7 @@ async def watch_for_a_while(
 ) -> None:
     primary.inspect.return_value = server(data_directory="/data")
     loop = PrimaryLoop(
-        node_id=cluster.node("a"),
-        states=cluster,
-        clock=VirtualClock(),
-        propose=FakeCluster(cluster, "a").propose,
+        node=node_context(cluster.node("a"), cluster, FakeCluster(cluster, "a").propose),
         hold=lambda _: contextlib.nullcontext(),
         examine=AsyncMock(),
         primary=lambda *_: primary,
@@ -123,10 +120,7 @@ async def test_database_without_a_leader_is_stopped_only_if_it_has_lost_its_stan
         held.remove(name)
 
     loop = PrimaryLoop(
-        node_id=cluster.node("a"),
-        states=cluster,
-        clock=VirtualClock(),
-        propose=propose,
+        node=node_context(cluster.node("a"), cluster, propose),
         hold=hold,
         examine=AsyncMock(),
         primary=lambda *_: primary,

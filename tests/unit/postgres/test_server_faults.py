@@ -24,7 +24,7 @@ from cube.scheduler.failovers import Blocker, failover_outlook, next_step
 from tests.fakes.cluster import FakeCluster
 from tests.support.failovers import postgres
 from tests.support.virtual_time import VirtualClock
-from tests.support.volume_operations import advance, complete, start
+from tests.support.volume_operations import advance, complete, node_context, start
 from tests.unit.postgres.test_streams import Streaming
 from tests.unit.volumes.test_move_loops import virtual
 
@@ -39,10 +39,7 @@ async def fault_after_30_s(
     probe = AsyncMock()
     probe.examine.side_effect = itertools.cycle(readings)
     loop = HealthLoop(
-        node_id=cluster.node("a"),
-        states=cluster,
-        clock=VirtualClock(),
-        propose=FakeCluster(cluster, "a").propose,
+        node=node_context(cluster.node("a"), cluster, FakeCluster(cluster, "a").propose),
         probe=lambda _: probe,
     )
     running = asyncio.create_task(loop.run())
