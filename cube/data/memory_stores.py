@@ -10,6 +10,7 @@ import posixpath
 import re
 from collections.abc import Iterable, Sequence
 
+from cube.data.anonymous_volumes import is_within
 from cube.data.plan import parts_of
 from cube.model.cluster import ClusterState
 from cube.model.images.references import canonical, repository
@@ -18,7 +19,7 @@ from cube.model.spelling import Spelling
 from cube.model.storage.stored_values import StoredKind, StoredRef
 from cube.model.units import whole_number
 
-_IMAGES = ("redis", "valkey", "redis-stack", "redis-stack-server")
+_IMAGES = ("redis", "valkey", "valkey-bundle", "redis-stack", "redis-stack-server")
 _SERVERS = ("redis-server", "valkey-server")
 _OPTION_VARIABLES = ("REDIS_ARGS", "REDIS_EXTRA_FLAGS", "VALKEY_EXTRA_FLAGS")
 _BITNAMI_VARIABLES = ("REDIS_AOF_ENABLED", "VALKEY_AOF_ENABLED")
@@ -39,10 +40,11 @@ def unsaved_groups(state: ClusterState, spec: JobSpec) -> list[str]:
 def describe_unsaved(spec: JobSpec, name: str, spelling: Spelling) -> tuple[str, str]:
     """Return the problem of one of the unsaved groups, and the edit that solves it."""
     group = spec.groups[name]
-    program = _program(group)
+    program = _program(group).removesuffix("-bundle")
     if group.command or group.entrypoint:
         key = "command" if group.command else "entrypoint"
         edit = f"add --appendonly yes to {spelling.group(name, key)}"
+        edit += ", and keep --dir in a volume" if "--dir" in " ".join(group.command) else ""
     elif _is_bitnami(group):
         edit = f"set {program.upper()}_AOF_ENABLED=yes in {spelling.group(name, 'env')}"
     elif program.startswith("redis-stack"):  # a command would leave out its modules
@@ -65,7 +67,9 @@ def _is_unsaved(state: ClusterState, group: GroupSpec, max_loss_ms: int) -> bool
     if arguments is None or group.disposable or group.one_shot or not group.count:
         return False
     for variable in _OPTION_VARIABLES:
-        if isinstance(value := group.env.get(variable), str):
+        # The official image of Redis reads no options from its environment.
+        is_read = _program(group) != "redis" or _is_bitnami(group) or variable in "".join(arguments)
+        if is_read and isinstance(value := group.env.get(variable), str):
             arguments += _WORD.findall(value)
     directives: list[Directive] = []
     if _is_bitnami(group) and not group.command:
@@ -79,7 +83,14 @@ def _is_unsaved(state: ClusterState, group: GroupSpec, max_loss_ms: int) -> bool
         directives += map(_WORD.findall, lines)
     _, *options = " ".join(["", *arguments]).lower().split(" --")
     directives += map(str.split, options)
-    return not _saves_in_time(directives, max_loss_ms)
+    kept = [
+        "/data",
+        "/bitnami",
+        *(mount.target.lower() for mount in group.mounts if mount.is_sticky),
+    ]
+    places = [directive[-1] for directive in directives if directive[:1] == ["dir"]]
+    is_kept = not places or is_within(posixpath.join("/data", places[-1]), kept)
+    return not (is_kept and _saves_in_time(directives, max_loss_ms))
 
 
 def _server_arguments(group: GroupSpec) -> list[str] | None:
@@ -88,6 +99,7 @@ def _server_arguments(group: GroupSpec) -> list[str] | None:
     for position, word in enumerate(words):
         if posixpath.basename(word) in _SERVERS:
             return words[position + 1 :]
+    words = [word for word in words if posixpath.basename(word) != "docker-entrypoint.sh"]
     # The official images pass such arguments to the server.
     is_default = not words or words[0].startswith("-") or words[0].endswith(".conf")
     return words if is_default and _program(group) in _IMAGES else None

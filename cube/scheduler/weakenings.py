@@ -5,6 +5,7 @@ Each sentence names what is lost, and how to avoid that.
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
@@ -16,14 +17,22 @@ from cube.data.data_names import data_names
 from cube.data.databases import servers_of, stream_obstacle
 from cube.data.explain.standbys import describe_data
 from cube.data.memory_stores import describe_unsaved, unsaved_groups
-from cube.data.plan import Exemption, Part, asks_for_stream, is_joined_volume, own_max_loss_ms, plan
+from cube.data.plan import (
+    Exemption,
+    Part,
+    asks_for_stream,
+    is_joined_volume,
+    own_max_loss_ms,
+    parts_of,
+    plan,
+)
 from cube.data.protection import has_spare_node, has_two_hosts, protection_of, replanned
 from cube.data.volume_claims import NAMES_SHOWN_MAX, records_named
 from cube.data.volume_options import DEFAULT_OPTIONS, archives_wal, backup_options
 from cube.data.volume_sets import VolumeSet, jobs_of_set, set_or_alone
 from cube.model.cluster import ClusterState, Job, Node
-from cube.model.ids import NodeId
-from cube.model.job import FailoverMode, JobSpec
+from cube.model.ids import JobId, NodeId
+from cube.model.job import FailoverMode, GroupSpec, JobSpec
 from cube.model.lifecycle import NodeStatus
 from cube.model.spelling import Spelling
 from cube.model.storage.protected_sets import ProtectedSet
@@ -52,31 +61,39 @@ def of_deploy(
     job = state.job_named(spec.name)
     if job is not None and job.spec == spec:
         return []
-    accepted = set(_of_other_jobs(state, job.spec)) if job else set[str]()
-    losses = [loss for loss in _of_other_jobs(state, spec) if loss not in accepted]
+    deployed = _as_deployed(state, spec)
+    losses = of_guest(state, spec) or sorted(_of_joined_sets(state, deployed, spec))
     if job is not None:
-        losses += _of_volumes(state, job, spec, spelling, is_rollback=is_rollback)
+        losses += _of_volumes(state, deployed, job, spelling, is_rollback=is_rollback)
     if job is not None and job.spec.has_max_loss and spec.has_max_loss:
         losses += _of_groups(state, job, spec, spelling)
     return list(dict.fromkeys(losses))
 
 
+def of_guest(state: ClusterState, spec: JobSpec) -> list[str]:
+    """Return the new reasons why `spec` could not follow the failover of another job's volume."""
+    job = state.job_named(spec.name)
+    accepted = set(_of_other_jobs(state, job.spec)) if job else set[str]()
+    return [loss for loss in _of_other_jobs(state, spec) if loss not in accepted]
+
+
 def _of_volumes(
-    state: ClusterState, job: Job, spec: JobSpec, spelling: Spelling, *, is_rollback: bool
+    state: ClusterState, deployed: ClusterState, job: Job, spelling: Spelling, *, is_rollback: bool
 ) -> Iterator[str]:
     """Compare the protection of the volumes that both versions mount."""
+    spec = deployed.jobs[job.id].spec
     records = [
         record
         for _, record in sorted(state.volumes.get(job.id, {}).items())
         if not record.is_for_all and _user(job.spec, record) and _user(spec, record)
     ]
     before = _safeguards(state, records)
-    after = _safeguards(_as_deployed(state, job, spec), records)
+    after = _safeguards(deployed, records)
     names_by_loss: dict[str, list[str]] = {}
     for record, old, new in zip(records, before, after, strict=True):
         losses = []
         if effect := _effect_on_failover(record.name, old.protection, new.protection):
-            losses.append(f"{effect}; {_remedy(job, spec, record, spelling)}")
+            losses.append(f"{effect}; {_remedy(deployed, job, record, spelling)}")
         # A file that turns off a volume's own backups has answered the question.
         is_answered = not (is_rollback or spec.volumes.get(record.name, DEFAULT_OPTIONS).backup_ms)
         if old.is_backed_up and not (new.is_backed_up or is_answered):
@@ -102,17 +119,32 @@ def _user(spec: JobSpec, record: Volume) -> str:
     return next(users, "")
 
 
-def _as_deployed(state: ClusterState, job: Job, spec: JobSpec) -> ClusterState:
-    """Return the state with the new spec, and with the volumes that it adds to existing slots."""
-    records = state.volumes.get(job.id, immutables.Map())
-    for record in list(records.values()):
-        group = spec.groups.get(record.group)
-        if group is None or not (record.target or record.name in volumes_of(group)):
-            continue
-        for name in volumes_of(group):
-            added = replace(record, name=name, target="", created_at_ms=state.now_ms)
+def _as_deployed(state: ClusterState, spec: JobSpec) -> ClusterState:
+    """Return the state with the new spec, and with the volumes that it mounts beside existing data."""
+    job = state.job_named(spec.name)
+    job_id = job.id if job else JobId("")
+    records = state.volumes.get(job_id, immutables.Map())
+    for group_name, group in spec.groups.items():
+        names = volumes_of(group)
+        places = {
+            (record.slot, record.node_id)
+            for record in records.values()
+            if record.group == group_name and (record.target or record.name in names)
+        }
+        elsewhere = [(0, found.node_id) for name in names for found in records_named(state, name)]
+        for (slot, node_id), name in itertools.product(places or elsewhere[:1], names):
+            added = Volume(
+                name=name,
+                node_id=node_id,
+                job_id=job_id,
+                job=spec.name,
+                group=group_name,
+                slot=slot,
+                created_at_ms=state.now_ms + 1,
+                is_external=bool(spec.volumes.get(name, DEFAULT_OPTIONS).external),
+            )
             records = records.set(added.key, records.get(added.key, added))
-    return with_spec(replace(state, volumes=state.volumes.set(job.id, records)), spec)
+    return with_spec(replace(state, volumes=state.volumes.set(job_id, records)), spec)
 
 
 def _safeguards(state: ClusterState, records: Sequence[Volume]) -> list[_Safeguards]:
@@ -148,8 +180,9 @@ def _effect_on_failover(volume: str, old: ProtectedSet, new: ProtectedSet) -> st
     return ""
 
 
-def _remedy(job: Job, spec: JobSpec, record: Volume, spelling: Spelling) -> str:
+def _remedy(deployed: ClusterState, job: Job, record: Volume, spelling: Spelling) -> str:
     """Name the edit that would keep the volume's protection."""
+    spec = deployed.jobs[job.id].spec
     if job.spec.max_loss_ms and not 0 < spec.max_loss_ms <= job.spec.max_loss_ms:
         limit = f'"{exact_duration(job.spec.max_loss_ms)}"'
         return f"to avoid that, keep {spelling.pair(spelling.path('max_loss'), limit)}"
@@ -175,6 +208,11 @@ def _remedy(job: Job, spec: JobSpec, record: Volume, spelling: Spelling) -> str:
     problem = stream_obstacle(spec, server, record.name)
     if problem and asks_for_stream(job, record.name):
         return f"a streaming standby {problem[0]}; to avoid that, {problem[1]}"
+    for other in set_or_alone(deployed, record.node_id, record.name).records:
+        if other.job != job.name and _user(spec, other) and not _user(job.spec, other):
+            return (
+                f"to avoid that, do not mount {other.name}, or protect {other.job} in the same way"
+            )
     return "to avoid that, keep the volumes' mount points and max_loss as they are"
 
 
@@ -187,6 +225,41 @@ def _of_groups(state: ClusterState, job: Job, spec: JobSpec, spelling: Spelling)
     obstacle = lack_of_hosts(state, spec, spelling)
     if obstacle and not lack_of_hosts(state, job.spec, spelling):
         yield "; ".join(obstacle)
+    elif pinned := _pinned_groups(state, spec) - _pinned_groups(state, job.spec):
+        yield _describe_pinned(min(pinned), spelling)
+
+
+def _pinned_groups(state: ClusterState, spec: JobSpec) -> set[str]:
+    protected = (name for name, part in parts_of(spec).items() if part.max_loss_ms)
+    return {name for name in protected if not _has_two_hosts(state, [spec.groups[name]])}
+
+
+def _describe_pinned(group: str, spelling: Spelling) -> str:
+    disposable = spelling.setting("disposable", "true", group)
+    return (
+        f"{group} would stay down if its host died, because fewer than two hosts can run it; "
+        f"remove its constraints, or if it keeps no data, set {disposable}"
+    )
+
+
+def _has_two_hosts(state: ClusterState, groups: Sequence[GroupSpec]) -> bool:
+    nodes = state.nodes.values()
+    return has_two_hosts(
+        node for node in nodes if all(is_suitable_for(group, node, ()) for group in groups)
+    )
+
+
+def _of_joined_sets(state: ClusterState, deployed: ClusterState, spec: JobSpec) -> Iterator[str]:
+    """Describe the other projects' volumes that would be less protected."""
+    for old in set(state.storage.protected) - set(deployed.storage.protected):
+        for record in set_or_alone(state, old.primary, old.members[0]).records:
+            new = protection_of(deployed, set_or_alone(deployed, old.primary, record.name))
+            effect = _effect_on_failover(record.name, old, new)
+            if effect and record.job != spec.name and not record.is_external:
+                yield (
+                    f"volume {record.name} {effect}; to avoid that, give all projects that share "
+                    "volumes with it the same max_loss and failover"
+                )
 
 
 def _of_other_jobs(state: ClusterState, spec: JobSpec) -> Iterator[str]:
@@ -225,12 +298,7 @@ def _hindrance(state: ClusterState, spec: JobSpec, part: Part, volume_set: Volum
     groups = [spec.groups[name] for name in part.groups]
     if any(map(spec.is_everywhere, groups)):
         return f"{guest} would run on every node; give it a volume of its own"
-    suitable = (
-        node
-        for node in state.nodes.values()
-        if all(is_suitable_for(group, node, ()) for group in groups)
-    )
-    if not has_two_hosts(suitable):
+    if not _has_two_hosts(state, groups):
         return f"fewer than two hosts can run {guest}; remove its constraints"
     return ""
 
@@ -312,15 +380,22 @@ def lasting_gap(state: ClusterState, job: Job) -> str:
         return ""
     if not has_spare_node(state.nodes):
         return describe_few_nodes(job.spelling)
+    if pinned := _pinned_groups(state, job.spec):
+        return _describe_pinned(min(pinned), job.spelling)
     records = [
         record
         for _, record in sorted(state.volumes.get(job.id, {}).items())
         if is_joined_volume(job, record)
     ]
-    pairs = zip(records, _safeguards(state, records), strict=True)
-    if names := [record.name for record, found in pairs if not found.protection.is_automatic]:
+    names = [
+        record.name
+        for record, (protection, *_) in zip(records, _safeguards(state, records), strict=True)
+        if not protection.is_automatic or protection.max_loss_ms > job.spec.max_loss_ms
+    ]
+    if names:
         return (
-            f"{data_names(state, job, names)} would not fail over, because a service also mounts "
-            "a host directory, or a volume of a job without max_loss; cube volume ls lists the users"
+            f"{data_names(state, job, names)} would not fail over within max_loss, because a service "
+            "also mounts a host directory, or a less protected job's volume; cube volume ls lists "
+            "the users"
         )
     return ""

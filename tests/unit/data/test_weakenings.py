@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
+from cube.api.handlers.jobs.plans import _of_borrowed_volumes
 from cube.model import commands as c
 from cube.model.network.addressing import NetworkSettings
 from cube.model.outcome import Done
+from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.storage.operations import VolumeSettings
 from cube.scheduler import weakenings
 from tests.fakes.served import served
@@ -49,6 +52,7 @@ def question(
         ({"db": POSTGRES | {"volumes": [*POSTGRES["volumes"], "./app.conf:/c"]}}, LINE, [":ro"]),
         ({}, {"x-cube": {"max_loss": "1m", "failover": "manual"}}, ["remove x-cube.failover"]),
         ({"queue": service("redis")}, LINE, ["appendonly"]),
+        ({"proxy": service("nginx") | PINNED}, LINE, ["proxy", "fewer than two hosts"]),
     ],
 )
 def test_edit_that_weakens_protection_is_asked_about_once(
@@ -186,3 +190,64 @@ async def test_removal_of_a_node_asks_if_too_few_would_remain(nodes: str, code: 
     async with served(cluster, "a") as api:
         result = await cube(api, "node rm c")
     assert (result.code, "without a command" in result.err) == (code, bool(code))
+
+
+def beside_media(line: Tree) -> ComposeCluster:
+    """Return a protected shop, with the project `media` on the same host."""
+    cluster = protected()
+    here = {"placement": {"constraints": [f"node.hostname == {cluster.hosts()[0]}"]}}
+    cluster.deploy({"web": WEB | {"deploy": here}}, name="media")
+    cluster.deploy({"web": WEB}, name="media", **line)
+    return cluster
+
+
+def external(**names: str) -> Tree:
+    return {"volumes": {key: {"external": True, "name": name} for key, name in names.items()}}
+
+
+MANUAL: Tree = {"x-cube": {"max_loss": "1m", "failover": "manual"}}
+BRIDGE: Tree = {"tar": service("tar", "a:/a:ro", "b:/b:ro")}
+BRIDGED: Tree = {"name": "dumps"} | external(a="shop_uploads", b="media_uploads")
+
+
+@pytest.mark.parametrize(
+    ("line", "loss"),
+    [
+        ({}, "without a command"),
+        (MANUAL, "without a command"),
+        ({"x-cube": {"max_loss": "1h"}}, "1h of writes"),
+        (LINE, ""),
+    ],
+)
+def test_new_service_that_mounts_less_protected_data_is_asked_about(line: Tree, loss: str) -> None:
+    cluster = beside_media(line)
+    services = {"web": WEB, "db": POSTGRES, "thumbs": service("thumbs", "m:/m:ro")}
+    top = LINE | external(m="media_uploads")
+    text = question(cluster, services, top)
+    assert (loss in text and "do not mount media_uploads" in text) if loss else not text
+    cluster.deploy(services, **top)
+    assert bool(weakenings.lasting_gap(cluster.state, cluster.shop)) == bool(loss)
+
+
+def test_job_that_joins_two_projects_is_asked_about_if_one_is_less_protected() -> None:
+    assert not question(beside_media(LINE), BRIDGE, BRIDGED)
+    assert "shop_uploads would no longer" in question(beside_media(MANUAL), BRIDGE, BRIDGED)
+
+
+def test_project_that_drops_its_line_is_told_which_other_data_that_affects() -> None:
+    cluster = beside_media(LINE)
+    cluster.deploy(BRIDGE, **BRIDGED)
+    assert "shop_uploads would no longer" in question(cluster, {"web": WEB}, {"name": "media"})
+
+
+@pytest.mark.promise("P3")
+@pytest.mark.parametrize("is_granted", [False, True])
+def test_application_is_asked_only_about_a_volume_that_it_was_granted(is_granted: bool) -> None:
+    cluster = protected()
+    cluster.do(ChangeApp("shop", AppAction.ASSIGN, ("job=shop", "volume=shop_uploads")))
+    cluster.do(ChangeApp("report", AppAction.ASSIGN, ("job=report",)))
+    if is_granted:
+        cluster.do(ChangeApp("report", AppAction.GRANT, ("volume=shop_uploads",)))
+    spec = cluster.command({"reader": WEB | PINNED}, **guest()).spec
+    call = Mock(whole_state=cluster.state, identity=Mock(app="report"))
+    assert bool(_of_borrowed_volumes(call, spec)) == is_granted

@@ -26,7 +26,7 @@ from cube.api.security.viewer_scope import hidden_spec
 from cube.data.checkout_changes import emptied_variables
 from cube.data.database_accounts import account_changes
 from cube.data.major_upgrades import image_changes
-from cube.data.volume_claims import all_volumes
+from cube.data.volume_claims import all_volumes, records_named
 from cube.jobfile.diff import spec_changes
 from cube.jobfile.losses import prepare
 from cube.model import commands
@@ -41,6 +41,7 @@ from cube.model.proxy_trust import is_operator
 from cube.model.security.apps import App, NameKind
 from cube.model.spelling import Spelling
 from cube.model.storage.stored_values import Stored, StoredVersion, parse_key, refs_of
+from cube.model.storage.volumes import volumes_of
 from cube.model.units import parse_duration_ms
 from cube.model.views.dry_runs import (
     ChangeView,
@@ -154,8 +155,10 @@ def _replacement(
     inputs_changed = query.flag(call.query, "inputs_changed")
     state = _with_stored(call.state, call.query.get("stored", ""))
     accounts = () if call.is_viewer else tuple(account_changes(state, spec, {}))
+    borrowed = _of_borrowed_volumes(call, spec)
     if job is None:
-        return PreparedJob(losses=(*accounts, *weakenings.of_deploy(state, spec, spelling)))
+        weakened = tuple(weakenings.of_deploy(state, spec, spelling)) or borrowed
+        return PreparedJob(losses=(*accounts, *weakened))
     view = render.job_view(call.state, job, call.api.slots.summary(call.state, job))
     records = [one for one in all_volumes(call.state) if one.job == job.name]
     copies = [call.state.storage.data_of(one.node_id, one.name) for one in records]
@@ -175,12 +178,22 @@ def _replacement(
         inputs_changed=inputs_changed,
         unchanged=unchanged,
     )
-    weakened = tuple(weakenings.of_deploy(state, spec, spelling))
+    weakened = tuple(weakenings.of_deploy(state, spec, spelling)) or borrowed
     losses = (*prepared.losses, *accounts, *weakened)
     # A viewer's specs look alike even if their values differ.
     if checkout and (spec != job.spec or inputs_changed or call.is_viewer):
         losses += tuple(emptied_variables(job.spec, job.versions[-1].checkout, spec, checkout))
     return msgspec.structs.replace(prepared, losses=losses, weakenings=weakened)
+
+
+def _of_borrowed_volumes(call: Call, spec: JobSpec) -> tuple[str, ...]:
+    """Return what granted volumes would lose. An application's own view hides their owners."""
+    state = call.whole_state
+    if (app := state.apps.get(call.identity.app)) is None:
+        return ()
+    mounted = (name for group in spec.groups.values() for name in volumes_of(group))
+    existing = (NameKind.VOLUME.of(name) for name in mounted if records_named(state, name))
+    return tuple(weakenings.of_guest(state, spec)) if all(map(app.may_use, existing)) else ()
 
 
 def _with_new_names(call: Call, state: ClusterState, spec: JobSpec) -> ClusterState:
