@@ -22,7 +22,8 @@ from cube.data.failovers import are_streams_in_sync, is_gone, usable_copy
 from cube.data.plan import is_joined_volume, stores_joined_data
 from cube.data.protection import protection_of
 from cube.data.volume_claims import records_named
-from cube.data.volume_sets import VolumeSet, set_or_alone, sets_of_task
+from cube.data.volume_sets import VolumeSet, set_or_alone, sets_of_task, slots_in_use
+from cube.model.attributes import satisfies
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.ids import NodeId, TaskId
 from cube.model.job import GroupSpec
@@ -54,6 +55,9 @@ def _refuses_tasks(state: ClusterState, volume_set: VolumeSet, target: Node) -> 
     """Return True if the node with the copy will not run the set's tasks until somebody acts."""
     if not target.eligible or target.drain_deadline_ms is not None:
         return True
+    for _, _, group in slots_in_use(state, volume_set):
+        if not all(satisfies(target, constraint) for constraint in group.placement.constraints):
+            return True
     standbys = state.storage.standbys_of(volume_set.node_id, volume_set.names)
     return any(standby.image_differs for standby in standbys if standby.target == target.id)
 

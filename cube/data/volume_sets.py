@@ -12,6 +12,7 @@ from cube.data.volume_contents import mounted_by
 from cube.model.cluster import ClusterState, Job
 from cube.model.derived import once_per_change
 from cube.model.ids import JobId, NodeId, TaskId
+from cube.model.job import GroupSpec
 from cube.model.lifecycle import TaskState
 from cube.model.security.apps import App, NameKind, owners
 from cube.model.storage.operations import VolumeOperation
@@ -315,3 +316,17 @@ def have_stopped(state: ClusterState, volume_set: VolumeSet) -> bool:
     """Return True if the set's node has reported that none of its tasks is running."""
     running = (TaskState.STARTING, TaskState.RUNNING, TaskState.STOPPING)
     return not any(task.state in running for task in tasks_of_set(state, volume_set))
+
+
+def slots_in_use(
+    state: ClusterState, volume_set: VolumeSet
+) -> Iterator[tuple[Job, str, GroupSpec]]:
+    """Yield (job, group name, group) for each task slot in the volume set.
+
+    Slots whose job or group was deleted, or that were removed by scaling down, are skipped.
+    """
+    for job_id, name, slot in volume_set.slots:
+        job = state.jobs.get(job_id)
+        group = None if job is None or job.deleted else job.spec.groups.get(name)
+        if job is not None and group is not None and slot < group.slots:
+            yield job, name, group

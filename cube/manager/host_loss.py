@@ -9,7 +9,15 @@ import msgspec
 from cube.data.failovers import is_gone
 from cube.data.project_leases import needing_project_lease
 from cube.data.volume_claims import records_named
-from cube.data.volume_sets import VolumeSet, copies_in, set_of, set_or_alone, sets_on, tasks_of_set
+from cube.data.volume_sets import (
+    VolumeSet,
+    copies_in,
+    set_of,
+    set_or_alone,
+    sets_on,
+    slots_in_use,
+    tasks_of_set,
+)
 from cube.manager.project_verdicts import Adviser
 from cube.manager.simulation import Simulation
 from cube.model import commands as c
@@ -42,7 +50,6 @@ from cube.model.storage.streams import RecordStream, StreamStep
 from cube.model.task import Task
 from cube.scheduler.failovers import failover_outlook, next_step
 from cube.scheduler.liveness import BRAKE_WINDOW_MS, NODE_GRACE_MS, is_mass_failure
-from cube.scheduler.move_targets import slots_in_use
 from cube.scheduler.reconcile import reconcile
 from cube.scheduler.restart import completed_by_itself
 from cube.scheduler.standbys import next_change

@@ -24,7 +24,7 @@ from cube.data.failovers import (
 )
 from cube.data.protection import protection_of
 from cube.data.volume_options import backup_options
-from cube.data.volume_sets import VolumeSet, set_of, sets_on, tasks_of_set
+from cube.data.volume_sets import VolumeSet, set_of, sets_on, slots_in_use, tasks_of_set
 from cube.model.backoff import doubling_ms
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
@@ -35,7 +35,7 @@ from cube.model.storage.standbys import FAILOVER_ATTEMPTS_MAX, FenceFailover, St
 from cube.model.storage.streams import ServerFault
 from cube.model.units import format_time
 from cube.scheduler.liveness import NODE_GRACE_MS
-from cube.scheduler.move_targets import move_obstacles, slots_in_use
+from cube.scheduler.move_targets import move_obstacles
 from cube.statemachine.handlers.volume_operations import refusal
 
 # Delay before a failed automatic failover is tried again. It doubles with each failure.

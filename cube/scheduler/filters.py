@@ -16,6 +16,7 @@ from typing import assert_never
 
 import msgspec
 
+from cube.model.attributes import attribute, format_condition, satisfies
 from cube.model.cluster import ClusterState, Job, Node, port_key
 from cube.model.diagnostics.explain import NodeExplanation, Obstacle, Reason
 from cube.model.ids import NodeId
@@ -34,7 +35,6 @@ from cube.model.security.privileges import (
 )
 from cube.model.task import Task
 from cube.model.units import format_cores, format_duration, format_size, listed
-from cube.scheduler.attributes import attribute, format_condition, satisfies
 from cube.scheduler.ports import awaited_port
 from cube.scheduler.work import PlacementRequest
 

@@ -16,7 +16,8 @@ import msgspec
 from cube.data.failovers import usable_copy
 from cube.data.protection import is_disposable_set
 from cube.data.volume_claims import records_named
-from cube.data.volume_sets import VolumeSet, jobs_of_set, set_of, tasks_of_set
+from cube.data.volume_sets import VolumeSet, jobs_of_set, set_of, slots_in_use, tasks_of_set
+from cube.model.attributes import affinities_of, satisfies
 from cube.model.cluster import ClusterState, Job, Node, without_ports
 from cube.model.diagnostics.explain import Obstacle, Reason
 from cube.model.ids import JobId, NodeId
@@ -26,7 +27,6 @@ from cube.model.resources import NOTHING, Resources
 from cube.model.storage.requests import OperationKind
 from cube.model.task import Task
 from cube.scheduler import filters, peers, score
-from cube.scheduler.attributes import affinities_of, satisfies
 
 
 def running_batch_task(state: ClusterState, volume_set: VolumeSet) -> Task | None:
@@ -148,20 +148,6 @@ def _ends_by_itself(job: Job, group: GroupSpec) -> bool:
 
 def _needs_task(job: Job, group: GroupSpec) -> bool:
     return not job.stopped and not _ends_by_itself(job, group)
-
-
-def slots_in_use(
-    state: ClusterState, volume_set: VolumeSet
-) -> Iterator[tuple[Job, str, GroupSpec]]:
-    """Yield (job, group name, group) for each task slot in the volume set.
-
-    Slots whose job or group was deleted, or that were removed by scaling down, are skipped.
-    """
-    for job_id, name, slot in volume_set.slots:
-        job = state.jobs.get(job_id)
-        group = None if job is None or job.deleted else job.spec.groups.get(name)
-        if job is not None and group is not None and slot < group.slots:
-            yield job, name, group
 
 
 def needed_by(state: ClusterState, volume_set: VolumeSet) -> Resources:

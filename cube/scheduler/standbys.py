@@ -16,7 +16,7 @@ from cube.data.protection import protection_of
 from cube.data.standby_tasks import reusable_copies
 from cube.data.volume_claims import everywhere_claims
 from cube.data.volume_options import has_options
-from cube.data.volume_sets import VolumeSet, sets_on, standby_limit, tasks_of_set
+from cube.data.volume_sets import VolumeSet, sets_on, slots_in_use, standby_limit, tasks_of_set
 from cube.model.cluster import ClusterState, Node
 from cube.model.diagnostics.explain import Obstacle, Reason
 from cube.model.ids import NodeId
@@ -32,7 +32,7 @@ from cube.model.storage.standbys import (
 )
 from cube.model.storage.streams import STREAM_REPLACE_AFTER_MS
 from cube.scheduler import peers
-from cube.scheduler.move_targets import best_target, move_obstacles, slots_in_use
+from cube.scheduler.move_targets import best_target, move_obstacles
 from cube.scheduler.standby_room import with_siblings
 
 # Rounds that fail for these reasons would fail on any target.

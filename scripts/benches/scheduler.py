@@ -24,13 +24,13 @@ import immutables
 import msgspec
 
 from cube.model import commands as c
+from cube.model.attributes import satisfies
 from cube.model.cluster import ClusterState, Job, JobVersion, Node
 from cube.model.ids import CommandId, JobId, NodeId
 from cube.model.job import Affinity, Constraint, GroupSpec, JobSpec, JobType, Operator, Placement
 from cube.model.lifecycle import NodeStatus
 from cube.model.resources import NOTHING, Resources
 from cube.scheduler import score
-from cube.scheduler.attributes import satisfies
 from cube.scheduler.plan import Scheduler
 from cube.statemachine.apply import Step, apply
 from tests.support.builders import facts, group

@@ -10,8 +10,8 @@ from cube.host import machine as host
 from cube.host import shutdown
 from cube.host.shutdown import is_host_shutting_down
 from cube.model import commands as c
+from cube.model.attributes import attribute
 from cube.model.job import Constraint, Operator, Placement
-from cube.scheduler.attributes import attribute
 from cube.scheduler.plan import Scheduler
 from tests.support.builders import Machine, facts, group, job
 

@@ -10,12 +10,12 @@ from collections.abc import Mapping
 
 import msgspec
 
+from cube.model.attributes import attribute, satisfies
 from cube.model.cluster import ClusterState, Node, port_key
 from cube.model.ids import JobId, NodeId
 from cube.model.job import GroupSpec, PlacementPolicy
 from cube.model.resources import NOTHING, Resources
 from cube.scheduler import filters, score
-from cube.scheduler.attributes import attribute, satisfies
 from cube.scheduler.work import PlacementRequest
 
 

@@ -11,6 +11,7 @@ from cube.cli.images import engine
 from cube.cli.output import note
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
+from cube.model.attributes import matches
 from cube.model.images.platforms import (
     PLATFORMS_SHOWN,
     Processor,
@@ -22,7 +23,6 @@ from cube.model.images.platforms import (
 from cube.model.job import DriverName, GroupSpec
 from cube.model.units import listed
 from cube.model.views.nodes import NodeView
-from cube.scheduler.attributes import matches
 
 _CONTAINERD_STORE = "io.containerd.snapshotter"
 _BUILDX_PLATFORMS = re.compile(r"^Platforms:(.*)$", re.MULTILINE)

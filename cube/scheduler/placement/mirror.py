@@ -14,6 +14,7 @@ import immutables
 import msgspec
 import numpy as np
 
+from cube.model.attributes import affinities_of, attribute, matches
 from cube.model.cluster import ClusterState, Node, port_key
 from cube.model.commands import ApplyPlan
 from cube.model.events import Event, NodeEvent, TaskEvent
@@ -22,7 +23,6 @@ from cube.model.job import Affinity, Constraint, GroupSpec, PlacementPolicy
 from cube.model.lifecycle import ENDED
 from cube.model.resources import NOTHING, Resources
 from cube.scheduler import filters, score
-from cube.scheduler.attributes import affinities_of, attribute, matches
 from cube.scheduler.filters import NodeSelector
 from cube.scheduler.placement.vector import Bools, Demand, Floats, Ints, policy_cost, power, share
 from cube.scheduler.ports import PortAllocator

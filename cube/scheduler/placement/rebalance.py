@@ -20,6 +20,7 @@ from collections.abc import Iterator, Sequence
 import msgspec
 
 from cube.data.anonymous_volumes import keeps_volume_at
+from cube.model.attributes import affinities_of, attribute, satisfies
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.ids import NodeId, TaskId
 from cube.model.job import GroupSpec, JobType, PlacementPolicy
@@ -27,7 +28,6 @@ from cube.model.reasons import StopReason
 from cube.model.resources import NOTHING, Resources
 from cube.model.task import Task
 from cube.scheduler import filters, score
-from cube.scheduler.attributes import affinities_of, attribute, satisfies
 from cube.scheduler.failures import failing_nodes
 from cube.scheduler.ports import binds_published_port
 from cube.scheduler.rollout import forbids_overlap

@@ -18,13 +18,13 @@ from cube.data.explain.standbys import (
 from cube.data.failovers import is_gone, is_last_copy
 from cube.data.project_files import main_volume
 from cube.data.volume_claims import WARNINGS_MAX, volume_reference
+from cube.data.volume_sets import slots_in_use
 from cube.model.cluster import ClusterState, Node
 from cube.model.storage.operations import OperationStep, VolumeOperation
 from cube.model.storage.requests import OperationKind
 from cube.model.storage.standbys import Standby
 from cube.model.units import format_duration, format_time
 from cube.scheduler.failovers import LOSSES_MAX, Blocker, failover_outlook
-from cube.scheduler.move_targets import slots_in_use
 from cube.scheduler.standbys import lasting_obstacles, standby_target
 
 _BLOCKERS = {

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 import msgspec
 
 from cube.model import commands as c
+from cube.model.attributes import attribute, format_condition, satisfies
 from cube.model.cluster import ClusterState, Job, Node, NodeFacts, port_key
 from cube.model.diagnostics.explain import Obstacle
 from cube.model.ids import JobId, NodeId
@@ -26,7 +27,6 @@ from cube.model.task import Task
 from cube.model.units import exact_size, format_cores
 from cube.scheduler import filters
 from cube.scheduler.advice import is_job_error
-from cube.scheduler.attributes import attribute, format_condition, satisfies
 from cube.scheduler.failures import FAILED_STATES
 from cube.scheduler.work import PlacementRequest
 

@@ -37,7 +37,7 @@ LABEL_TOOLS_IMAGE = "cube.tools"
 UTILITIES = (
     *("sh", "cat", "chmod", "chown", "cp", "date", "du", "env", "find", "flock", "grep", "head"),
     *("ln", "ls", "mkdir", "mkfifo", "mv", "rm", "sleep", "sort", "stat", "sync", "timeout"),
-    *("touch", "tr", "wc", "xargs", "comm", "cut", "sed", "uniq", "sha256sum"),
+    *("touch", "tr", "wc", "xargs", "comm", "cut", "sed", "uniq", "sha256sum", "dd"),
 )
 TURN_WAIT_S = 30.0
 TURN_POLL_S = 0.05

@@ -217,21 +217,26 @@ REMOVE_ARRIVALS = f"rm -rf {_ARRIVALS}"
 
 # Rename each path into place, unless it has gone there with its directory. The working directory
 # and descriptor 5 stay the same directories, even if a task replaces their paths with links. If $0 is
-# "replace", a partial file is first renamed, so that nothing is ever overwritten.
+# "replace", a partial file is copied aside and then extended, because a task may have it open.
 _PLACE = rf"""
-keep_partial() {{
+complete() {{
     [ -f "$name" ] && [ ! -L "$name" ] && [ ! "$name" -nt "$from" ] || return
     size=$(stat -c %s "$name") || return
     digest=$(timeout {DIGEST_TIMEOUT_S} head -c "$size" "$name" | sha256sum)
     [ "$digest" = "$(head -c "$size" "$from" | sha256sum)" ] && [ ! "$name" -nt "$from" ] || return
-    mv -nT "$name" "./{PARTIAL_PREFIX}$size-${{name#./}}" && [ ! -e "$name" ]
+    short=/proc/self/fd/5/short
+    rm -f $short && cp -aT "$name" $short || return
+    mv -nT $short "./{PARTIAL_PREFIX}$size-${{name#./}}" && [ ! -e $short ] || return
+    [ "$(stat -c %s "$name")" = "$size" ] || return
+    dd if="$from" of="$name" bs=1M skip="$size" status=none iflag=skip_bytes \
+        oflag=append,nofollow,nonblock conv=notrunc,nocreat || exit 255
 }}
 for path; do
     from=/proc/self/fd/5/$path parent=/volumes/${{path%/*}} name=./${{path##*/}}
     [ -e "$from" ] || [ -L "$from" ] || continue
     cd -P "$parent" && [ "$PWD" = "$parent" ] || {{ echo 'a directory has changed' >&2; exit 255; }}
-    if [ "$0" = replace ] && ! keep_partial; then
-        printf '%s\0' "${{path#*/}}" >>/scratch/unreplaced
+    if [ "$0" = replace ]; then
+        complete || printf '%s\0' "${{path#*/}}" >>/scratch/unreplaced
         rm "$from"
         continue
     fi

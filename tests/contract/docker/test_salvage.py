@@ -117,12 +117,14 @@ async def test_half_written_files_are_replaced_unless_they_have_changed(move: Mo
     )
     planned = await salvage(move, is_dry_run=True)
     assert planned.partial == [b"a/ half", b"begun", b"rewritten"]
-    done = await salvage(move)
+    with (move.copy / "begun").open("a") as log:  # a task has kept it open since it started
+        done = await salvage(move)
+        log.write("later\n")
     assert done.files == done.partial == [b"a/ half", b"begun"]
     assert {name: (move.copy / name).read_text() for name in listing(move.copy) - {"a"}} == {
         "a/ half": "a/ half\nthe rest\n",
         "a/.cube-partial-8- half": "a/ half\n",
-        "begun": "the rest\n",
+        "begun": "the rest\nlater\n",
         ".cube-partial-0-begun": "",
         "appended": "appended\nme\n",
         "cleared": "",

@@ -22,7 +22,15 @@ from cube.model.commands.storage import ReportVolumes, WrittenVolume
 from cube.model.diagnostics.forecast import Surroundings
 from cube.model.errors import BadConfig
 from cube.model.ids import JobId, TaskId
-from cube.model.job import DockerOptions, DriverName, GroupSpec, JobSpec, MountSpec, MountType
+from cube.model.job import (
+    Constraint,
+    DockerOptions,
+    DriverName,
+    GroupSpec,
+    JobSpec,
+    MountSpec,
+    MountType,
+)
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Rejected
 from cube.model.restarts import AnnounceRestart
@@ -146,6 +154,12 @@ def find_another_image(cluster: StandbyCluster) -> None:
     )
 
 
+def pin_to_the_primary(cluster: StandbyCluster) -> None:
+    group = wiki().groups["g"]
+    placement = replace(group.placement, constraints=(Constraint("node.name", value="a"),))
+    cluster.submit(wiki(g=replace(group, placement=placement)))
+
+
 def outlive_the_copy(cluster: StandbyCluster) -> None:
     cluster.now_ms += 61_000
     cluster.round(FailureCode.NO_SPACE)
@@ -165,6 +179,7 @@ def outlive_the_copy(cluster: StandbyCluster) -> None:
         (lambda cluster: cluster.do(c.SetDrain(cluster.node("b"), 60_000)), False),
         (lambda cluster: cluster.do(c.SetEligibility(cluster.node("c"), False)), True),
         (find_another_image, False),
+        (pin_to_the_primary, False),
     ],
 )
 def test_task_has_a_lease_exactly_while_a_failover_is_possible(

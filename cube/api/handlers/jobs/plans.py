@@ -158,7 +158,7 @@ def _replacement(
     borrowed = _of_borrowed_volumes(call, spec)
     if job is None:
         weakened = tuple(weakenings.of_deploy(state, spec, spelling)) or borrowed
-        return PreparedJob(losses=(*accounts, *weakened))
+        return PreparedJob(losses=(*accounts, *weakened), weakenings=weakened)
     view = render.job_view(call.state, job, call.api.slots.summary(call.state, job))
     records = [one for one in all_volumes(call.state) if one.job == job.name]
     copies = [call.state.storage.data_of(one.node_id, one.name) for one in records]

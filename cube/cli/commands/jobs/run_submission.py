@@ -123,7 +123,8 @@ def review(client: Client, new: Submission) -> Review:
         local += tuple(copy_conflicts(client, old, spec, values, new.to_send))
     if job is None:
         local = (*found.losses, *local)
-        loss = Loss("replace these values", local) if local else None
+        action = f"deploy job {tree.get('name')}" if found.weakenings else "replace these values"
+        loss = Loss(action, local) if local else None
         return Review(0, values, loss, found.takeover)
     if not new.is_named and not is_finished(job) and (program := _other_program(job.spec, tree)):
         mistaken += (f"the existing job runs {program}, and no --name was given",)

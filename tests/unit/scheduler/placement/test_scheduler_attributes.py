@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from cube.model.attributes import attribute, matches
 from cube.model.cluster import Node
 from cube.model.job import DriverName, GroupSpec, Operator
 from cube.model.launch import DriverInfo
 from cube.model.parsing.patterns import PATTERN_CHARS_MAX
-from cube.scheduler.attributes import attribute, matches
 from cube.scheduler.filters import allowed, selector_of
 from tests.support.builders import facts
 
