@@ -133,7 +133,10 @@ def verdict(
     automatic = [one for one in sets if protection_of(state, one).is_automatic]
     others = [one for one in sets if one not in automatic]
     if exposed := [one for one in others if advice.groups & _groups(job, one)]:
-        fix = advice.fix or "set max_loss in every job that uses these volumes"
+        fix = (
+            advice.fix
+            or "set max_loss in every job that uses these volumes, with automatic failover"
+        )
         return unprotected(f": it stays down without {_places(state, job, exposed)}", fix)
     if not automatic:
         return None  # its data is not of the kind that max_loss covers
