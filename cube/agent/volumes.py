@@ -274,7 +274,7 @@ class NodeVolumes:
         loops = VolumeLoops(
             context,
             disk=lambda: self.disk,
-            runners=self._runners(node, outside),
+            runners=self._runners(node, outside, standbys),
             is_serving=self.transfers.is_serving,
         )
         self.transfers.wait_until_held = node.wait_until_held
@@ -295,7 +295,7 @@ class NodeVolumes:
             **{name: keep_running(name, run) for name, run in by_name.items()},
         }
 
-    def _runners(self, node: Node, outside: Outside) -> Runners:
+    def _runners(self, node: Node, outside: Outside, standbys: StandbyLoop) -> Runners:
         pull_image = functools.partial(prefetch_image, node.id, outside.drivers, outside.values)
         ports = PortTests(outside.ports, outside.drivers)
 
@@ -308,11 +308,15 @@ class NodeVolumes:
             disk=lambda: self.disk,
             transfer=self.transfers.receive,
             pull_image=prepare,
+            refresh=standbys.refresh,
             clock=outside.time,
             promoter=lambda: self.databases.target,
         )
         failover = FailoverRunner(
-            disk=lambda: self.disk, pull_image=pull_image, promoter=lambda: self.databases.target
+            disk=lambda: self.disk,
+            pull_image=pull_image,
+            settle=standbys.settle,
+            promoter=lambda: self.databases.target,
         )
         back_up = self.backups.runner(
             outside,

@@ -13,8 +13,8 @@ from cube.data.explain.failures import cannot, describe_failure, describe_missin
 from cube.data.explain.standbys import (
     WatchedSet,
     describe_failover,
+    describe_lost_copy,
     describe_rescue,
-    describe_salvage,
     describe_unsuitable,
     freeze_hint,
     stream_cause,
@@ -135,7 +135,7 @@ def _missing_data_hint(state: ClusterState, operation: VolumeOperation) -> str:
     if not is_missing or request.kind is OperationKind.RESTORE:
         return ""
     if request.kind is OperationKind.FAILOVER:
-        return describe_salvage(state, state.storage.standby_of(request.source, request.names[0]))
+        return describe_lost_copy(state, state.storage.standby_of(request.source, request.names[0]))
     return describe_rescue(state, request.source, request.names[0])
 
 

@@ -159,6 +159,15 @@ def are_streams_in_sync(state: ClusterState, volume_set: VolumeSet) -> bool:
     return state.storage.in_sync(volume_set.node_id, streamed) == streamed
 
 
+def can_switch_over(state: ClusterState, volume_set: VolumeSet, target: NodeId) -> bool:
+    """Return True if the node's standbys have the whole set, or would after one more round."""
+    standbys = state.storage.standbys_of(volume_set.node_id, volume_set.names)
+    copy = usable_copy(state, volume_set)
+    if copy is None or (copy.node_id, copy.names) != (target, volume_set.names):
+        return False
+    return all(standby.in_sync if standby.stream else standby.has_own_copy for standby in standbys)
+
+
 def lossless_volumes(state: ClusterState, operation: VolumeOperation) -> tuple[str, ...]:
     """Return the volumes for which the operation promotes a standby that has every commit."""
     request = operation.request

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from cube.data.protection import protection_of
-from cube.data.volume_options import before_commands
+from cube.data.volume_options import DEFAULT_OPTIONS, backup_options, before_commands
 from cube.data.volume_sets import VolumeSet
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage.standbys import MISSED_ROUNDS_MAX
+
+HOURLY_MS = 3_600_000
 
 
 def backup_node(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> NodeId:
@@ -32,3 +34,11 @@ def backup_node(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> Node
         and now_ms - standby.copy.at_ms < late_ms
     )
     return standby.target if is_usable else volume_set.node_id
+
+
+def has_hourly_backups(state: ClusterState, volume_set: VolumeSet) -> bool:
+    """Return True if the set's standby can make its backups, and its file names no other interval."""
+    protection = protection_of(state, volume_set)
+    is_default = backup_options(state, volume_set).backup_ms == DEFAULT_OPTIONS.backup_ms
+    is_copied = bool(protection.copied) and not protection.streamed
+    return is_default and is_copied and not before_commands(state, volume_set)

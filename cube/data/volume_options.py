@@ -4,12 +4,7 @@ from __future__ import annotations
 
 from cube.data.plan import parts_of
 from cube.data.protection import is_expendable, protecting_jobs, protection_of
-from cube.data.volume_sets import (
-    VolumeSet,
-    jobs_of_set,
-    set_or_alone,
-    tasks_of_set,
-)
+from cube.data.volume_sets import VolumeSet, jobs_of_set, set_or_alone, tasks_of_set
 from cube.model.cluster import ClusterState, Job
 from cube.model.derived import once_per_object
 from cube.model.job import JobSpec, VolumeOptions
@@ -18,6 +13,7 @@ from cube.model.storage.volumes import volumes_of
 from cube.model.task import Task
 
 DEFAULT_OPTIONS = VolumeOptions()
+WAL_UPLOAD_MS = 60_000
 
 
 def backup_options(state: ClusterState, volume_set: VolumeSet) -> VolumeOptions:

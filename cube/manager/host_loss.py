@@ -128,7 +128,7 @@ class HostLoss(Simulation):
                 self._bring_into_sync(standby, standby.stream.fills)
             else:
                 copy = StandbyCopy(
-                    node_id=standby.target, copy_id=standby.spare_id, at_ms=self.now_ms
+                    node_id=standby.target, copy_id=standby.copy_id, at_ms=self.now_ms
                 )
                 self.do(RecordStandbyRound(id=standby.id, round=standby.round + 1, copy=copy))
         self._report_leases(job_id)  # the nodes ask for the leases

@@ -34,8 +34,8 @@ _LITTER = re.compile(r"(?:^|/)(?:[.#]|__pycache__/)|(?:~|\.pyc|\.orig|\.rej)$")
 _LEFT_OUT = re.compile(
     rf"""^(?:
       {LIB}/(?:test|idlelib|tkinter|turtledemo|turtle|lib2to3|ensurepip|pydoc_data|distutils|venv|unittest|
-        sqlite3|curses|dbm|xmlrpc|__phello__|site-packages|config-[^/]*|cffi|pycparser)(?:/|\.py$)
-    | {LIB}/lib-dynload/(?:_test|xx|_xx|_tkinter|_curses|_ctypes_test|readline|_sqlite3|nis|ossaudiodev|spwd
+        curses|dbm|xmlrpc|__phello__|site-packages|config-[^/]*|cffi|pycparser)(?:/|\.py$)
+    | {LIB}/lib-dynload/(?:_test|xx|_xx|_tkinter|_curses|_ctypes_test|readline|nis|ossaudiodev|spwd
         |_crypt|audioop|_dbm|_gdbm|_uuid|_bz2|_lzma|pyexpat|_elementtree)
     | {LIB}/numpy/(?:f2py|testing|random|fft|polynomial|ma|distutils|doc|ctypeslib|_core/include|_core/lib)/
     | {LIB}/numpy/_core/(?:_simd|_\w+_tests)\.
@@ -46,7 +46,7 @@ _LEFT_OUT = re.compile(
     )""",
     re.VERBOSE,
 )
-_LIBRARY = re.compile(r"^lib/lib(ssl|crypto|ffi|z|gcc_s|stdc\+\+)\.so\.\d+$")
+_LIBRARY = re.compile(r"^lib/lib(ssl|crypto|ffi|z|sqlite3|gcc_s|stdc\+\+)\.so\.\d+$")
 _LICENSE = re.compile(r"(?:^|/)(?:[^/]+\.dist-info|info)/licenses/(.+)$|/(LICENSE[^/]*|copyright)$")
 
 

@@ -13,34 +13,50 @@ class RoundResult(msgspec.Struct, frozen=True, kw_only=True):
     """The figures of a successful round. `size_bytes` is 0 if the volumes hold nothing."""
 
     size_bytes: int = 0
-    sent_bytes: int = 0
+    sent_bytes: int = 0  # 0 if nothing has changed
     freeze_ms: int = 0
+    delay_ms: int = 0  # the round's instant is at least this long after its start
+
+
+class SourceStatus(msgspec.Struct, frozen=True):
+    has_changes: bool  # an early round is worth its cost
+    room_bytes: int  # for the tasks' writes; 0 if the disk is read-only
 
 
 class StandbyTransfer(Protocol):
     """The receiving end of one standby, which pulls the volumes from the source node.
 
-    A round calls prepare() and then fill() with the same `copy_id`, whose Docker volumes must exist.
-    It writes to no other volumes. Both methods raise only VolumeFailed, give up if the source stalls,
-    and have stopped writing when they raise or are cancelled. The next round may follow any failure.
+    The methods raise only VolumeFailed, give up if the source stalls, and have stopped writing when
+    they raise or are cancelled. poll(), fill() and apply() need an open transfer.
     """
 
-    async def prepare(self, copy_id: str) -> RoundResult | None:
-        """Check the free space on both nodes, and do the work that needs no freeze.
+    @property
+    def is_open(self) -> bool: ...
 
-        A result ends the round: the copy already equals the volumes as of the start of this call.
+    async def open(self, standby: Standby) -> None:
+        """Connect, apply the rounds that `standby` records as committed, and discard all others.
+
+        The standby's Docker volumes must exist.
         """
         ...
 
-    async def fill(self, copy_id: str) -> RoundResult:
-        """Make the copy identical to the source's volumes at one instant, and flush it to disk.
+    async def poll(self) -> SourceStatus | None: ...
 
-        That instant is later than the start of this call.
+    async def fill(self, number: int, move_id: str = "", *, may_freeze: bool = True) -> RoundResult:
+        """Add a round to the redo log that brings the copy to a new instant, and flush it to disk.
+
+        It builds on all rounds since open(), even uncommitted ones. A volume's first round goes
+        straight into its copy. With `move_id`, the instant is after that move has stopped the tasks.
+        Unless it `may_freeze` the tasks, busy files make it fail with the code UNSTEADY.
         """
+        ...
+
+    async def apply(self, committed: int) -> None:
+        """Apply the rounds up to this one to the copy."""
         ...
 
     async def close(self) -> None:
-        """Release the connection, the helper containers and the source's staging copy."""
+        """Release the connection and the helper containers."""
         ...
 
 

@@ -31,8 +31,12 @@ class Staging(Protocol):
         """Copy the volumes to temporary Docker volumes, which are deleted when the block ends.
 
         `volumes` maps volume names to Docker names. The tasks, and all other containers that write
-        to the volumes, are frozen while the last changes are copied.
+        to the volumes, may be frozen while the last changes are copied.
         """
+        ...
+
+    async def sizes(self, volumes: Mapping[str, str]) -> dict[str, int]:
+        """Return StagedCopy.sizes for volumes that need no copy, because nothing writes to them."""
         ...
 
     async def recover(self) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Collection
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import NamedTuple, Protocol, runtime_checkable
 
@@ -87,7 +87,7 @@ class VolumeUsage(msgspec.Struct, frozen=True):
 
 
 class CopyProgress(msgspec.Struct, frozen=True):
-    """The progress of the current rsync or restic run. `total_bytes` is 0 if it is unknown."""
+    """The progress of the current pass or restic run. `total_bytes` is 0 if it is unknown."""
 
     done_bytes: int = 0
     total_bytes: int = 0
@@ -133,6 +133,13 @@ class VolumeDisk(Protocol):
         """
         ...
 
+    async def replay(self, names: Sequence[str], copy_id: str, committed: int) -> None:
+        """Apply the redo logs of a standby's copies up to the round `committed`, and flush them.
+
+        `names` are volume names. Those that lack a copy or a log here are skipped.
+        """
+        ...
+
     async def is_in_use(self, name: str) -> bool:
         """Return True if a running or paused container mounts the volume.
 
@@ -149,8 +156,8 @@ class VolumeTransfer(Protocol):
     cancelled.
     """
 
-    async def measure(self) -> dict[str, VolumeUsage]:
-        """Return the disk usage of each moving volume on the source node, by volume name."""
+    async def measure(self) -> int:
+        """Return the disk usage of the moving volumes on the source node, in bytes."""
         ...
 
     async def copy_live(self, on_progress: OnProgress) -> int:

@@ -12,7 +12,7 @@ from typing import Protocol
 
 from cube.asyncutil.loop_supervisor import LoopSupervisor
 from cube.asyncutil.timeouts import within
-from cube.data.volume_options import archives_wal
+from cube.data.volume_options import WAL_UPLOAD_MS, archives_wal
 from cube.data.volume_sets import set_of
 from cube.model.cluster import ClusterState
 from cube.model.errors import VolumeFailed
@@ -31,7 +31,7 @@ from cube.postgres.workers import Workers
 from cube.volumes.context import NodeContext
 from cube.volumes.core.moves import backup_owner
 
-UPLOAD_S = 60.0
+UPLOAD_S = WAL_UPLOAD_MS / 1000
 STARTING_S = 5.0  # how often a server that does not answer yet is asked
 FIRST_BASE_S = 20.0  # lets a script start its own backup, or undo a restore, without a conflict
 IDLE_MS = 15 * 60_000  # the time between the uploads of a database without commits

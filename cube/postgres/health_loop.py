@@ -74,7 +74,11 @@ class HealthLoop:
                     if task is None or reading == Reading():
                         await self._record(id_, None)
                         await asyncio.sleep(HEALTHY_POLL_S)
-                        outage = Outage(self.node.clock.monotonic_ms())
+                        now_ms = self.node.clock.monotonic_ms()
+                        if task and outage.was_just_full(now_ms):
+                            outage.add(reading, task, now_ms)
+                        else:
+                            outage = Outage(now_ms)
                         continue
                     outage.add(reading, task, self.node.clock.monotonic_ms())
                     if outage.is_lasting:

@@ -270,4 +270,4 @@ class TargetLoop:
 
 
 def _volume_of(standby: Standby) -> str:
-    return engine_name(standby.names[0], standby.copy_ids[0])
+    return engine_name(standby.names[0], standby.copy_id)

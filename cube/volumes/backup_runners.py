@@ -28,6 +28,7 @@ from cube.model.storage.requests import (
 from cube.model.task import Task
 from cube.ports.volume_backups import BackupRepository, StagedCopy, Staging
 from cube.ports.volumes import OnProgress, VolumeDisk
+from cube.volumes.cleanup_loop import finish_kept_copies
 from cube.volumes.core.backup_schedule import series_of
 from cube.volumes.core.moves import app_of_volume, backup_owner
 from cube.volumes.core.restic_output import (
@@ -101,23 +102,28 @@ async def back_up_standby(
 ) -> BackupRecord:
     """Store a new round of the standby on this node in the repository.
 
-    restic reads a local copy of that round, so that later rounds need not wait for the upload.
+    restic reads the standby's copy itself. Later rounds wait in the redo log meanwhile.
     """
     await repository.ensure()
+    await operation.wait_until(partial(may_copy, operation.request))
     state = operation.state
     volume_set = _set_of(operation)
     missing = VolumeFailed(FailureCode.NO_DATA, volume_set.names[0])
     standby = state.storage.standby_of(volume_set.node_id, volume_set.names[0])
     if standby is None or not await _refresh(standbys, standby.id):
         raise missing
-    async with contextlib.AsyncExitStack() as stack:
-        async with standbys.reading(standby.id) as good:
-            if good is None or good.names != volume_set.names:
-                raise missing
-            volumes = {name: engine_name(name, good.copy_id) for name in good.names}
-            pause_max_ms = backup_options(state, volume_set).pause_max_ms
-            staged = await stack.enter_async_context(staging.copy(volumes, [], pause_max_ms))
-        copy = msgspec.structs.replace(staged, at_ms=good.at_ms, freeze_ms=good.freeze_ms)
+    async with standbys.reading(standby.id) as good:
+        if good is None or good.names != volume_set.names:
+            raise missing
+        volumes = {name: engine_name(name, good.copy_id) for name in good.names}
+        batch = operation.request.batch
+        copy = StagedCopy(
+            volumes=volumes,
+            sizes=await staging.sizes(volumes),
+            at_ms=good.at_ms,
+            freeze_ms=good.freeze_ms,
+            tags=(BATCH_TAG + batch,) if batch else (),
+        )
         return await _upload(state, volume_set, copy, repository, operation.report)
 
 
@@ -190,6 +196,7 @@ async def open_set_aside(operation: RunningOperation[StartClone], disk: VolumeDi
     # A node that has just returned may not have stopped its old tasks yet.
     if await disk.is_in_use(request.set_aside):
         raise VolumeFailed(FailureCode.IN_USE, request.set_aside)
+    await finish_kept_copies(disk, operation.state, request.target, request.names)
     usage = await disk.usage(request.set_aside)
     if usage is None:
         raise VolumeFailed(FailureCode.NO_DATA, request.set_aside)
@@ -205,6 +212,7 @@ async def undo(
     """Make sure that the tasks can start here with the data that was set aside."""
     request = operation.request
     state = operation.state
+    await finish_kept_copies(disk, state, request.target, request.names)
     for copy in state.storage.set_aside_for(request).values():
         if await disk.is_in_use(copy.engine_name):
             raise VolumeFailed(FailureCode.IN_USE, copy.engine_name)

@@ -3,21 +3,32 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Container
 
 from cube.asyncutil.timeouts import within
+from cube.model.cluster import ClusterState
 from cube.model.errors import OutcomeUnknown, Unavailable, VolumeFailed
+from cube.model.ids import NodeId
 from cube.model.storage.operations import ForgetVolumeCopy
 from cube.model.storage.state import Storage
 from cube.ports.volumes import VolumeDisk
 from cube.volumes.context import NodeContext
-from cube.volumes.core.leftovers import Leftover, leftovers
+from cube.volumes.core.leftovers import Leftover, leftovers, unapplied_logs
 
 CHECK_INTERVAL_S = 60.0  # also the pause before a failed deletion is tried again
 FIRST_RETRY_S = 5.0  # a standby's helper containers may need a moment to release its volumes
 RUNNER_POLL_INTERVAL_S = 0.5  # how often to check whether a cancelled operation has stopped
 
 _log = logging.getLogger(__name__)
+
+
+async def finish_kept_copies(
+    disk: VolumeDisk, state: ClusterState, node_id: NodeId, names: Container[str]
+) -> None:
+    """Apply what ended standbys of these volumes have left in their redo logs."""
+    for name, copy in unapplied_logs(state, node_id):
+        if name in names:
+            await disk.replay([name], copy.copy_id, copy.round)
 
 
 class CleanupLoop:
@@ -74,6 +85,9 @@ class CleanupLoop:
     async def _delete(self, leftover: Leftover) -> None:
         name = leftover.engine_name
         try:
+            await finish_kept_copies(
+                self._disk(), self._node.state, self._node.id, [leftover.volume]
+            )
             await self._disk().remove(name, leftover.app)
             if not leftover.operation_id:
                 forget = ForgetVolumeCopy(self._node.id, name)

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 from cube.asyncutil.timeouts import within
-from cube.data.failovers import is_out_of_reach
+from cube.data.failovers import can_switch_over, is_out_of_reach
 from cube.data.standby_tasks import database_task
 from cube.data.volume_sets import VolumeSet, have_stopped, set_of, tasks_of_set
 from cube.model.cluster import ClusterState
@@ -46,6 +46,7 @@ class MoveRunner:
     """The runner that copies a volume set to this node.
 
     `disk` and `transfer` return the adapters, and may raise VolumeFailed. `clock` gives cluster time.
+    `refresh` is StandbyLoop.refresh.
     """
 
     def __init__(
@@ -55,9 +56,11 @@ class MoveRunner:
         transfer: Callable[[StartVolumeOperation], VolumeTransfer],
         pull_image: PullImage,
         clock: Clock,
+        refresh: Callable[[str], Awaitable[bool]],
         promoter: Callable[[], Promoter] | None = None,
     ) -> None:
         self._promoter = promoter
+        self._refresh = refresh
         self._clock = clock
         self._disk = disk
         self._transfer = transfer
@@ -72,10 +75,11 @@ class MoveRunner:
         is_alone = len(request.names) == 1
         if is_alone and self._promoter and await self._switch_over(operation, self._promoter):
             return
+        if await self._switch_over_copies(operation):
+            return
         disk = self._disk()
         transfer = self._transfer(request)
-        usages = await transfer.measure()
-        await check_space(disk, sum(usage.size_bytes for usage in usages.values()))
+        await check_space(disk, await transfer.measure())
         await pull_images(self._pull_image, operation.state, volume_set)
         for name in request.names:
             app = moves.app_of_volume(operation.state, name)
@@ -127,6 +131,34 @@ class MoveRunner:
         await promoter().promote(here(operation.state) or standby)
         if await promoter().would_lose_tables(standby):
             raise VolumeFailed(FailureCode.JOB_CHANGED)  # the next attempt copies the volume
+        return True
+
+    async def _switch_over_copies(self, operation: RunningOperation[StartMove]) -> bool:
+        """Complete this node's standby with a last round. Return False if it has no suitable one."""
+        request = operation.request
+        volume_set = find_set(operation.state, request)
+        if not can_switch_over(operation.state, volume_set, request.target):
+            return False
+        *streams, copied = operation.state.storage.standbys_of(request.source, request.names)
+        if copied.stream:
+            return False
+        # A full disk may have no room to stage an ordinary round, but the last one needs none.
+        if not request.for_full_disk and (streams or not await self._refresh(copied.id)):
+            return False
+        await pull_images(self._pull_image, operation.state, volume_set)
+        while self._must_wait(operation):  # noqa: ASYNC110 - it depends on the time too
+            await asyncio.sleep(HOLD_CHECK_INTERVAL_S)
+        _checked_set(operation.state, request)
+        await operation.hold(is_switchover=True)
+        if not await self._refresh(copied.id):
+            standby = operation.state.storage.standby(copied.id) or copied
+            failure = standby.failure or VolumeFailure(
+                FailureCode.TRANSFER, "the last round failed"
+            )
+            raise VolumeFailed(failure.code, failure.detail)
+        for standby in streams:
+            assert self._promoter is not None
+            await self._promoter().promote(standby)
         return True
 
     def _must_wait(self, operation: RunningOperation[StartMove]) -> bool:

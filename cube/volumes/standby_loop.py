@@ -1,8 +1,8 @@
 """Refresh the standbys whose target is this node. See cube.model.storage.standbys.
 
-A round writes only to the spare. A proposal whose outcome is unknown could still turn the spare into
-the good copy, so the loop writes only while the standby's latest round is one that it saw accepted.
-Otherwise it first records an empty round, which makes all earlier proposals invalid.
+Opening a transfer discards the uncommitted rounds. A proposal whose outcome is unknown could still
+commit one of them, so the loop works only while the standby's latest round is one that it saw
+accepted. Otherwise it first records an empty round, which makes all earlier proposals invalid.
 """
 
 from __future__ import annotations
@@ -23,17 +23,19 @@ from cube.model.errors import DriverFailed, VolumeFailed
 from cube.model.images.references import REFERENCE_CHARS_MAX
 from cube.model.outcome import Done
 from cube.model.storage.operations import DETAIL_CHARS_MAX, FailureCode, VolumeFailure, engine_name
-from cube.model.storage.standbys import RecordStandbyRound, Standby, StandbyCopy
+from cube.model.storage.standbys import RecordStandbyRound, Standby, StandbyCopy, log_id
 from cube.ports.standbys import StandbyTransfer
 from cube.ports.volumes import VolumeDisk
 from cube.volumes.context import NodeContext
 from cube.volumes.core import standby_rounds as rounds
+from cube.volumes.core.full_disks import FullDisk, escape
 from cube.volumes.core.moves import app_of_volume
 from cube.volumes.moves import PULL_TIMEOUT_S, PullImage
 from cube.volumes.operation_loop import failing_alone
 from cube.volumes.standby_images import IMAGE_DIFFERS
 
-POLL_S = 2.0  # how often a waiting standby rereads its options, or retries an empty round
+POLL_S = 2.0  # how often a waiting standby asks for changes, or retries an empty round
+READER_POLL_S = 0.1
 IMAGE_POLL_S = 5.0
 COPY_POLL_S = 30.0  # how often to check that the good copy still exists
 PULL_RETRY_MS = 60_000
@@ -45,7 +47,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass
 class _Pace:
-    """The timing of one standby's rounds. It outlives the interruptions of its rounds."""
+    """What the loop knows about one standby. It outlives the interruptions of its rounds."""
 
     ended_ms: int | None = None  # monotonic
     took_ms: int = 0
@@ -54,6 +56,17 @@ class _Pace:
     # One future for each call of refresh(). It is cancelled if no round can be expected.
     requests: list[asyncio.Future[None]] = field(default_factory=list)
     wake: asyncio.Event = field(default_factory=asyncio.Event)
+    applied: StandbyCopy | None = None  # what the Docker volumes show; None if that is unknown
+    applying: asyncio.Lock = field(default_factory=asyncio.Lock)
+    readers: list[asyncio.Timeout] = field(default_factory=list)  # one for each reading() block
+    disk: FullDisk = field(default_factory=FullDisk)
+
+    async def stop_readers(self) -> None:
+        for reader in self.readers:
+            if not reader.expired():
+                reader.reschedule(0)
+        while self.readers:  # noqa: ASYNC110 - they only have to remove a container
+            await asyncio.sleep(READER_POLL_S)
 
 
 class StandbyLoop:
@@ -86,7 +99,6 @@ class StandbyLoop:
         self._names: dict[str, tuple[str, ...]] = {}
         self._paces: dict[str, _Pace] = {}
         self._log_epoch_ms = 0  # the log's time minus monotonic time, as of the last record
-        self._read: list[str] = []  # the copy id of each open reading() block
 
     def is_running(self, standby_id: str) -> bool:
         """Return True while this node's rounds may still use the standby's Docker volumes."""
@@ -94,27 +106,39 @@ class StandbyLoop:
 
     @contextlib.asynccontextmanager
     async def reading(self, standby_id: str) -> AsyncIterator[StandbyCopy | None]:
-        """Yield the standby's good copy if it is on this node, and keep rounds from writing to it.
+        """Yield what the standby's Docker volumes show, and keep later rounds in the redo log.
 
-        At most one more round completes during the block, so a long block makes the standby late.
+        If they must be applied after all, cancel the block and raise VolumeFailed.
         """
-        standby = self._node.state.storage.standby(standby_id)
-        if standby is None or standby.copy is None or standby.copy.node_id != self._node.id:
-            yield None
-            return
-        self._read.append(standby.copy.copy_id)
+        pace = self._paces.get(standby_id) or _Pace()
+        reader = asyncio.timeout(None)
         try:
-            yield standby.copy
-        finally:
-            self._read.remove(standby.copy.copy_id)
+            async with reader, contextlib.AsyncExitStack() as stack:
+                async with pace.applying:
+                    pace.readers.append(reader)
+                    stack.callback(pace.readers.remove, reader)
+                is_kept = self.is_running(standby_id) and standby_id not in self._stopping
+                yield pace.applied if is_kept else None
+        except TimeoutError:
+            if not reader.expired():
+                raise
+            raise VolumeFailed(FailureCode.CANCELLED) from None
+
+    async def settle(self, standby: Standby) -> None:
+        """Wait for the end of the rounds, which a failover causes, and apply the committed ones."""
+        if task := self._tasks.get(standby.id):
+            await asyncio.wait([task])
+        pace = self._paces.get(standby.id) or _Pace()
+        if (copy := standby.copy) and copy.round and copy != pace.applied:
+            await self._disk().replay(copy.names, copy.copy_id, copy.round)
 
     async def refresh(self, standby_id: str) -> bool:
         """Run a round as soon as possible. Return True if one began after this call and succeeded.
 
-        Return False at once if the standby is failing, or if its rounds are not running here.
+        Return False at once if the standby's rounds are not running here.
         """
         standby = self._node.state.storage.standby(standby_id)
-        if standby is None or standby.failure is not None or not self.is_running(standby_id):
+        if standby is None or not self.is_running(standby_id):
             return False
         pace = self._paces[standby_id]
         request = asyncio.get_running_loop().create_future()
@@ -160,6 +184,7 @@ class StandbyLoop:
         async with asyncio.TaskGroup() as group, contextlib.AsyncExitStack() as stack:
             group.create_task(self._keep_images(id_, pace))
             group.create_task(self._watch_copy(id_, pace))
+            stack.push_async_callback(pace.stop_readers)
             transfer: StandbyTransfer | None = None
 
             def connect(standby: Standby) -> StandbyTransfer:
@@ -170,6 +195,7 @@ class StandbyLoop:
                 return transfer
 
             accepted = None  # the number of the last round that this task saw accepted
+            has_changes = False
             while True:
                 pace.wake.clear()
                 standby = self._node.state.storage.standby(id_)
@@ -179,81 +205,135 @@ class StandbyLoop:
                     if transfer is not None:  # its containers would block the volumes' deletion
                         await transfer.close()
                     await asyncio.sleep(POLL_S)
-                elif wait_s > 0 and _image_fault(standby) == self._new_image_fault(standby):
-                    await within(min(wait_s, POLL_S), pace.wake.wait())
-                elif wait_s <= 0 and standby.round == accepted:
-                    accepted = await self._run_round(standby, pace, connect)
-                else:
+                    continue
+                is_due = wait_s <= 0 or (
+                    has_changes and rounds.may_run_early(self._node.state, standby)
+                )
+                if is_due and standby.round == accepted:
+                    has_changes = False
+                    accepted = await self._run_round(standby, pace, connect, is_early=wait_s > 0)
+                elif is_due or _image_fault(standby) != self._new_image_fault(standby):
                     accepted = await self._record(
                         RecordStandbyRound(id=id_, round=standby.round + 1)
                     )
-                    if accepted is None:
-                        await asyncio.sleep(POLL_S)
+                    await asyncio.sleep(POLL_S if accepted is None else 0)
+                else:
+                    await within(min(wait_s, POLL_S), pace.wake.wait())
+                    has_changes = await self._poll(standby, pace, transfer)
 
     def _wait_s(self, standby: Standby, pace: _Pace) -> float | None:
         """Return the time until the next round, or None if no round is wanted."""
         state = self._node.state
         if (volume_set := rounds.copied_set(state, standby)) is None:
             return None
-        if standby.spare_id in self._read:
-            return POLL_S
+        if state.storage.promotion_of(standby.source, standby.names[0]) and not pace.requests:
+            return POLL_S  # tasks are about to start on the copy
         if pace.ended_ms is None or pace.requests:
             return 0
         gap_ms = rounds.round_gap_ms(state, volume_set, standby, pace.took_ms)
         return (pace.ended_ms + gap_ms - self._node.clock.monotonic_ms()) / 1000
 
+    async def _poll(self, standby: Standby, pace: _Pace, transfer: StandbyTransfer | None) -> bool:
+        """Return True if files have changed. Start a switchover if the source's disk stays full."""
+        node = self._node
+        status = None
+        with contextlib.suppress(VolumeFailed):  # the next round connects again, or reports why not
+            status = await transfer.poll() if transfer and transfer.is_open else None
+        if status is None:
+            return False
+        is_full = pace.disk.has_lasted(status.room_bytes, node.clock.monotonic_ms())
+        if is_full and (move := escape(node.state, standby, node.clock.now_ms(), node.new_id())):
+            await node.try_to_propose(move)
+        return status.has_changes
+
     async def _run_round(
-        self, standby: Standby, pace: _Pace, connect: Callable[[Standby], StandbyTransfer]
+        self,
+        standby: Standby,
+        pace: _Pace,
+        connect: Callable[[Standby], StandbyTransfer],
+        *,
+        is_early: bool,
     ) -> int | None:
-        """Fill the spare and record the result. Return the round's number if it was accepted."""
+        """Run a round, record it, and apply it. Return its number if it was accepted."""
         number = standby.round + 1
         began_ms = self._node.clock.monotonic_ms()
         requests, pace.requests = pace.requests, []
+        move = self._node.state.storage.promotion_of(standby.source, standby.names[0])
         try:
             async with self._turns.take(standby_owner(self._node.state, standby)):
                 with failing_alone(standby.id):
-                    record = await self._fill(standby, connect(standby))
+                    await self._open(standby, pace, connect(standby))
+                    record = await self._fill(
+                        standby, connect(standby), move.id if move else "", is_early=is_early
+                    )
         except VolumeFailed as error:
+            if is_early and error.failure.code is FailureCode.UNSTEADY:
+                return standby.round  # the next regular round will freeze the tasks
             failure = VolumeFailure(error.failure.code, error.failure.detail[:DETAIL_CHARS_MAX])
             if failure != standby.failure:
                 _log.warning("standby_round_failed id=%s cause=%r", standby.id, str(error))
             record = RecordStandbyRound(id=standby.id, round=number, failure=failure)
-        # The state machine would turn the copy into this failure, unknown to refresh().
-        if missing := self._node.state.storage.missing(standby.source, standby.names):
-            failure = VolumeFailure(FailureCode.NO_DATA, missing[0])
-            record = RecordStandbyRound(id=standby.id, round=number, failure=failure)
         if record.failure is not None:
             record = msgspec.structs.replace(record, deleted=await self._deleted(standby))
         accepted = await self._record(record)
+        if requests:  # whoever is still reading has been cancelled in their favour
+            await pace.stop_readers()
+        is_committed = accepted is not None and record.copy is not None
+        is_applied = is_committed and await self._apply(record, pace, connect(standby))
         pace.ended_ms = self._node.clock.monotonic_ms()
         pace.took_ms = pace.ended_ms - began_ms
-        _answer(requests, is_done=accepted is not None and record.copy is not None)
-        if record.failure is not None:
-            _answer(pace.requests, is_done=False)
+        _answer(requests, is_done=is_applied)
         return accepted
 
-    async def _fill(self, standby: Standby, transfer: StandbyTransfer) -> RecordStandbyRound:
-        # If the good copy was deleted by hand, it must stay missing, or it would pass for empty.
-        copy_id = standby.spare_id
+    async def _open(self, standby: Standby, pace: _Pace, transfer: StandbyTransfer) -> None:
+        if transfer.is_open:
+            return
+        if pace.applied != standby.copy:
+            pace.applied = None
+            await pace.stop_readers()
         for name in standby.names:
             app = app_of_volume(self._node.state, name)
-            await self._disk().create(engine_name(name, copy_id), app)
+            await self._disk().create(engine_name(name, log_id(standby.copy_id)), app)
+            # If the good copy was deleted by hand, it must stay missing, or it would pass for empty.
+            if name not in standby.own_names:
+                await self._disk().create(engine_name(name, standby.copy_id), app)
+        await transfer.open(standby)
+
+    async def _apply(
+        self, record: RecordStandbyRound, pace: _Pace, transfer: StandbyTransfer
+    ) -> bool:
+        """Apply a round, unless the state machine has turned it into a failure, or a backup is reading."""
+        standby = self._node.state.storage.standby(record.id)
+        copy = standby.copy if standby and standby.has_own_copy else None
+        async with pace.applying:
+            if copy is None or copy.round != record.round or pace.readers:
+                return False
+            pace.applied = None
+            try:
+                await transfer.apply(copy.round)
+            except VolumeFailed as error:  # the next round tries again
+                _log.warning("standby_round_not_applied id=%s cause=%r", record.id, str(error))
+                return False
+            pace.applied = copy
+        return True
+
+    async def _fill(
+        self, standby: Standby, transfer: StandbyTransfer, move_id: str, *, is_early: bool
+    ) -> RecordStandbyRound:
         began_ms, at_ms = self._read_clocks()
-        if (result := await transfer.prepare(copy_id)) is None:
-            began_ms, at_ms = self._read_clocks()
-            result = await transfer.fill(copy_id)
+        result = await transfer.fill(standby.round + 1, move_id, may_freeze=not is_early)
         if not result.size_bytes and rounds.must_have_files(self._node.state, standby):
             # The primary has lost its data.
             raise VolumeFailed(FailureCode.NO_DATA, standby.names[0])
         copy = StandbyCopy(
             node_id=self._node.id,
-            copy_id=copy_id,
-            at_ms=at_ms,
+            copy_id=standby.copy_id,
+            at_ms=at_ms + result.delay_ms,
             size_bytes=result.size_bytes,
             sent_bytes=result.sent_bytes,
             freeze_ms=result.freeze_ms,
         )
-        age_ms = self._node.clock.monotonic_ms() - began_ms
+        age_ms = max(0, self._node.clock.monotonic_ms() - began_ms - result.delay_ms)
         return RecordStandbyRound(id=standby.id, round=standby.round + 1, copy=copy, age_ms=age_ms)
 
     def _read_clocks(self) -> tuple[int, int]:

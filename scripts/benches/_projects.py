@@ -140,7 +140,7 @@ def measure(cluster: Networked, size_mb: int, files: int, seconds: int) -> dict[
     bench.warm_up()
     before = bench.load(seconds / 3)
     bench.wiki.deploy("1m", "--yes")
-    for _ in range(2):  # each of the standby's copies is filled from scratch once
+    for _ in range(2):  # the second round is the first to send differences
         bench.wait_for_round()
     bench.warm_up()
     protected = bench.load_with_rounds(seconds)

@@ -24,6 +24,7 @@ INTERVAL_S = 10
 SAMPLE_INTERVAL_S = 0.5
 MB_PER_SCALE = 15  # the size of pgbench's tables
 BASELINE_S = 15
+IDLE_CORES_MAX = 0.05
 WITH_STANDBY_S_MIN = 35
 WITH_STANDBY_S_PER_MB = 0.2  # long enough for several rounds, which take longer on a large volume
 _PGBENCH = "pgbench -h 127.0.0.1 -U bank"
@@ -92,16 +93,9 @@ class StandbyBench:
         wait_for("no round runs", lambda: not self.is_copying(), TIMEOUT_S)
 
     def is_copying(self) -> bool:
-        """Return True if a helper container runs rsync or cp at any time within a second."""
-        for _ in range(5):
-            for host in HOSTS:
-                with connect(self.cluster.network.engine(host)) as client:
-                    for tool in client.containers(filters={"label": LABEL_TOOL}):
-                        commands = [row[-1] for row in client.top(tool["Id"])["Processes"]]
-                        if any(one.startswith(("rsync ", "cp ")) for one in commands):
-                            return True
-            time.sleep(0.2)
-        return False
+        before_s = tools_cpu_s(self.cluster, HOSTS)
+        time.sleep(1)
+        return tools_cpu_s(self.cluster, HOSTS) - before_s > IDLE_CORES_MAX
 
     def load(self, seconds: int) -> dict[str, float]:
         numbers = [int(word) for word in self.run(_LOAD.format(seconds)).split()]
@@ -132,7 +126,7 @@ class StandbyBench:
         self.set_max_loss("1m")
         now_s = time.time()
         wait_for("a copy is filled", lambda: self.good_until_s(self.standby()) > now_s, TIMEOUT_S)
-        self.suspend_after_round()  # which fills the other copy
+        self.suspend_after_round()
         without, with_, rounds, lags_s = [], [], dict[float, dict[str, Any]](), list[float]()
         seconds = max(WITH_STANDBY_S_MIN, round(size_mb * WITH_STANDBY_S_PER_MB))
         for _ in range(pairs):

@@ -13,6 +13,9 @@ synchronous replication set up by hand, and the longest gaps between commits in 
 `--only project` measures what `x-cube: {max_loss: 1m}` costs MediaWiki with MariaDB, by default with
 50,000 files and 200 MB of pages. One client edits, uploads and reads as fast as it can.
 
+`--only files` adds that line to a service with up to a million files and two uploads a second. Its
+CPU time and memory are those of all three hosts' processes, minus what they used without the line.
+
 The hosts share this machine's disk and processors, and their links have no bandwidth limit.
 """
 
@@ -34,7 +37,7 @@ from pathlib import Path
 from typing import Any
 
 import psutil
-from benches import _postgres, _projects, _standbys
+from benches import _many_files, _postgres, _projects, _standbys
 
 from cube.model.storage.repository import CREDENTIALS_SECRET, PASSWORD_SECRET
 from tests.e2e.harness import wait_for
@@ -51,6 +54,7 @@ REFLINK_HOST = 3
 TIMEOUT_S = 600
 SAMPLE_INTERVAL_S = 0.2
 RESTARTS = 2
+FILE_COUNTS = (10_000, 100_000, 1_000_000)
 FILES_PER_DIRECTORY = 1_000
 SMALL_FILE_BYTES = 1_000
 WRITER = (
@@ -110,7 +114,7 @@ class Bench:
                 read_events: Any = client.events  # the type stubs allow only whole seconds
                 events = read_events(since, time.time(), filters, decode=True)
                 times |= {event["Action"]: event["timeNano"] / 1e9 for event in events}
-        gap_s = round(times[last] - times[first], 2)
+        gap_s = round(times[last] - times[first], 2) if times else 0.0
         took = f"{gap_s} s from {first} to {last}, {time.time() - since:.0f} s in all"
         print(f"cube {' '.join(command)}: {took}", file=sys.stderr)
         return gap_s
@@ -261,7 +265,8 @@ def main(args: list[str]) -> dict[str, Any]:
     parser.add_argument("--size-mb", type=int, help="the size of the large file or database")
     parser.add_argument("--files", type=int, help="the number of small files")
     parser.add_argument(
-        "--only", choices=("moves", "backups", "standbys", "archives", "postgres", "project")
+        "--only",
+        choices=("moves", "backups", "standbys", "archives", "postgres", "project", "files"),
     )
     parser.add_argument("--seconds", type=int, default=90, help="the load with max_loss")
     parser.add_argument("--pairs", type=int, default=2, help="phases with and without a standby")
@@ -270,11 +275,17 @@ def main(args: list[str]) -> dict[str, Any]:
     if reason := why_no_engines():
         raise SystemExit(f"cannot simulate hosts: {reason}")
     result: dict[str, Any] = {}
+    if options.only in (None, "files"):
+        for files in [options.files] if options.files else FILE_COUNTS:
+            with contextlib.redirect_stdout(sys.stderr), networked(len(HOSTS)) as cluster:
+                result[f"{files} protected files"] = _many_files.measure(
+                    cluster, files, options.seconds
+                )
     if options.only in (None, "project"):
         result["project"] = measure_project(
             options.size_mb or 200, options.files or 50_000, options.seconds
         )
-    if options.only == "project":
+    if options.only in ("project", "files"):
         return result
     options.size_mb = options.size_mb or 1_000
     options.files = options.files or 100_000

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import FailureCode, engine_name
 from cube.model.storage.standbys import Standby
-from cube.ports.standbys import RoundResult
+from cube.ports.standbys import RoundResult, SourceStatus
 from cube.ports.volumes import VolumeUsage
 
 Files = dict[str, bytes]  # by path
@@ -21,6 +22,7 @@ class FakeVolumeDisk:
 
     volumes: dict[str, Files] = field(default_factory=dict)
     free: int = 10 << 30
+    rounds: dict[str, dict[int, Files]] = field(default_factory=dict)  # each copy's redo log
 
     async def names(self) -> list[str]:
         return sorted(self.volumes)
@@ -44,6 +46,12 @@ class FakeVolumeDisk:
     async def remove(self, name: str, app: str = "") -> None:
         self.volumes.pop(name, None)
 
+    async def replay(self, names: Sequence[str], copy_id: str, committed: int) -> None:
+        for copy in self.volumes.keys() & {engine_name(name, copy_id) for name in names}:
+            log = self.rounds.get(copy, {})
+            for number in sorted(number for number in log if number <= committed):
+                self.volumes[copy] = log.pop(number)
+
     async def is_in_use(self, name: str) -> bool:
         return False
 
@@ -52,7 +60,7 @@ class FakeVolumeDisk:
 class FakeStandbyTransfer:
     """A fake StandbyTransfer between two fake disks.
 
-    The copy holds TORN for `fill_s` during each round. If `failure` is set, fill() then raises it.
+    A new copy holds TORN for `fill_s` during its round. If `failure` is set, fill() then raises it.
     """
 
     standby: Standby
@@ -62,27 +70,44 @@ class FakeStandbyTransfer:
     freeze_ms: int = 1
     failure: VolumeFailed | None = None
     is_open: bool = False
+    status: SourceStatus | None = None
+    _new: set[str] = field(default_factory=set)
 
-    async def prepare(self, copy_id: str) -> None:
-        self._read(copy_id)
+    async def open(self, standby: Standby) -> None:
+        copies = self._read()
+        await self.apply(standby.copy.round if standby.copy else 0)
+        self.target.rounds |= {copy: {} for copy in copies}
+        self._new = set(copies) - {engine_name(name, standby.copy_id) for name in standby.own_names}
         self.is_open = True
 
-    async def fill(self, copy_id: str) -> RoundResult:
-        found = self._read(copy_id)
-        self.target.volumes.update({name: dict(TORN) for name in found})
+    async def poll(self) -> SourceStatus | None:
+        return self.status
+
+    async def fill(self, number: int, move_id: str = "", *, may_freeze: bool = True) -> RoundResult:
+        self.is_open = False
+        found = self._read()
+        self.target.volumes.update({copy: dict(TORN) for copy in self._new})
         await asyncio.sleep(self.fill_s)
         if self.failure is not None:
             raise self.failure
-        self.target.volumes.update(found)
+        for copy, files in found.items():
+            self.target.rounds[copy][number] = files
+        self.target.volumes.update({copy: found[copy] for copy in self._new})
+        self._new = set()
+        self.is_open = True
         size_bytes = sum(len(data) for files in found.values() for data in files.values())
         return RoundResult(size_bytes=size_bytes, sent_bytes=size_bytes, freeze_ms=self.freeze_ms)
+
+    async def apply(self, committed: int) -> None:
+        await self.target.replay(self.standby.names, self.standby.copy_id, committed)
 
     async def close(self) -> None:
         self.is_open = False
 
-    def _read(self, copy_id: str) -> dict[str, Files]:
+    def _read(self) -> dict[str, Files]:
         """Return the source's files, by the Docker name that they get on the target."""
         found = {}
+        copy_id = self.standby.copy_id
         for name, source_id in zip(self.standby.names, self.standby.source_copy_ids, strict=True):
             files = self.source.volumes.get(engine_name(name, source_id))
             if files is None or engine_name(name, copy_id) not in self.target.volumes:

@@ -67,5 +67,5 @@ def test_cleanup_never_deletes_data_that_is_needed(data: st.DataObject) -> None:
             assert wanted <= filled or copy.node_id not in state.nodes
         for volume in all_volumes(state):
             current = state.storage.data_of(volume.node_id, volume.name)
-            if current.engine_name.endswith(("-a", "-b")):
+            if current.engine_name.endswith("-a"):
                 assert any(name == current.engine_name for _, name in filled)

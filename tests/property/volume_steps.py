@@ -109,7 +109,7 @@ def likely_standby(draw: Draw, state: ClusterState) -> c.Body | None:
     if step == "end":
         return sb.EndStandby(standby.id)
     if step == "round" or standby.copy is None:
-        copy = sb.StandbyCopy(node_id=standby.target, copy_id=standby.spare_id, at_ms=state.now_ms)
+        copy = sb.StandbyCopy(node_id=standby.target, copy_id=standby.copy_id, at_ms=state.now_ms)
         return sb.RecordStandbyRound(id=standby.id, round=standby.round + 1, copy=copy)
     if standby.source in state.nodes and state.nodes[standby.source].status is not NodeStatus.DOWN:
         return c.SetNodeStatus(1, standby.source, NodeStatus.DOWN)

@@ -18,7 +18,7 @@ from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.model.launch import Launch
 from cube.model.storage.operations import engine_name
-from cube.model.storage.standbys import Failover
+from cube.model.storage.standbys import Failover, log_id
 from tests.simulation.cluster import Cluster
 from tests.simulation.host import BOOTED_MS, Host
 from tests.simulation.volumes import Data, Volumes, mounted
@@ -127,11 +127,15 @@ class Oracle(Volumes):
             if (copy := standby.copy) is not None:
                 for volume in copy.names:
                     name = engine_name(volume, copy.copy_id)
-                    self._check_copy(volume, copy.node_id, name, copy.at_ms)
+                    self._check_copy(volume, copy.node_id, name, copy.at_ms, copy.round)
 
-    def _check_copy(self, volume: str, node_id: NodeId, name: str, good_until_ms: int) -> Times:
+    def _check_copy(
+        self, volume: str, node_id: NodeId, name: str, good_until_ms: int, committed: int = 0
+    ) -> Times:
         """Check that a copy has all writes before `good_until_ms`, and return its writes."""
         data, history = self._data(node_id, name), self.histories[volume]
+        log = self._data(node_id, log_id(name)).rounds
+        data = log.get(max((number for number in log if number <= committed), default=0), data)
         kept = data.times_s
         if not data.is_whole:
             self.cluster.fail(f"the good copy {name} on {node_id} is missing or half-written")

@@ -218,12 +218,12 @@ def guard_does_not_kill(patch: pytest.MonkeyPatch) -> None:
 
 
 def round_overwrites_the_good_copy(patch: pytest.MonkeyPatch) -> None:
-    """Write every round of a standby to the same Docker volumes."""
-    patch.setattr(Standby, "spare_id", property(lambda standby: standby.copy_ids[0]))
+    """Write every round of a standby straight into its copy."""
+    patch.setattr(Standby, "own_names", ())
 
 
 def unknown_round_counts_as_lost(patch: pytest.MonkeyPatch) -> None:
-    """Write to the spare again while a delayed proposal can still make it the good copy."""
+    """Run another round while a delayed proposal can still commit the last one."""
     record = StandbyLoop._record
 
     async def record_or_assume(loop: Any, body: Any) -> Any:
@@ -236,8 +236,8 @@ def copy_is_dated_at_its_end(patch: pytest.MonkeyPatch) -> None:
     """Claim that a standby's copy has all writes made before its transfer ended."""
     fill = StandbyLoop._fill
 
-    async def fill_and_date(loop: Any, *args: Any) -> Any:
-        record: Any = await fill(loop, *args)
+    async def fill_and_date(loop: Any, *args: Any, **options: Any) -> Any:
+        record: Any = await fill(loop, *args, **options)
         copy = msgspec.structs.replace(record.copy, at_ms=loop._node.clock.now_ms())
         return msgspec.structs.replace(record, copy=copy, age_ms=0)
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import functools
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
 from cube.agent.dependencies import Outside
@@ -28,7 +28,7 @@ from cube.model.storage.requests import (
     StartVolumeOperation,
     is_for_drain,
 )
-from cube.model.storage.standbys import Standby
+from cube.model.storage.standbys import Standby, log_id
 from cube.ports.standbys import Promoter, RoundResult
 from cube.ports.volumes import LocalVolumes, OnProgress, VolumeUsage
 from cube.volumes.core.standby_rounds import copied_set, may_run
@@ -88,6 +88,7 @@ class Data:
     times_s: tuple[float, ...] = ()
     records: tuple[int, ...] = ()
     database: DataDirectory | None = None
+    rounds: dict[int, Data] = dataclasses.field(default_factory=dict)  # only in a redo log
 
     @property
     def size_bytes(self) -> int:
@@ -140,20 +141,23 @@ class Volumes:
         pull_image = functools.partial(prefetch_image, node.id, outside.drivers, outside.values)
         promoter, database_loops = self.database_loops(agent, outside, disk, pull_image)
         get_promoter = None if promoter is None else lambda: promoter
-        failover = FailoverRunner(disk=lambda: disk, pull_image=pull_image, promoter=get_promoter)
-        move = MoveRunner(
-            disk=lambda: disk,
-            transfer=lambda request: Transfer(self, agent.host, request),
-            pull_image=pull_image,
-            clock=outside.time,
-            promoter=get_promoter,
-        )
         context = context_of(node, outside)
         standbys = StandbyLoop(
             context,
             disk=lambda: disk,
             transfer=lambda standby: Rounds(self, agent.host, disk, standby),
             pull_image=pull_image,
+        )
+        failover = FailoverRunner(
+            settle=standbys.settle, disk=lambda: disk, pull_image=pull_image, promoter=get_promoter
+        )
+        move = MoveRunner(
+            disk=lambda: disk,
+            transfer=lambda request: Transfer(self, agent.host, request),
+            pull_image=pull_image,
+            clock=outside.time,
+            refresh=standbys.refresh,
+            promoter=get_promoter,
         )
         loops = VolumeLoops(
             context,
@@ -297,6 +301,22 @@ class Disk:
         await self._engine()
         return name in self._volumes.in_use(self._host)
 
+    async def replay(self, names: Sequence[str], copy_id: str, committed: int) -> None:
+        volumes = await self._engine()
+        for name in names:
+            copy = engine_name(name, copy_id)
+            rounds = volumes.get(engine_name(name, log_id(copy_id)), Data()).rounds
+            for number in sorted(rounds):
+                if number > committed or number not in rounds or copy not in volumes:
+                    continue
+                if copy in self._volumes.in_use(self._host):
+                    self._volumes.cluster.fail(f"a round is applied to {copy}, which is in use")
+                data = volumes[copy] = dataclasses.replace(rounds[number], is_whole=False)
+                self._volumes.on_overwrite()
+                await asyncio.sleep(self._host.rng.uniform(0.01, 0.5))
+                data.is_whole = True
+                rounds.pop(number, None)
+
     async def restore(self, operation: RunningOperation[StartRestore]) -> None:
         """Fill the operation's new Docker volumes from a simulated backup."""
         names = [engine_name(name, operation.request.id) for name in operation.request.names]
@@ -316,9 +336,9 @@ class Transfer:
         self._target = target
         self._request = request
 
-    async def measure(self) -> dict[str, VolumeUsage]:
+    async def measure(self) -> int:
         found = await self._ask(self._read)
-        return {name: VolumeUsage(data.size_bytes, 1) for name, data in found.items()}
+        return sum(data.size_bytes for data in found.values())
 
     async def copy_live(self, on_progress: OnProgress) -> int:
         found = await self._ask(self._read)
@@ -362,29 +382,64 @@ class Rounds:
         self._disk = disk
         self._standby = standby
         self._mounted: set[str] = set()
+        self._new: set[str] = set()  # the volumes without a good copy
+        self.is_open = False
 
-    async def prepare(self, copy_id: str) -> None:
+    async def open(self, standby: Standby) -> None:
         await self._ask_source()
-        names = {engine_name(name, copy_id) for name in self._standby.names}
-        self._mounted |= names
-        self._disk.mounted |= names
+        self._mounted = {
+            engine_name(name, id_) for name in standby.names for id_ in standby.copy_ids
+        }
+        self._disk.mounted |= self._mounted
+        await self._disk.replay(
+            standby.own_names, standby.copy_id, standby.copy.round if standby.copy else 0
+        )
+        for name in standby.names:
+            self._log(name).clear()
+        self._new = set(standby.names) - set(standby.own_names)
+        self.is_open = True
 
-    async def fill(self, copy_id: str) -> RoundResult:
+    async def poll(self) -> None:
+        pass
+
+    async def fill(self, number: int, move_id: str = "", *, may_freeze: bool = True) -> RoundResult:
+        self.is_open = False
+        if move_id:
+            await self._volumes.ask(
+                self._target,
+                self._standby.source,
+                lambda source: source.node.wait_until_held(move_id),
+            )
         found, disk = await self._ask_source(), self._volumes.on(self._target)
-        for volume, data in found.items():
-            name = engine_name(volume, copy_id)
-            if name not in disk:
+        copies = {name: engine_name(name, self._standby.copy_id) for name in found}
+        for name, data in found.items():
+            if copies[name] not in disk:
                 raise VolumeFailed(FailureCode.NO_DATA, name)
-            disk[name] = dataclasses.replace(data, is_whole=False)
+            if name in self._new:
+                disk[copies[name]] = dataclasses.replace(data, is_whole=False)
             self._volumes.on_overwrite()
             await asyncio.sleep(0.05 + ROUND_S * self._target.rng.random() ** 3)
             await self._ask_source()
-        for volume in found:
-            disk[engine_name(volume, copy_id)].is_whole = True
-        return RoundResult(size_bytes=sum(data.size_bytes for data in found.values()))
+            if name not in self._new:
+                self._log(name)[number] = data
+        while self._new:
+            disk[copies[self._new.pop()]].is_whole = True
+        self.is_open = True
+        size_bytes = sum(data.size_bytes for data in found.values())
+        return RoundResult(size_bytes=size_bytes, sent_bytes=size_bytes)
+
+    async def apply(self, committed: int) -> None:
+        self.is_open = False
+        await self._disk.replay(self._standby.names, self._standby.copy_id, committed)
+        self.is_open = True
 
     async def close(self) -> None:
+        self.is_open = False
         self._disk.mounted -= self._mounted
+
+    def _log(self, name: str) -> dict[int, Data]:
+        disk = self._volumes.on(self._target)
+        return disk.get(engine_name(name, log_id(self._standby.copy_id)), Data()).rounds
 
     async def _ask_source(self) -> dict[str, Data]:
         """Return the source's data at one instant, or fail as a fault on either host would."""
@@ -405,4 +460,4 @@ class Rounds:
         if host.tasks.engine_down:
             raise VolumeFailed(FailureCode.ENGINE, "the fake engine is down")
         if host.name in self._volumes.breaking and host.rng.random() < BREAK_CHANCE:
-            raise VolumeFailed(FailureCode.TRANSFER, "the simulated rsync has crashed")
+            raise VolumeFailed(FailureCode.TRANSFER, "the simulated helper has crashed")

@@ -93,7 +93,7 @@ class StandbyCluster(Cluster):
 
     def next_round(self, ahead_ms: int = 0, age_ms: int = 0) -> RecordStandbyRound:
         standby, at_ms = self.standby, self.now_ms + ahead_ms
-        copy = StandbyCopy(node_id=standby.target, copy_id=standby.spare_id, at_ms=at_ms)
+        copy = StandbyCopy(node_id=standby.target, copy_id=standby.copy_id, at_ms=at_ms)
         return RecordStandbyRound(id=standby.id, round=standby.round + 1, copy=copy, age_ms=age_ms)
 
     def round(self, code: FailureCode | None = None) -> Outcome:

@@ -126,7 +126,7 @@ def record_round(machine: Machine, id_: str, failure: VolumeFailure | None = Non
     assert standby is not None
     copy = StandbyCopy(
         node_id=standby.target,
-        copy_id=standby.spare_id,
+        copy_id=standby.copy_id,
         at_ms=machine.now_ms,
         size_bytes=48 << 20,
         sent_bytes=1 << 20,

@@ -19,7 +19,7 @@ from cube.data.plan import database_of
 from cube.data.project_files import main_volume
 from cube.data.protection import FAILOVER_NODES_MIN, has_spare_node, protection_of
 from cube.data.standby_tasks import database_task
-from cube.data.volume_claims import NAMES_SHOWN_MAX, node_name, records_named, volume_reference
+from cube.data.volume_claims import node_name, records_named, volume_reference
 from cube.data.volume_sets import (
     VolumeSet,
     jobs_of_set,
@@ -32,11 +32,11 @@ from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.model.job import FailoverMode
 from cube.model.lifecycle import NodeStatus
-from cube.model.storage.operations import FailureCode, SetAsideCopy, VolumeFailure, engine_name
+from cube.model.storage.operations import FailureCode, SetAsideCopy, VolumeFailure
 from cube.model.storage.protected_sets import ProtectedSet
 from cube.model.storage.standbys import Failover, Standby, StandbyCopy
 from cube.model.storage.streams import STREAM_REPLACE_AFTER_MS, ServerFault, Stream
-from cube.model.units import format_duration, format_time, listed
+from cube.model.units import format_duration, format_time
 
 SEED_GRACE_MS = 600_000  # a database whose new standby is not in sync by then has a problem
 _FAULTS = {
@@ -177,7 +177,7 @@ def _status(
         return _stream_status(state, standby, standby.stream, now_ms)
     late_ms = protection.max_loss_ms
     if copy is None:
-        is_overdue = now_ms - standby.assigned_at_ms > late_ms or bool(standby.salvage_id)
+        is_overdue = now_ms - standby.assigned_at_ms > late_ms or standby.was_deleted
         return StandbyStatus.NO_COPY if is_overdue else StandbyStatus.STARTING
     if forced_age_ms(state, volume_set, standby):
         return StandbyStatus.LATE
@@ -317,8 +317,8 @@ def describe_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> s
     if not watched.is_troubled:
         return ""
     if absent := absent_part(state, watched.volume_set.node_id, watched.primary):
-        salvage = describe_salvage(state, standby)
-        return f"{absent} is down, so no copy can be made" + (salvage and f"; {salvage}")
+        lost = describe_lost_copy(state, standby)
+        return f"{absent} is down, so no copy can be made" + (lost and f"; {lost}")
     if standby is None and (limit := standby_limit(state, watched.volume_set, watched.names)):
         return (
             f'{limit}, which is the limit; set max_loss to "off" for some volumes '
@@ -353,7 +353,7 @@ def describe_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> s
             "(under x-cube in a compose file)"
         )
     if copy is None:
-        lack = "its copy was deleted" if standby.salvage_id else "there is no copy yet"
+        lack = "its copy was deleted" if standby.was_deleted else "there is no copy yet"
         return f"{cause}; {lack}; {hint}"
     last = f"its copy is current as of {format_time(copy.at_ms)}"
     if protection.is_automatic and protection.max_loss_ms < now_ms - copy.at_ms:
@@ -401,20 +401,12 @@ def describe_rescue(state: ClusterState, node_id: NodeId, name: str) -> str:
     )
 
 
-def describe_salvage(state: ClusterState, standby: Standby | None) -> str:
-    """Say what may be left of a standby whose copy was deleted or does not start, or return ""."""
+def describe_lost_copy(state: ClusterState, standby: Standby | None) -> str:
+    """Say that the standby's copy was deleted or does not start, or return ""."""
     if standby is not None and standby.failure is not None and standby.does_not_start:
         target = state.name_of_node(standby.target)
         return describe_round_failure(standby.failure, standby.names[0], target)[0]
-    if standby is None or not standby.salvage_id:
-        return ""
-    names = [engine_name(name, standby.salvage_id) for name in standby.names]
-    return (
-        f"the standby's last complete copy was deleted; {state.name_of_node(standby.target)} may still "
-        f"have a second copy in Docker ({listed(names, NAMES_SHOWN_MAX)}), but Cube will not "
-        "use it because it may be inconsistent "
-        "(docs/guides/recover-data.md#if-the-standbys-copy-was-deleted)"
-    )
+    return "the standby's copy was deleted" if standby and standby.was_deleted else ""
 
 
 def failovers_of(state: ClusterState, node_id: NodeId, name: str) -> list[Failover]:

@@ -100,7 +100,7 @@ class FailureCode(enum.StrEnum):
     NO_DATA = "no_data"  # the name of the volume that is missing from Docker or from the backup
     IMAGE = "image"  # Docker's error message for the failed pull
     ENGINE = "engine"  # Docker's error message
-    TRANSFER = "transfer"  # the output of rsync, or the connection's error
+    TRANSFER = "transfer"  # the helper's or the connection's error
     FREEZE_TOO_LONG = "freeze_too_long"  # the volume's pause_max, in milliseconds
     BEFORE_FAILED = "before_failed"  # the exit code of the volume's `before` command
     UNSTEADY = "unsteady"  # no detail; tasks started or stopped during every attempt to freeze them
@@ -339,7 +339,7 @@ class VolumeOperation(msgspec.Struct, frozen=True, kw_only=True):
     # For a failover at HOLDING or later; see the fields of standbys.Failover.
     last_seen_ms: int = 0
     stopped_by_ms: int = 0
-    # From HOLDING on, True if a move or failover promotes a standby that has every commit.
+    # From HOLDING on, True if a move or failover promotes a standby that lacks no write.
     is_lossless: bool = False
     backup: BackupRecord | None = None  # what a part had stored or read when it became READY
 

@@ -40,6 +40,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
 class StartMove(Request, frozen=True, kw_only=True, tag="volume_move"):
     kind = OperationKind.MOVE
     for_drain: bool = False
+    for_full_disk: bool = False
 
 
 class StartBackup(Request, frozen=True, kw_only=True, tag="volume_backup"):

@@ -1,9 +1,9 @@
 """The replicated records of standby copies, and of the failovers that make them current.
 
 A *standby* is a copy of a volume set on another node, which is refreshed in *rounds*. That node has
-two Docker volumes for each volume of the set. One holds the last good copy. A round writes only to
-the other, the *spare*, and a single log entry then swaps their roles. A broken round therefore
-never harms the last good copy.
+two Docker volumes for each volume of the set. One holds the copy, and the other its *redo log*. A
+round writes only to the redo log, and is applied to the copy after one log entry has committed it. A
+broken round therefore never harms the copy.
 
 A streamed database has a standby of its own, on the same node as that of the rest of its set. It has
 one Docker volume and no rounds. See cube.model.storage.streams.
@@ -30,8 +30,13 @@ MISSED_ROUNDS_MAX = 3  # a standby that has missed this many rounds is reported 
 REPLACE_AFTER_MS = 600_000  # how long a standby may be down or failing before another is chosen
 
 
-def standby_copy_ids(standby_id: str) -> tuple[str, str]:
-    return f"{standby_id}-a", f"{standby_id}-b"
+def standby_copy_id(standby_id: str) -> str:
+    return f"{standby_id}-a"
+
+
+def log_id(copy_id: str) -> str:
+    """Return the suffix of the Docker volumes that hold the redo logs of these copies."""
+    return f"{copy_id}-log"
 
 
 class StandbyCopy(msgspec.Struct, frozen=True, kw_only=True):
@@ -49,6 +54,8 @@ class StandbyCopy(msgspec.Struct, frozen=True, kw_only=True):
     freeze_ms: int = 0
     names: tuple[str, ...] = ()
     in_sync: bool = False
+    round: int = 0  # the redo log must be applied up to this round before the copy is used
+    changed_at_ms: int = 0  # `at_ms` of the last round that brought a change
 
     def complete_until_ms(self, now_ms: int) -> int:
         """Return the time before which the copy has every acknowledged write."""
@@ -73,8 +80,7 @@ class Standby(msgspec.Struct, frozen=True, kw_only=True):
     - `copy`: the last good copy. After `target` has changed, it stays on the previous
       target until the new one has completed a round.
     - `failure`: why the last round failed, or None if it succeeded.
-    - `salvage_id`: the suffix of the spare, if a failover found that the good copy was deleted.
-      The spare may be half-written, so it is never started, but it may be the only data left.
+    - `was_deleted`: True if somebody has deleted the copy, and no round has replaced it yet.
     - `missing_image`: an image of the set's tasks that `target` has failed to get.
     - `image_differs`: whether that is because `target` has another image of that name.
     """
@@ -90,7 +96,7 @@ class Standby(msgspec.Struct, frozen=True, kw_only=True):
     failure: VolumeFailure | None = None
     failures: int = 0  # consecutive failed rounds
     failed_failovers: int = 0  # see FAILOVER_ATTEMPTS_MAX
-    salvage_id: str = ""
+    was_deleted: bool = False
     missing_image: str = ""
     image_differs: bool = False
     stream: Stream | None = None
@@ -99,7 +105,7 @@ class Standby(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def copy_ids(self) -> tuple[str, ...]:
         """Return the suffixes of the Docker volumes that `target` has for each volume."""
-        return (self.stream.copy_id,) if self.stream else standby_copy_ids(self.id)
+        return (self.copy_id,) if self.stream else (self.copy_id, log_id(self.copy_id))
 
     @property
     def in_sync(self) -> bool:
@@ -117,10 +123,13 @@ class Standby(msgspec.Struct, frozen=True, kw_only=True):
         return is_failing and self.has_own_copy
 
     @property
-    def spare_id(self) -> str:
-        """Return the suffix of the Docker volumes that the next round writes to."""
-        first, second = self.copy_ids[0], self.copy_ids[-1]
-        return second if self.copy is not None and self.copy.copy_id == first else first
+    def copy_id(self) -> str:
+        return self.stream.copy_id if self.stream else standby_copy_id(self.id)
+
+    @property
+    def own_names(self) -> tuple[str, ...]:
+        """Return the volumes of which `target` has a good copy from this standby's rounds."""
+        return self.copy.names if self.copy and self.has_own_copy else ()
 
     @property
     def beside(self) -> str:
@@ -142,7 +151,12 @@ class Standby(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DiscardedCopy(Copy, frozen=True, kw_only=True):
-    """A Docker volume of a standby that has ended. Its node deletes it (see ForgetVolumeCopy)."""
+    """A Docker volume of a standby that has ended. Its node deletes it (see ForgetVolumeCopy).
+
+    If it is the redo log of the copy `log_of`, and that is kept, the node first applies it.
+    """
+
+    log_of: StandbyCopy | None = None
 
 
 class Failover(msgspec.Struct, frozen=True, kw_only=True):
@@ -202,12 +216,12 @@ class EndStandby(msgspec.Struct, frozen=True, tag="standby_end"):
 class RecordStandbyRound(msgspec.Struct, frozen=True, kw_only=True, tag="standby_round"):
     """A command to record a round's result. It is rejected unless `round` is Standby.round + 1.
 
-    `copy` must name the spare. `age_ms` is the monotonic time from before the freeze until this
+    `copy` must name Standby.copy_id. `age_ms` is the monotonic time from before the freeze until this
     command was made; it limits `copy.at_ms` if a node's clock is ahead.
 
     With neither `copy` nor `failure`, only the number advances. A node sends such a command before
-    its first round, so that a delayed command of an earlier agent cannot swap the copies while this
-    agent is writing to the spare. A failed round names in `deleted` the volumes whose good copy
+    its first round, so that a delayed command of an earlier agent cannot commit a round that this
+    agent has discarded. A failed round names in `deleted` the volumes whose good copy
     no longer exists. Every record sets Standby.missing_image and Standby.image_differs.
     """
 

@@ -16,6 +16,7 @@ from cube.model.lifecycle import VOLUME_HELD, Desired, TaskState
 from cube.model.storage.standbys import Standby
 from cube.model.storage.streams import ServerFault
 from cube.model.task import Task
+from cube.volumes.core.full_disks import RELAPSE_MS
 
 REPORT_AFTER_MS = 15_000  # longer than an ordinary restart
 RECOVERY_STALL_MS = 20_000  # a recovery that does no work for this long is stuck
@@ -73,6 +74,7 @@ class Outage:
         self.fault: ServerFault | None = None
         self.age_ms = 0  # for how long a fault has been seen
         self._at_ms = now_ms
+        self._full_at_ms: int | None = None
         self._attempts: set[tuple[str, int]] = set()
         self._progress = ""
         self._progress_at_ms = now_ms
@@ -80,6 +82,10 @@ class Outage:
     @property
     def is_lasting(self) -> bool:
         return self.age_ms >= REPORT_AFTER_MS
+
+    def was_just_full(self, now_ms: int) -> bool:
+        """Return True if a working server may only be enjoying a moment with a little room."""
+        return self._full_at_ms is not None and now_ms - self._full_at_ms <= RELAPSE_MS
 
     def add(self, reading: Reading | None, task: Task, now_ms: int) -> None:
         """Count the time since the last reading, unless nothing is known about it."""
@@ -92,7 +98,10 @@ class Outage:
         fault = reading.fault
         if fault is ServerFault.RECOVERING and self._is_stuck(reading.progress, now_ms):
             fault = ServerFault.DOWN
-        if self.fault is ServerFault.RECOVERING and fault is not ServerFault.RECOVERING:
+        if fault is ServerFault.NO_SPACE:
+            self._full_at_ms = now_ms
+        has_recovered = self.fault is ServerFault.RECOVERING and fault is not ServerFault.RECOVERING
+        if has_recovered and not self.was_just_full(now_ms):
             self.age_ms = min(self.age_ms, REPORT_AFTER_MS)  # the recovery's time does not count
         self.age_ms += elapsed_ms
         # A crash loop shows its cause only now and then.

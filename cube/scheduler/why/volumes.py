@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from cube.data.explain.missing_data import describe_missing, remedies
-from cube.data.explain.standbys import describe_return, describe_salvage, watched_set
+from cube.data.explain.standbys import describe_lost_copy, describe_return, watched_set
 from cube.data.volume_claims import volume_reference
 from cube.data.volume_contents import mounted_by
 from cube.data.volume_options import is_wal_archived
@@ -79,7 +79,7 @@ def _failover_hints(view: GroupView, volume: Volume) -> list[str]:
     state = view.state
     if (standby := state.storage.standby_of(volume.node_id, volume.name)) is None:
         return []
-    if salvage := describe_salvage(state, standby):
+    if salvage := describe_lost_copy(state, standby):
         return [salvage]
     volume_set = set_of(state, volume.node_id, volume.name)
     watched = None if volume_set is None else watched_set(state, volume_set, view.now_ms)

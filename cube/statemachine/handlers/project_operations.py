@@ -44,7 +44,6 @@ _KINDS = ({StartBackup}, {StartRestore}, {StartUndo})
 def start(draft: Draft, body: StartProjectOperation) -> Outcome:
     if rejection := refusal(draft.base, body):
         return rejection
-    # No standby makes these backups, because it does not know the exact time of its freeze.
     for request in body.requests():
         volume_operations.make_way(draft, request)
         volume_operations.add(draft, request)

@@ -46,7 +46,8 @@ from cube.model.storage.standbys import (
     RecordStandbyRound,
     Standby,
     StandbyCopy,
-    standby_copy_ids,
+    log_id,
+    standby_copy_id,
 )
 from cube.model.storage.streams import Stream
 from cube.statemachine.actors import announce, failure_detail
@@ -164,7 +165,7 @@ def out_of_sync(copy: StandbyCopy, good_until_ms: int) -> StandbyCopy:
 def _streaming(draft: Draft, standby: Standby, earlier: Standby | None) -> Standby:
     """Return the new standby with a stream, and mark its volume as replicated."""
     name = standby.names[0]
-    stream = Stream(copy_id=standby_copy_ids(standby.id)[0], since_ms=draft.now_ms)
+    stream = Stream(copy_id=standby_copy_id(standby.id), since_ms=draft.now_ms)
     if earlier is not None and earlier.stream is not None and not earlier.in_sync:
         stream = msgspec.structs.replace(stream, since_ms=earlier.stream.since_ms)
     if earlier is not None and earlier.stream is not None and standby.copy is not None:
@@ -231,7 +232,7 @@ def _refusal(draft: Draft, body: AssignStandby) -> Rejected | None:
     storage = draft.storage
     used = [one.copy_id for one in (*storage.copies(), *_docker_volumes(storage.standbys))]
     used += [one.copy_id for one in storage.discarded]
-    if storage.standby(body.id) or not set(used).isdisjoint(standby_copy_ids(body.id)):
+    if storage.standby(body.id) or standby_copy_id(body.id) in used:
         return Rejected(RejectReason.REFUSED, f"standby {body.id} already exists")
     return None
 
@@ -251,7 +252,7 @@ def _refusal_without_source(draft: Draft, source: NodeId) -> Rejected | None:
 def _end(draft: Draft, standby: Standby) -> Outcome:
     if rejection := _refusal_without_source(draft, standby.source):
         return rejection
-    if standby.stream and draft.storage.promotion_of(standby.source, standby.names[0]):
+    if draft.storage.promotion_of(standby.source, standby.names[0]):
         return Rejected(RejectReason.REFUSED, "the standby is being promoted")
     is_missing = draft.storage.missing(standby.source, standby.names)
     remove(draft, standby, keeps_copy=bool(is_missing or standby.fault))
@@ -348,9 +349,18 @@ def _record(draft: Draft, standby: Standby, body: RecordStandbyRound) -> Outcome
             _announce(draft, standby, "failed", failure_detail(failure))
     elif body.copy is not None:
         at_ms = _good_until_ms(standby, body.copy.at_ms, draft.now_ms - body.age_ms)
-        copy = msgspec.structs.replace(body.copy, at_ms=at_ms, names=standby.names)
+        changed_at_ms = (
+            standby.copy.changed_at_ms if standby.copy and not body.copy.sent_bytes else at_ms
+        )
+        copy = msgspec.structs.replace(
+            body.copy,
+            at_ms=at_ms,
+            names=standby.names,
+            round=body.round,
+            changed_at_ms=changed_at_ms,
+        )
         after = msgspec.structs.replace(
-            after, copy=copy, failure=None, failures=0, failed_failovers=0, salvage_id=""
+            after, copy=copy, failure=None, failures=0, failed_failovers=0, was_deleted=False
         )
         freezes = after_round(standby, copy, body.age_ms)
         after = msgspec.structs.replace(after, freezes=freezes)
@@ -386,8 +396,8 @@ def _round_refusal(draft: Draft, standby: Standby, body: RecordStandbyRound) -> 
         return Rejected(RejectReason.REFUSED, "a streaming standby has no rounds")
     if body.round != standby.round + 1:
         return Rejected(RejectReason.REFUSED, f"the next round is {standby.round + 1}")
-    if copy is not None and (copy.node_id, copy.copy_id) != (standby.target, standby.spare_id):
-        return Rejected(RejectReason.REFUSED, "a round must fill the standby's spare")
+    if copy is not None and (copy.node_id, copy.copy_id) != (standby.target, standby.copy_id):
+        return Rejected(RejectReason.REFUSED, "a round must fill the standby's own copy")
     if draft.storage.failover_of(standby) is not None:
         return Rejected(RejectReason.REFUSED, "a failover is in progress")
     return None
@@ -418,7 +428,7 @@ def _without_copies(standby: Standby, deleted: Collection[str]) -> Standby:
     return msgspec.structs.replace(
         standby,
         copy=msgspec.structs.replace(copy, names=names) if names else None,
-        salvage_id=standby.spare_id if standby.has_own_copy and not standby.stream else "",
+        was_deleted=not standby.stream,
     )
 
 
@@ -440,7 +450,7 @@ def prune(draft: Draft, recorded: Collection[tuple[NodeId, str]]) -> None:
         }
         was_missing = draft.base.storage.missing(standby.source, standby.names)
         if was_missing or standby.fault or not _is_ready(draft, standby.source):
-            copies = standby.copy, _salvage(draft, standby), _untouched(draft, standby)
+            copies = standby.copy, _untouched(draft, standby)
             for copy in filter(None, copies):
                 _set_aside(draft, copy, unchanged)
         if kept := _on_remaining_nodes(draft, _narrowed(standby, unchanged)):
@@ -450,15 +460,6 @@ def prune(draft: Draft, recorded: Collection[tuple[NodeId, str]]) -> None:
     is_stale = any(draft.node(one.node_id) is None for one in storage.discarded)
     if is_stale or tuple(standbys) != storage.standbys:
         _store(draft, standbys)
-
-
-def _salvage(draft: Draft, standby: Standby) -> StandbyCopy | None:
-    """Return the spare if it has outlived the good copy. Its real time is unknown."""
-    if not standby.salvage_id or draft.node(standby.target) is None:
-        return None
-    return StandbyCopy(
-        node_id=standby.target, copy_id=standby.salvage_id, at_ms=draft.now_ms, names=standby.names
-    )
 
 
 def _untouched(draft: Draft, standby: Standby) -> StandbyCopy | None:
@@ -522,11 +523,13 @@ def _on_remaining_nodes(draft: Draft, standby: Standby | None) -> Standby | None
 
 
 def _docker_volumes(standbys: Iterable[Standby]) -> list[DiscardedCopy]:
-    return [
-        DiscardedCopy(node_id=node_id, name=name, copy_id=copy_id)
-        for standby in standbys
-        for node_id, name, copy_id in standby.docker_volumes()
-    ]
+    found = []
+    for standby in standbys:
+        for node_id, name, copy_id in standby.docker_volumes():
+            is_log = copy_id == log_id(standby.copy_id) and name in standby.own_names
+            log_of = standby.copy if is_log else None
+            found.append(DiscardedCopy(node_id=node_id, name=name, copy_id=copy_id, log_of=log_of))
+    return found
 
 
 def _store(draft: Draft, standbys: Collection[Standby]) -> None:

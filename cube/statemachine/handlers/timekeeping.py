@@ -95,7 +95,7 @@ UPPER_BOUNDS: dict[type, tuple[str, ...]] = {
 # for the jump is a guess, and a copy must never look newer than it is.
 LOWER_BOUNDS: dict[type, tuple[str, ...]] = {
     Failover: ("good_until_ms",),
-    StandbyCopy: ("at_ms",),
+    StandbyCopy: ("at_ms", "changed_at_ms"),
     Stream: ("since_ms", "fault_since_ms"),
 }
 # Fields whose nested values contain timestamps or deadlines.

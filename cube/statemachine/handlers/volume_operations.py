@@ -9,6 +9,7 @@ import msgspec
 from cube.data.explain.backups import READ_ONLY
 from cube.data.explain.standbys import describe_loss
 from cube.data.failovers import (
+    can_switch_over,
     copy_ids,
     failover_obstacle,
     is_out_of_reach,
@@ -116,10 +117,6 @@ def start(draft: Draft, request: StartVolumeOperation) -> Outcome:
     if rejection is not None:
         return rejection
     make_way(draft, request)
-    volume_set = set_of(draft.base, request.source, request.names[0])
-    if request.kind is OperationKind.BACKUP and volume_set is not None:
-        target = backup_node(draft.base, volume_set, draft.now_ms)
-        request = msgspec.structs.replace(request, target=target)
     add(draft, request)
     return Done()
 
@@ -136,6 +133,10 @@ def make_way(draft: Draft, request: StartVolumeOperation) -> None:
 
 def add(draft: Draft, request: StartVolumeOperation) -> None:
     """Record the start of an operation that has been checked."""
+    volume_set = set_of(draft.base, request.source, request.names[0])
+    if request.kind is OperationKind.BACKUP and volume_set is not None:
+        target = backup_node(draft.base, volume_set, draft.now_ms)
+        request = msgspec.structs.replace(request, target=target)
     operation = VolumeOperation(
         request=request,
         started_at_ms=draft.now_ms,
@@ -392,8 +393,8 @@ def _switchover_failure(
 ) -> VolumeFailure | None:
     """Return a failure if the operation counts on a standby that is not in sync on its target."""
     request = operation.request
-    copy = usable_copy(state, set_or_alone(state, request.source, request.names[0]))
-    is_ready = copy is not None and copy.in_sync and copy.node_id == request.target
+    volume_set = set_or_alone(state, request.source, request.names[0])
+    is_ready = can_switch_over(state, volume_set, request.target)
     if (body.is_switchover or operation.is_lossless) and not is_ready:
         return VolumeFailure(FailureCode.REPLICATION, "the standby is not in sync")
     return None
@@ -500,14 +501,15 @@ def _switch(draft: Draft, operation: VolumeOperation) -> None:
         _replace_copy(draft, operation, name, ids[name], is_mounted=bool(volume_set.records))
     for record in volume_set.records:
         draft.put_volume(msgspec.structs.replace(record, node_id=request.target, lost_with=""))
-    is_switchover = operation.is_lossless and request.kind is OperationKind.MOVE
+    is_streamed = operation.is_lossless and lossless_volumes(draft.base, operation) == request.names
+    is_switchover = is_streamed and request.kind is OperationKind.MOVE
     is_broken = _leaves_fault(draft.base, request) or (
         is_switchover and _has_stopped_badly(draft.base, volume_set)
     )
     if is_broken:
         for name in request.names:
             end_reuse(draft, name)  # a rewind would keep any damage
-    if is_broken and operation.is_lossless:
+    if is_broken and is_streamed:
         replace_tasks(draft, volume_set, StopReason.VOLUME_FAILED_OVER)
         _abandon_tasks(draft, volume_set)
         return
@@ -771,5 +773,7 @@ def _put(draft: Draft, operation: VolumeOperation) -> None:
     detail = failure_detail(operation.failure)
     if (request.kind, operation.step) == (OperationKind.FAILOVER, OperationStep.DONE):
         detail = describe_loss(draft.storage.failovers[-1])
+    if isinstance(request, StartMove) and request.for_full_disk:
+        detail = detail or f"the disk of {operation.source_name} is full or read-only"
     kind = f"volume_{request.kind.value}_{operation.step.value}"
     announce(draft, kind, ", ".join(request.names), detail)

@@ -209,12 +209,13 @@ class Restic:
                     stall.reschedule(loop.time() + stall_s - LOCK_WAIT_S)
                 on_progress(CopyProgress(message.bytes_done, message.total_bytes))
 
-        # --force reads every file, because a file can change without a change of its times.
-        arguments = ["backup", "--json", "--force", "--host=cube"]
+        # restic skips files whose inode and ctime it knows. Only Cube writes these copies, never
+        # through mmap, so every change has a new ctime.
+        arguments = ["backup", "--json", "--host=cube"]
         arguments += [f"--time={output.format_time(at_ms)}", *(f"--tag={tag}" for tag in tags)]
         arguments += [f"{VOLUMES}/{name}" for name in volumes]
         mounts = tuple(ToolMount(engine_name, name) for name, engine_name in volumes.items())
-        access = Tool(purpose=Purpose.BACK_UP, mounts=mounts)
+        access = Tool(purpose=Purpose.BACK_UP, mounts=mounts, has_scratch=True)
         try:
             async with asyncio.timeout(stall_s) as stall:
                 await self.run(*arguments, access=access, on_line=on_line)

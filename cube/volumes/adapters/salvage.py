@@ -14,7 +14,7 @@ from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import FailureCode
 from cube.ports.clock import Clock
 from cube.volumes.adapters.tool_shell import ToolShell, numbers_of, open_shell
-from cube.volumes.adapters.toolbox import VOLUMES, Toolbox, ToolMount, ToolResult
+from cube.volumes.adapters.toolbox import Toolbox, ToolMount, ToolResult
 from cube.volumes.adapters.transfer_target import Receiver
 from cube.volumes.core import transfer as t
 from cube.volumes.core import transfer_scripts as scripts
@@ -27,7 +27,6 @@ from cube.volumes.core.salvage import (
     select,
     without_partial,
 )
-from cube.volumes.core.staging_scripts import FREE
 from cube.volumes.core.tools import Purpose
 
 DIFFERENCES_BYTES_MAX = 64 << 20  # about 200,000 files
@@ -69,7 +68,7 @@ async def salvage(
 async def _fetch(
     selection: Selection, receiver: Receiver, toolbox: Toolbox, shell: ToolShell
 ) -> None:
-    [free_bytes] = numbers_of(await shell.run(FREE, VOLUMES, timeout_s=SCRIPT_TIMEOUT_S), 1)
+    [free_bytes] = numbers_of(await shell.run(scripts.FREE, timeout_s=SCRIPT_TIMEOUT_S), 1)
     if (needed_bytes := space_needed_bytes(selection.size_bytes)) > free_bytes:
         raise VolumeFailed(FailureCode.NO_SPACE, f"{needed_bytes} {free_bytes}")
     lists = {scripts.STORE_WANTED: selection.paths, scripts.STORE_PARTIAL: selection.partial}
@@ -79,7 +78,7 @@ async def _fetch(
     await receiver.exchange(t.WantFiles(), shell, scripts.SEND_WANTED)
     try:
         fetch = scripts.fetch_script(len(selection.files))
-        await receiver.exchange(t.Send(only_changed=True), shell, fetch)
+        await receiver.exchange(t.Send(), shell, fetch)
     finally:
         with contextlib.suppress(VolumeFailed):  # the next attempt removes them
             await shell.run(scripts.REMOVE_ARRIVALS, timeout_s=SCRIPT_TIMEOUT_S)

@@ -7,6 +7,7 @@ import contextlib
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from cube.asyncutil.turns import Turns
 from cube.data.freeze_budget import BUDGET_PERCENT
@@ -19,10 +20,9 @@ from cube.ports.clock import Clock
 from cube.ports.volume_backups import StagedCopy
 from cube.ports.volumes import VolumeDisk
 from cube.volumes.adapters.freezer import Freeze, Freezer
-from cube.volumes.adapters.tool_shell import ToolShell, numbers_of, open_shell, output_of
-from cube.volumes.adapters.toolbox import VOLUMES, Toolbox, ToolMount, ToolResult
-from cube.volumes.core import staging_scripts as scripts
-from cube.volumes.core.moves import copy_limit_s, space_needed_bytes
+from cube.volumes.adapters.mirror import Mirror, open_sender, tool_mounts
+from cube.volumes.adapters.toolbox import VOLUMES, Toolbox
+from cube.volumes.core.moves import space_needed_bytes
 from cube.volumes.core.standby_rounds import thawed_ms_min
 from cube.volumes.core.tools import Purpose
 
@@ -31,6 +31,7 @@ log = logging.getLogger(__name__)
 COPIES_MAX = 8
 TURN_S = 30.0
 ROUNDS_MAX = 4
+STAGING = "/staging"
 ROUND_PAUSE_S = 1.0  # lets a task that is starting or stopping settle
 
 OnCopied = Callable[[Container[str]], Awaitable[None]]
@@ -59,34 +60,27 @@ class _Shared:
     freezer: Freezer
     clock: Clock
     on_copied: OnCopied
-    promised_bytes: int = 0  # the free space that running passes count on
     frozen: dict[str, _Frozen] = field(default_factory=dict)  # the last copy, by Docker name
 
 
+class Instant(NamedTuple):
+    """A lower bound on the time that a copy shows, and the duration of the freezes that it took."""
+
+    at_ms: int
+    monotonic_ms: int
+    freeze_ms: int = 0
+
+
 class Stage:
-    """A staging copy that can be brought up to date repeatedly. See EngineStaging.open.
+    """The reading end of a copy that can be brought to a new instant repeatedly."""
 
-    `copies` maps volume names to the Docker names of their copies, which `shell` sees in /staging.
-    Do not use a stage again after one of its methods has raised.
-    """
-
-    def __init__(
-        self, shared: _Shared, shell: ToolShell, volumes: Mapping[str, str], copies: dict[str, str]
-    ) -> None:
+    def __init__(self, shared: _Shared, mirror: Mirror, volumes: Mapping[str, str]) -> None:
         self._shared = shared
         self._volumes = volumes
-        self.shell = shell
-        self.copies = copies
-        self._size_bytes = 0
-        self._can_clone: bool | None = None
+        self.mirror = mirror
 
-    async def run(self, script: str, *arguments: str) -> ToolResult:
-        return await self.shell.run(script, *arguments, timeout_s=copy_limit_s(self._size_bytes))
-
-    async def measure(self, directory: str = VOLUMES) -> int:
-        """Return the disk usage of the volumes or of their copies, or 0 if they are empty."""
-        (self._size_bytes,) = numbers_of(await self.run(scripts.SIZE, directory), 1)
-        return self._size_bytes
+    def now(self) -> Instant:
+        return Instant(self._shared.clock.now_ms(), self._shared.clock.monotonic_ms())
 
     def rest_s(self, percent_max: Callable[[int], int]) -> float:
         """Return how much longer the tasks should run to make up for their last freeze.
@@ -98,83 +92,51 @@ class Stage:
         ends_ms = (frozen.rest_until_ms(percent_max(frozen.at_ms)) for frozen in found)
         return (max((now_ms, *ends_ms)) - now_ms) / 1000
 
-    async def copy_live(self) -> None:
-        """Copy the changes while the tasks run. Call measure() first."""
-        if self._can_clone is None:
-            self._can_clone = (await self.run(scripts.CAN_CLONE)).exit_code == 0
-        output_of(await self._pass(scripts.BEGIN_LIVE, scripts.COPY_LIVE))
-
-    async def copy_quiet(self) -> str:
-        """Complete the copy without a freeze, and return its digest, or "" if tasks are writing.
-
-        Call copy_live() first.
-        """
-        if (await self.run(scripts.IS_QUIET)).exit_code:
-            return ""
-        digest = (await self.run(scripts.COPY_QUIET)).stdout.decode().strip()
-        if await self.has_digest(digest):
-            output_of(await self.run(scripts.COMMIT))
-            return digest
-        await self._start_over()
-        return ""
-
-    async def has_digest(self, digest: str) -> bool:
-        """Return True if the volumes have not changed since copy_quiet() returned the digest."""
-        if not digest or output_of(await self.run(scripts.DIGEST)).decode().strip() != digest:
-            return False
-        await self._check_contents()
-        return True
-
-    async def _start_over(self) -> None:
-        output_of(await self.run(scripts.DISCARD))
-        await self.copy_live()
-
-    async def _check_contents(self) -> None:
-        if name := output_of(await self.run(scripts.DELETED)):
-            raise VolumeFailed(FailureCode.NO_DATA, name.decode())
-        await self._shared.on_copied(self._volumes)
-
-    async def copy_frozen(
+    async def capture(
         self, tasks: Sequence[TaskId], pause_max_ms: int, *, rests: bool = False
-    ) -> tuple[int, int]:
-        """Copy the remaining changes in a freeze, and return its time and its duration, in ms.
+    ) -> Instant:
+        """Stage the remaining changes. Freeze the tasks only if they keep changing the same files.
 
-        Call copy_live() first. If a task starts or stops meanwhile, try again, after a rest if
-        `rests` is True. The duration includes such attempts.
+        If a task starts or stops meanwhile, or too much is left, thaw them and try again, after a
+        rest if `rests` is True.
         """
         freezes_ms: list[int] = []
         for round_ in range(ROUNDS_MAX):
             if round_:
                 rest_ms = thawed_ms_min(freezes_ms[-1]) if rests else 0
                 await asyncio.sleep(max(round_ * ROUND_PAUSE_S, rest_ms / 1000))
-                await self._start_over()
-            output_of(
-                await self.run(scripts.BEFORE_CLONE if self._can_clone else scripts.BEFORE_COPY)
-            )
-            try:
-                at_ms = await self._freeze_and_copy(tasks, pause_max_ms, freezes_ms)
-            except VolumeFailed as error:
-                if error.failure.code is not FailureCode.UNSTEADY:
-                    raise
-                log.info("freeze_discarded volumes=%s", ",".join(self._volumes))
-            else:
-                return at_ms, sum(freezes_ms)
+            instant = await self.capture_live()
+            if instant := instant or await self._freeze(tasks, pause_max_ms, freezes_ms):
+                return instant._replace(freeze_ms=sum(freezes_ms))
+            log.info("freeze_discarded volumes=%s", ",".join(self._volumes))
         raise VolumeFailed(FailureCode.UNSTEADY)
 
-    async def _freeze_and_copy(
+    async def capture_live(self) -> Instant | None:
+        await self.mirror.call("catch_up")
+        return await self._try_capture(is_frozen=False)
+
+    async def _try_capture(self, *, is_frozen: bool) -> Instant | None:
+        instant = self.now()
+        if (is_staged := await self.mirror.call("capture", is_frozen)) is None:
+            raise VolumeFailed(FailureCode.NO_SPACE)
+        return instant if is_staged else None
+
+    async def _freeze(
         self, tasks: Sequence[TaskId], pause_max_ms: int, freezes_ms: list[int]
-    ) -> int:
-        """Return the time of the copy. Append the freeze's duration to `freezes_ms` in any case."""
+    ) -> Instant | None:
+        """Try to capture the changes in a freeze. Append its duration to `freezes_ms` in any case."""
+        await self.mirror.call("prepare_freeze")
         shared = self._shared
         freeze = Freeze()
         at_ms = shared.clock.now_ms()
         try:
             async with shared.freezer.frozen(self._volumes.values(), tasks, pause_max_ms, freeze):
-                at_ms = shared.clock.now_ms()
-                output_of(await self.run(scripts.START))
                 freeze.allow_starts()
-                result = await self._pass(scripts.BEGIN_FINAL, scripts.COPY_FINAL)
-                is_unchanged = (await self.run(scripts.UNCHANGED)).exit_code == 0
+                return await self._try_capture(is_frozen=True)
+        except VolumeFailed as error:
+            if error.failure.code is not FailureCode.UNSTEADY:
+                raise
+            return None
         finally:
             freezes_ms.append(freeze.duration_ms)
             last = _Frozen(at_ms, shared.clock.monotonic_ms(), sum(freezes_ms))
@@ -183,29 +145,12 @@ class Stage:
                 for name, frozen in shared.frozen.items()
                 if frozen.rest_until_ms(BUDGET_PERCENT) > last.ended_ms
             } | dict.fromkeys(self._volumes.values(), last)
-        if not is_unchanged:
-            raise VolumeFailed(FailureCode.UNSTEADY)
-        output_of(result)
-        output_of(await self.run(scripts.COMMIT))
-        await self._check_contents()
-        return at_ms
 
-    async def _pass(self, begin: str, copy: str) -> ToolResult:
-        """Run `begin`, and then `copy` if that leaves enough free space for the volumes to grow."""
-        if (begun := await self.run(begin)).exit_code:
-            return begun
-        changed_bytes, free_bytes = numbers_of(begun, 2)
-        shared = self._shared
-        taken_bytes = 0 if self._can_clone else changed_bytes
-        spare_bytes = space_needed_bytes(self._size_bytes) - self._size_bytes
-        needed_bytes = taken_bytes + (space_needed_bytes(0) if self._can_clone else spare_bytes)
-        if needed_bytes > (free_bytes := max(0, free_bytes - shared.promised_bytes)):
-            raise VolumeFailed(FailureCode.NO_SPACE, f"{needed_bytes} {free_bytes}")
-        shared.promised_bytes += taken_bytes
-        try:
-            return await self.run(copy)
-        finally:
-            shared.promised_bytes -= taken_bytes
+    async def finish(self) -> int:
+        """Add what was captured to the copy. Return its disk usage, or 0 if it is empty."""
+        size_bytes: int = await self.mirror.call("send_capture")
+        await self._shared.on_copied(self._volumes)
+        return size_bytes
 
 
 class EngineStaging:
@@ -229,6 +174,7 @@ class EngineStaging:
         self._shared = _Shared(freezer, clock, on_copied)
         self._prefix = f"{STAGING_PREFIX}{node_id}-"
         self._in_use: set[str] = set()
+        self._promised_bytes = 0  # the free space that running copies count on
         # Copies wait for each other rather than compete for space, but not for a slow one.
         self._turns = Turns(recent_max=1, total_max=COPIES_MAX, owner_max=COPIES_MAX, turn_s=TURN_S)
 
@@ -242,14 +188,34 @@ class EngineStaging:
     async def copy(
         self, volumes: Mapping[str, str], tasks: Sequence[TaskId], pause_max_ms: int
     ) -> AsyncIterator[StagedCopy]:
-        async with self._temporary(volumes) as (notes, copies):
-            async with self._turns.take(""), self._stage(volumes, notes, copies) as stage:
-                await stage.measure()
-                await stage.copy_live()
-                at_ms, freeze_ms = await stage.copy_frozen(tasks, pause_max_ms)
-                found = numbers_of(await stage.run(scripts.COPY_SIZES, *volumes), 2 * len(volumes))
-            sizes = dict(zip(volumes, map(max, found[::2], found[1::2]), strict=True))
-            yield StagedCopy(volumes=copies, sizes=sizes, at_ms=at_ms, freeze_ms=freeze_ms)
+        async with self._temporary(len(volumes)) as temporary:
+            copies = dict(zip(volumes, temporary, strict=True))
+            async with self._turns.take(""), self.open(volumes, copies) as stage:
+                async with self._reserving_space(stage.mirror):
+                    instant = await stage.capture(tasks, pause_max_ms)
+                    await stage.finish()
+                sizes = await stage.mirror.call("restored_sizes", STAGING)
+            yield StagedCopy(
+                volumes=copies, sizes=sizes, at_ms=instant.at_ms, freeze_ms=instant.freeze_ms
+            )
+
+    @contextlib.asynccontextmanager
+    async def _reserving_space(self, mirror: Mirror) -> AsyncIterator[None]:
+        """Begin a local copy, unless it would leave too little space for the volumes to grow."""
+        can_clone = await mirror.call("copy_locally")
+        size_bytes = 0 if can_clone else sum((await mirror.call("measure", VOLUMES)).values())
+        free_bytes = max(0, await mirror.call("free_bytes") - self._promised_bytes)
+        if (needed_bytes := space_needed_bytes(size_bytes)) > free_bytes:
+            raise VolumeFailed(FailureCode.NO_SPACE, f"{needed_bytes} {free_bytes}")
+        self._promised_bytes += size_bytes
+        try:
+            yield
+        finally:
+            self._promised_bytes -= size_bytes
+
+    async def sizes(self, volumes: Mapping[str, str]) -> dict[str, int]:
+        async with self.open(volumes, {}) as stage:
+            return dict(await stage.mirror.call("restored_sizes", VOLUMES))
 
     @contextlib.asynccontextmanager
     async def empty(self, *, memory_bytes: int = 0) -> AsyncIterator[str]:
@@ -258,44 +224,25 @@ class EngineStaging:
         With `memory_bytes`, it is a tmpfs of that size, which keeps its files only while a running
         container mounts it.
         """
-        async with self._temporary({}, memory_bytes) as (volume, _):
+        async with self._temporary(1, memory_bytes) as [volume]:
             yield volume
 
     @contextlib.asynccontextmanager
-    async def open(self, volumes: Mapping[str, str]) -> AsyncIterator[Stage]:
-        """Yield an empty stage, which is deleted when the block ends.
-
-        `volumes` maps volume names to Docker names.
-        """
-        async with (
-            self._temporary(volumes) as (notes, copies),
-            self._stage(volumes, notes, copies) as stage,
-        ):
-            yield stage
-
-    @contextlib.asynccontextmanager
-    async def _stage(
-        self, volumes: Mapping[str, str], notes: str, copies: dict[str, str]
+    async def open(
+        self, volumes: Mapping[str, str], copies: Mapping[str, str]
     ) -> AsyncIterator[Stage]:
-        mounts = (
-            *(ToolMount(engine_name, name) for name, engine_name in volumes.items()),
-            *(ToolMount(copy, name, True, scripts.STAGING) for name, copy in copies.items()),
-            ToolMount(notes, "all", True, "/notes"),
-        )
+        """Yield a stage. The arguments map volume names to Docker names; a standby has no `copies`."""
+        mounts = tool_mounts(volumes) + tool_mounts(copies, is_writable=True, parent=STAGING)
         async with (
             self._shared.freezer.keeping_guard(),
-            open_shell(self._toolbox, Purpose.STAGE, mounts) as shell,
+            open_sender(self._toolbox, Purpose.STAGE, mounts) as mirror,
         ):
-            yield Stage(self._shared, shell, volumes, copies)
+            yield Stage(self._shared, mirror, volumes)
 
     @contextlib.asynccontextmanager
-    async def _temporary(
-        self, volumes: Mapping[str, str], memory_bytes: int = 0
-    ) -> AsyncIterator[tuple[str, dict[str, str]]]:
-        """Create Docker volumes for the notes and for the copies, and yield their names."""
-        notes = f"{self._prefix}{entropy.short_id()}"
-        copies = {name: f"{notes}-{number}" for number, name in enumerate(volumes)}
-        temporary = [notes, *copies.values()]
+    async def _temporary(self, count: int, memory_bytes: int = 0) -> AsyncIterator[list[str]]:
+        """Create Docker volumes for the duration of the block, and yield their names."""
+        temporary = [f"{self._prefix}{entropy.short_id()}" for _ in range(count)]
         self._in_use.update(temporary)
         try:
             for name in temporary:
@@ -303,14 +250,14 @@ class EngineStaging:
                     await self._create_in_memory(name, memory_bytes)
                 else:
                     await self._disk.create(name)
-            yield notes, copies
+            yield temporary
         finally:
             self._in_use.difference_update(temporary)
             try:
                 for name in temporary:
                     await self._disk.remove(name)
             except VolumeFailed as error:  # `recover` retries the removal
-                log.warning("staging_not_removed volume=%s reason=%r", notes, str(error))
+                log.warning("staging_not_removed volume=%s reason=%r", temporary[0], str(error))
 
     async def _create_in_memory(self, name: str, size_bytes: int) -> None:
         labels = {LABEL_CLUSTER: self._toolbox.cluster_id}

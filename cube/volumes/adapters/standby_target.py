@@ -4,65 +4,70 @@ from __future__ import annotations
 
 from cube.cluster.state_feed import States
 from cube.model.errors import VolumeFailed
-from cube.model.storage.operations import FailureCode, engine_name
+from cube.model.storage.operations import FailureCode
 from cube.model.storage.standbys import Standby
-from cube.ports.standbys import RoundResult
-from cube.volumes.adapters.tool_shell import numbers_of, output_of
-from cube.volumes.adapters.toolbox import VOLUMES, Toolbox
+from cube.ports.standbys import RoundResult, SourceStatus
+from cube.volumes.adapters.mirror import standby_mounts
+from cube.volumes.adapters.toolbox import Toolbox
 from cube.volumes.adapters.transfer_sockets import TransferTls
 from cube.volumes.adapters.transfer_target import Receiver
 from cube.volumes.core import transfer as t
-from cube.volumes.core.moves import copy_limit_s, space_needed_bytes
-from cube.volumes.core.staging_scripts import FREE, SIZE
-from cube.volumes.core.transfer_scripts import HAS_DIGEST, NOTE_DIGEST
+from cube.volumes.core.moves import space_needed_bytes
 
 
-class RsyncStandbyTransfer:
+class MirrorStandbyTransfer:
     """The implementation of cube.ports.standbys.StandbyTransfer.
 
-    The connection and one helper container for each copy are kept until a round fails.
+    The connection and the helper container are kept until one of them fails.
     """
 
     def __init__(
         self, standby: Standby, *, states: States, toolbox: Toolbox, tls: TransferTls | None
     ) -> None:
-        self._names = standby.names
         hello = t.Hello(standby.id, standby.target)
         self._receiver = Receiver(hello, standby.source, states=states, toolbox=toolbox, tls=tls)
-        self._limit_s = 0.0
+        self._size_bytes = 0
 
-    async def prepare(self, copy_id: str) -> RoundResult | None:
-        if self._receiver.is_broken:  # the source's agent may have restarted since the last round
-            await self.close()
-        async with self._receiver.connected() as receiver:
-            source = await receiver.ask(t.Measure())
-            size_bytes = source.size_bytes
-            self._limit_s = copy_limit_s(size_bytes)
-            shell = await receiver.shell(self._volumes(copy_id))
-            if not (await shell.run(HAS_DIGEST, source.digest, timeout_s=self._limit_s)).exit_code:
-                return RoundResult(size_bytes=size_bytes)
-            measured = await shell.run(SIZE + FREE, VOLUMES, timeout_s=self._limit_s)
-            used_bytes, free_bytes = numbers_of(measured, 2)
-            if (needed_bytes := space_needed_bytes(size_bytes) - used_bytes) > free_bytes:
-                raise VolumeFailed(FailureCode.NO_SPACE, f"{needed_bytes} {free_bytes}")
-            await receiver.ask(t.BeginPass(is_final=False), self._limit_s)
-        return None
+    @property
+    def is_open(self) -> bool:
+        return self._receiver.mirror is not None and not self._receiver.is_broken
 
-    async def fill(self, copy_id: str) -> RoundResult:
+    async def open(self, standby: Standby) -> None:
+        await self.close()
+        committed = standby.copy.round if standby.copy else 0
         async with self._receiver.connected() as receiver:
-            frozen = await receiver.ask(t.Freeze(copy_id), self._limit_s)
+            mounts = standby_mounts(standby.names, standby.copy_id)
+            self._size_bytes = await receiver.open_copies(mounts, standby.own_names, committed)
+            if standby.own_names != standby.names:
+                source = await receiver.ask(t.Measure())
+                needed_bytes = space_needed_bytes(source.size_bytes) - self._size_bytes
+                if needed_bytes > (free_bytes := await receiver.call("free_bytes")):
+                    raise VolumeFailed(FailureCode.NO_SPACE, f"{needed_bytes} {free_bytes}")
+
+    async def poll(self) -> SourceStatus | None:
+        async with self._receiver.connected() as receiver:
+            return (await receiver.ask(t.Poll())).status
+
+    async def fill(self, number: int, move_id: str = "", *, may_freeze: bool = True) -> RoundResult:
+        request = t.LastPass(move_id) if move_id else t.Capture(may_freeze)
+        spare_bytes = space_needed_bytes(self._size_bytes) - self._size_bytes
+        async with self._receiver.connected() as receiver:
             before_bytes = receiver.received_bytes
-            await receiver.copy(self._volumes(copy_id), frozen, is_final=True)
-            shell = await receiver.shell(self._volumes(copy_id))
-            output_of(await shell.run(NOTE_DIGEST, frozen.digest, timeout_s=self._limit_s))
-            return RoundResult(
-                size_bytes=frozen.size_bytes,
-                sent_bytes=receiver.received_bytes - before_bytes,
-                freeze_ms=frozen.freeze_ms,
-            )
+            reply, _ = await receiver.run_both(request, "receive", spare_bytes)
+            if reply.failure is None:
+                has_changes = await receiver.call("seal", number)
+                self._size_bytes = reply.size_bytes
+                return RoundResult(
+                    size_bytes=reply.size_bytes,
+                    sent_bytes=receiver.received_bytes - before_bytes if has_changes else 0,
+                    freeze_ms=reply.freeze_ms,
+                    delay_ms=reply.delay_ms,
+                )
+        raise VolumeFailed(reply.failure.code, reply.failure.detail)
+
+    async def apply(self, committed: int) -> None:
+        async with self._receiver.connected() as receiver:
+            await receiver.call("replay", committed)
 
     async def close(self) -> None:
         await self._receiver.close()
-
-    def _volumes(self, copy_id: str) -> dict[str, str]:
-        return {name: engine_name(name, copy_id) for name in self._names}

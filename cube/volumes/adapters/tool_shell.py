@@ -71,7 +71,7 @@ async def open_shell(
     toolbox: Toolbox,
     purpose: Purpose,
     mounts: tuple[ToolMount, ...],
-    programs: tuple[str, ...] = ("rsync", "md5sum"),
+    programs: tuple[str, ...] = ("rsync",),
     *,
     has_scratch: bool = False,
 ) -> AsyncIterator[ToolShell]:

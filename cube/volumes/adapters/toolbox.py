@@ -123,6 +123,7 @@ class Tool:
     - `host_directories`: existing directories of the host, which are writable at the same path.
     - `readable_directories`: existing host directories to mount read-only, by path in the container.
     - `image`: a job's image to run instead of Cube's, as `user` and without any capabilities.
+    - `acts_as_owners`: lets the command take the user id of any file's owner.
     - `name`: the container's name and host name, instead of a random one.
     - `poses_as`: the name of an ended container, whose locks restic then regards as stale.
     - `may_lease`: must return True before the command starts, and then at least every LEASE_S.
@@ -141,6 +142,7 @@ class Tool:
     memory_bytes: int = MEMORY_BYTES
     image: str = ""
     user: str = ""
+    acts_as_owners: bool = False
     name: str = ""
     poses_as: str = ""
     may_lease: Callable[[], Awaitable[bool]] | None = None
@@ -561,6 +563,9 @@ def host_config(tool: Tool, *, is_remapped: bool) -> dict[str, Any]:
     if tool.has_scratch:
         mounts.append({"Type": "volume", "Target": SCRATCH})
     writes = tool.has_scratch or any(mount.is_writable for mount in tool.mounts)
+    capabilities = list(WRITE_CAPABILITIES if writes else READ_CAPABILITIES)
+    if tool.acts_as_owners:
+        capabilities.append("SETUID")  # see cube.volumes.mirror.files.may_have_writer
     network = "bridge" if is_remapped else "host"
     return {
         "AutoRemove": True,
@@ -570,7 +575,7 @@ def host_config(tool: Tool, *, is_remapped: bool) -> dict[str, Any]:
         "NetworkMode": network if tool.repository else "none",
         "IpcMode": "none",
         "CapDrop": ["ALL"],
-        "CapAdd": [] if tool.image else list(WRITE_CAPABILITIES if writes else READ_CAPABILITIES),
+        "CapAdd": [] if tool.image else capabilities,
         "SecurityOpt": ["no-new-privileges"],
         "Memory": tool.memory_bytes,
         "MemorySwap": tool.memory_bytes,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from functools import partial
 
 import docker.errors
@@ -11,8 +12,10 @@ from cube.drivers.docker.engine.engine import Client
 from cube.drivers.docker.labels import LABEL_APP, LABEL_CLUSTER, IsAdopted
 from cube.drivers.docker.storage.volumes import delete_volume, is_created_for
 from cube.model.errors import VolumeFailed
-from cube.model.storage.operations import FailureCode
+from cube.model.storage.operations import FailureCode, engine_name
+from cube.model.storage.standbys import log_id
 from cube.ports.volumes import VolumeUsage
+from cube.volumes.adapters.mirror import open_receiver, standby_mounts
 from cube.volumes.adapters.toolbox import SCRATCH, VOLUMES, Tool, Toolbox, ToolMount, is_tool
 from cube.volumes.core.tools import Purpose
 
@@ -85,6 +88,13 @@ class EngineVolumeDisk:
     async def remove(self, name: str, app: str = "") -> None:
         await self._toolbox.remove_leftovers()
         await self._toolbox.call(partial(self._remove, name, app), REMOVE_TIMEOUT_MS)
+
+    async def replay(self, names: Sequence[str], copy_id: str, committed: int) -> None:
+        present = set(await self.names())
+        ids = copy_id, log_id(copy_id)
+        if logged := [name for name in names if {engine_name(name, id_) for id_ in ids} <= present]:
+            async with open_receiver(self._toolbox, standby_mounts(logged, copy_id)) as mirror:
+                await mirror.call("recover", logged, committed)
 
     async def is_in_use(self, name: str) -> bool:
         users = await self._toolbox.call(lambda client: client.containers(filters={"volume": name}))

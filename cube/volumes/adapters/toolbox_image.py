@@ -10,6 +10,7 @@ import contextlib
 import fcntl
 import hashlib
 import io
+import json
 import os
 import re
 import secrets
@@ -26,6 +27,7 @@ from pathlib import Path
 
 import docker.errors
 
+import cube
 from cube.drivers.docker import image_store
 from cube.drivers.docker.arrivals import flush_store
 from cube.drivers.docker.engine.engine import Client
@@ -39,6 +41,9 @@ UTILITIES = (
     *("ln", "ls", "mkdir", "mkfifo", "mv", "rm", "sleep", "sort", "stat", "sync", "timeout"),
     *("touch", "tr", "wc", "xargs", "comm", "cut", "sed", "uniq", "sha256sum", "dd"),
 )
+PYTHON = "python"  # the agent's own, with only the modules that MIRROR_MODULE loads
+PYTHON_MODULES = "modules"
+MIRROR_MODULE = "cube.volumes.mirror.program"
 TURN_WAIT_S = 30.0
 TURN_POLL_S = 0.05
 SYSTEM_PATH = "/usr/local/bin:/usr/bin:/bin"
@@ -49,6 +54,11 @@ RESOLVER_LIBRARIES = ("libnss_files.so.2", "libnss_dns.so.2", "libresolv.so.2")
 ACCOUNTS = {"etc/passwd": b"root:x:0:0::/tmp:/bin/sh\n", "etc/group": b"root:x:0:\n"}
 LDD_TIMEOUT_S = 30
 DIGEST_CHARS = 16
+_LIST_MODULES = f"""
+import encodings.ascii, json, runpy, struct, sys, {MIRROR_MODULE}
+specs = [getattr(module, "__spec__", None) for module in sys.modules.values()]
+print(json.dumps([(s.parent, s.origin, s.cached) for s in specs if s and s.has_location]))
+"""
 _LIBRARY = re.compile(r"^\s+(?:(\S+) => )?(/.*) \(0x[0-9a-f]+\)$", re.MULTILINE)
 
 
@@ -80,18 +90,45 @@ def plan_image(programs: Iterable[str]) -> ToolsImage:
     extras = sorted(set(programs) - set(UTILITIES))
     files: dict[str, Path] = {}
     for name in (*extras, *UTILITIES):
-        if (path := find_program(name)) is None:
+        path = Path(sys.executable).resolve() if name == PYTHON else find_program(name)
+        if path is None:
             raise VolumeFailed(FailureCode.NO_TOOLS, name)
         files[f"bin/{name}"] = path
-    files |= _libraries(list(dict.fromkeys(files.values())))
+    modules = _python_modules() if PYTHON in extras else {}
+    extensions = [path for path in modules.values() if path.suffix == ".so"]
+    files |= _libraries([*dict.fromkeys(files.values()), *extensions]) | modules
     bundles = (ssl.get_default_verify_paths().cafile, *HOST_CERTIFICATES)
     if bundle := next((path for path in bundles if path and Path(path).is_file()), None):
         files[CERTIFICATES] = Path(bundle)
     digest = hashlib.sha256(repr(ACCOUNTS).encode())
     for name, path in sorted(files.items()):
+        if path.suffix == ".pyc":
+            continue  # it only caches its source
         with path.open("rb") as file:
             digest.update(name.encode() + b"\0" + hashlib.file_digest(file, "sha256").digest())
     return ToolsImage("-".join([REPOSITORY, *extras]), digest.hexdigest()[:DIGEST_CHARS], files)
+
+
+def _python_modules() -> dict[str, Path]:
+    """Return the files of the modules that MIRROR_MODULE loads, by path in the image."""
+    directories = [str(Path(cube.__file__).parents[1]), *filter(None, sys.path)]
+    try:
+        listed = subprocess.run(
+            [sys.executable, "-S", "-P", "-X", "utf8", "-c", _LIST_MODULES],
+            capture_output=True,
+            env={**os.environ, "PYTHONPATH": os.pathsep.join(directories)},
+            timeout=LDD_TIMEOUT_S,
+            check=True,
+        )
+    except subprocess.SubprocessError:
+        raise VolumeFailed(FailureCode.NO_TOOLS, "Python's sqlite3 module") from None
+    files = {}
+    for package, source, cached in json.loads(listed.stdout):
+        directory = Path(PYTHON_MODULES, *package.split("."))
+        files[str(directory / Path(source).name)] = Path(source)
+        if cached and Path(cached).exists():
+            files[str(directory / "__pycache__" / Path(cached).name)] = Path(cached)
+    return files
 
 
 def _libraries(programs: list[Path]) -> dict[str, Path]:
@@ -187,6 +224,8 @@ def _write_archive(archive: io.BufferedRandom, files: Mapping[str, Path]) -> Non
             entry = tarfile.TarInfo(name)
             entry.mode = 0o755
             entry.mtime = time.time()  # so that the engine cannot reuse a torn layer
+            if path.suffix == ".py":
+                entry.mtime = int(path.stat().st_mtime)  # its cached bytecode names this time
             # Several names can share one file, as with BusyBox.
             if (first := first_names.setdefault(path, name)) != name:
                 entry.type = tarfile.LNKTYPE

@@ -1,4 +1,4 @@
-"""Carry a transfer's messages and rsync's streams over one connection, in a dedicated thread.
+"""Carry a transfer's messages and its tools' streams over one connection, in a dedicated thread.
 
 Volume data never passes through the event loop. Both ends send a frame every few seconds, so that a
 slow disk or a task that is slow to stop is not mistaken for a dead connection.
@@ -45,8 +45,8 @@ _WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 class _Kind(enum.IntEnum):
     PING = 0
     MESSAGE = 1
-    DATA = 2  # a piece of rsync's output
-    END = 3  # the end of rsync's output
+    DATA = 2  # a piece of a tool's output
+    END = 3  # the end of a tool's output
     FAILURE = 4  # a VolumeFailure, which ends the transfer
 
 
@@ -74,7 +74,7 @@ class Link:
 
     @property
     def received_bytes(self) -> int:
-        """Return the number of bytes that the peer's rsync processes have sent so far."""
+        """Return the number of bytes that the peer's tools have sent so far."""
         return self._pump.received_bytes
 
     @property
@@ -92,14 +92,18 @@ class Link:
         except msgspec.DecodeError as error:
             raise VolumeFailed(FailureCode.TRANSFER, f"invalid message: {error}") from None
 
+    def attach(self, tool: socket.socket, *, may_idle: bool) -> None:
+        """Connect a tool's streams to the peer's tool. Unless it `may_idle`, a stall is a failure."""
+        self._pump.tools.append(tool.dup())
+        self._order(partial(self._pump.attach, may_idle=may_idle))
+
     async def relay(self, tool: socket.socket) -> bytes:
         """Connect the local rsync's streams to the peer's rsync until both have ended.
 
         `tool` is a socket from Toolbox.execute. Return the last lines of rsync's error output.
         """
         await self._until(lambda: True)
-        self._pump.tools.append(tool.dup())
-        self._order(self._pump.attach)
+        self.attach(tool, may_idle=False)
         await self._until(lambda: self._stderr is not None)
         stderr, self._stderr = self._stderr, None
         return stderr or b""
@@ -164,6 +168,7 @@ class _Relay:
         self.frames = Frames()
         self.input = bytearray()
         self.stderr = b""
+        self.may_idle = False
         self.has_peer_ended = False
         self.has_input_ended = False
         self.has_output_ended = False
@@ -195,7 +200,8 @@ class _Pump:
         self._outgoing += _HEADER.pack(kind, len(body))
         self._outgoing += body
 
-    def attach(self) -> None:
+    def attach(self, *, may_idle: bool) -> None:
+        self._relay.may_idle = may_idle
         self._relay.tool = self.tools.popleft()
         self._relay.active_at = time.monotonic()
 
@@ -334,7 +340,11 @@ class _Pump:
             detail = f"the other node sent nothing for {SILENCE_MAX_S:g}s"
             raise VolumeFailed(FailureCode.TRANSFER, detail)
         is_relaying = self._relay.tool is not None or self._relay.input
-        if is_relaying and now - self._relay.active_at > TOOL_SILENCE_MAX_S:
+        if (
+            is_relaying
+            and not self._relay.may_idle
+            and now - self._relay.active_at > TOOL_SILENCE_MAX_S
+        ):
             detail = f"rsync made no progress for {TOOL_SILENCE_MAX_S:g}s"
             raise VolumeFailed(FailureCode.TRANSFER, detail)
         if now - self._pinged_at >= PING_INTERVAL_S and not self._outgoing:

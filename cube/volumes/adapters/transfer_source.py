@@ -9,6 +9,7 @@ import socket
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 
 from cube.asyncutil.timeouts import within
 from cube.asyncutil.turns import Turns
@@ -22,10 +23,11 @@ from cube.model.storage.requests import StartVolumeOperation
 from cube.model.storage.standbys import Standby
 from cube.model.units import format_duration
 from cube.ports.volumes import VolumeDisk
+from cube.volumes.adapters.mirror import Mirror, open_sender, tool_mounts
 from cube.volumes.adapters.staging import EngineStaging
 from cube.volumes.adapters.standby_source import StandbySession
-from cube.volumes.adapters.tool_shell import ToolShell, open_shell, output_of
-from cube.volumes.adapters.toolbox import AttachedTool, Toolbox, ToolMount
+from cube.volumes.adapters.tool_shell import open_shell
+from cube.volumes.adapters.toolbox import VOLUMES, Toolbox, ToolMount
 from cube.volumes.adapters.transfer_link import Link
 from cube.volumes.core import transfer as t
 from cube.volumes.core.tools import Purpose
@@ -33,13 +35,11 @@ from cube.volumes.core.transfer_scripts import (
     RECEIVE_WANTED,
     SALVAGED,
     SEND_LISTING,
-    note_script,
     result_of,
     send_script,
 )
 
 HELLO_TIMEOUT_S = 10.0  # includes the time for this node's state to catch up with the target's
-NOTE_TIMEOUT_S = 600.0
 IN_USE_POLL_S = 0.1
 
 _log = logging.getLogger(__name__)
@@ -49,7 +49,7 @@ _log = logging.getLogger(__name__)
 class TransferSource:
     """The server that sends this node's volumes to the target nodes of moves and standbys.
 
-    `served` holds one operation id for each request that is being handled.
+    `served` holds the id of each move whose last pass is running.
     """
 
     node_id: NodeId
@@ -73,10 +73,15 @@ class TransferSource:
                     return
                 if isinstance(purpose, Standby):
                     session = StandbySession(
-                        purpose, link, states=self.states, toolbox=self.toolbox, turns=self.turns
+                        purpose,
+                        link,
+                        states=self.states,
+                        toolbox=self.toolbox,
+                        turns=self.turns,
+                        last_pass=partial(self._last_pass, purpose.target),
                     ).run(self.staging(), stack)
                 else:
-                    session = _Session(self, link, purpose, stack).run()
+                    session = self._serve_move(purpose, link, stack)
                 await _first_of(session, link.broken(), self._fail_when_ended(purpose))
             except VolumeFailed as error:
                 _log.debug("volume_transfer_ended caller=%s cause=%s", caller, error)
@@ -107,6 +112,79 @@ class TransferSource:
         detail = "the source node has no matching move or standby for this node"
         raise VolumeFailed(FailureCode.TRANSFER, detail)
 
+    async def _serve_move(
+        self, move: StartVolumeOperation, link: Link, stack: contextlib.AsyncExitStack
+    ) -> None:
+        opening = open_sender(self.toolbox, Purpose.SEND, tool_mounts(self._copies(move)))
+        mirror = await stack.enter_async_context(opening)
+        await mirror.attach_to(link)
+        reply = t.Reply()
+        while True:
+            link.send(reply)
+            request: t.MoveRequest = await link.receive(t.MoveRequest)
+            match request:
+                case t.Measure():
+                    reply = t.Reply(
+                        size_bytes=sum((await mirror.call("measure", VOLUMES)).values())
+                    )
+                case t.Connect():
+                    await mirror.call("connect")
+                case t.Pass():
+                    reply = t.Reply(changed_bytes=await self._pass(mirror))
+                case t.LastPass():
+                    reply = t.Reply(
+                        changed_bytes=await self._last_pass(move.target, mirror, move.id)
+                    )
+
+    async def _pass(self, mirror: Mirror) -> int:
+        await mirror.call(
+            "limit_bandwidth", self.states.state.settings.volumes.bandwidth_bytes_per_s
+        )
+        await mirror.call("audit")
+        changed_bytes: int = await mirror.call("live_pass")
+        await mirror.call("end_sequence")
+        return changed_bytes
+
+    async def _last_pass(self, caller: NodeId, mirror: Mirror, move_id: str) -> int:
+        """Run a pass during which nothing uses the move's volumes. It writes nothing to this disk."""
+        await within(
+            HELLO_TIMEOUT_S,
+            until(self.states, lambda state: bool(state.storage.operation(move_id))),
+        )
+        if (move := t.served_move(self.states.state, move_id, self.node_id, caller)) is None:
+            raise VolumeFailed(FailureCode.CANCELLED)
+        limit_ms = t.stop_limit_ms(self.states.state, move)
+        self.served.append(move.id)
+        try:
+            if not await within(limit_ms / 1000, self._until_stopped(move)):
+                detail = f"the volume was still in use after {format_duration(limit_ms)}"
+                raise VolumeFailed(FailureCode.TRANSFER, detail)
+            changed_bytes = await self._pass(mirror)
+            if not self._is_holding(move) or await self._is_in_use(move):
+                raise VolumeFailed(
+                    FailureCode.TRANSFER, "the volume was in use during the final pass"
+                )
+        finally:
+            self.served.remove(move.id)
+        return changed_bytes
+
+    async def _until_stopped(self, move: StartVolumeOperation) -> None:
+        await until(self.states, lambda _: self._is_holding(move))
+        await self.wait_until_held(move.id)
+        while await self._is_in_use(move):  # noqa: ASYNC110 - the worker knows only its containers
+            await asyncio.sleep(IN_USE_POLL_S)
+
+    def _is_holding(self, move: StartVolumeOperation) -> bool:
+        operation = self.states.state.storage.operation(move.id)
+        return operation is not None and operation.step is OperationStep.HOLDING
+
+    async def _is_in_use(self, move: StartVolumeOperation) -> bool:
+        return any([await self.disk.is_in_use(copy) for copy in self._copies(move).values()])
+
+    def _copies(self, move: StartVolumeOperation) -> dict[str, str]:
+        storage = self.states.state.storage
+        return {name: storage.data_of(self.node_id, name).engine_name for name in move.names}
+
     async def _serve_abandoned(
         self, copy: SetAsideCopy, link: Link, stack: contextlib.AsyncExitStack
     ) -> None:
@@ -119,7 +197,7 @@ class TransferSource:
         scripts = {
             t.ListFiles: SEND_LISTING,
             t.WantFiles: RECEIVE_WANTED,
-            t.Send: send_script((), only_changed=True, limit_bytes_per_s=limit),
+            t.Send: send_script(limit),
         }
         link.send(t.Reply())
         while True:
@@ -131,93 +209,6 @@ class TransferSource:
     async def _fail_when_ended(self, purpose: StartVolumeOperation | Standby) -> None:
         await until_ended(self.states, purpose)
         raise VolumeFailed(FailureCode.CANCELLED)
-
-
-class _Session:
-    """The source node's side of one move.
-
-    One helper container serves all passes, so that it can keep the lists of files between them.
-    """
-
-    def __init__(
-        self,
-        source: TransferSource,
-        link: Link,
-        request: StartVolumeOperation,
-        stack: contextlib.AsyncExitStack,
-    ) -> None:
-        self._source = source
-        self._link = link
-        self._request = request
-        self._stack = stack
-        storage = source.states.state.storage
-        self._engine_names = {
-            name: storage.data_of(source.node_id, name).engine_name for name in request.names
-        }
-
-    async def run(self) -> None:
-        mounts = tuple(ToolMount(found, name) for name, found in self._engine_names.items())
-        opening = open_shell(self._source.toolbox, Purpose.SEND, mounts)
-        shell = await self._stack.enter_async_context(opening)
-        reply = t.Reply()
-        while True:
-            self._link.send(reply)
-            request = await self._link.receive(t.Request)
-            self._source.served.append(self._request.id)
-            try:
-                reply = await self._answer(shell, request)
-            finally:
-                self._source.served.remove(self._request.id)
-
-    async def _answer(self, shell: ToolShell, request: t.Request) -> t.Reply:
-        match request:
-            case t.Measure():
-                return await self._measure()
-            case t.BeginPass(is_final):
-                return await self._begin(shell, is_final=is_final)
-            case t.Send(only_changed):
-                return await self._send(shell.tool, only_changed=only_changed)
-            case t.EndPass() if self._is_holding() and not await self._is_in_use():
-                return t.Reply()
-            case _:
-                detail = "the volume was in use during the final pass"
-                raise VolumeFailed(FailureCode.TRANSFER, detail)
-
-    async def _measure(self) -> t.Reply:
-        usage = {}
-        for name, engine_name in self._engine_names.items():
-            if (found := await self._source.disk.usage(engine_name)) is None:
-                raise VolumeFailed(FailureCode.NO_DATA, name)
-            usage[name] = found
-        return t.Reply(usage=usage)
-
-    async def _begin(self, shell: ToolShell, *, is_final: bool) -> t.Reply:
-        if is_final:
-            limit_ms = t.stop_limit_ms(self._source.states.state, self._request)
-            if not await within(limit_ms / 1000, self._until_stopped()):
-                detail = f"the volume was still in use after {format_duration(limit_ms)}"
-                raise VolumeFailed(FailureCode.TRANSFER, detail)
-        sums = output_of(await shell.run(note_script(is_final=is_final), timeout_s=NOTE_TIMEOUT_S))
-        return t.Reply(has_changes=bool(sums), changed_bytes=sum(map(int, sums.split())))
-
-    async def _send(self, tool: AttachedTool, *, only_changed: bool) -> t.Reply:
-        limit = self._source.states.state.settings.volumes.bandwidth_bytes_per_s
-        argv = send_script(self._request.names, only_changed=only_changed, limit_bytes_per_s=limit)
-        async with self._source.toolbox.execute(tool, *argv) as streams:
-            return t.Reply(errors=result_of(await self._link.relay(streams)).errors)
-
-    async def _until_stopped(self) -> None:
-        await until(self._source.states, lambda _: self._is_holding())
-        await self._source.wait_until_held(self._request.id)
-        while await self._is_in_use():  # noqa: ASYNC110 - the worker knows only its own containers
-            await asyncio.sleep(IN_USE_POLL_S)
-
-    def _is_holding(self) -> bool:
-        operation = self._source.states.state.storage.operation(self._request.id)
-        return operation is not None and operation.step is OperationStep.HOLDING
-
-    async def _is_in_use(self) -> bool:
-        return any([await self._source.disk.is_in_use(one) for one in self._engine_names.values()])
 
 
 async def until_ended(states: States, purpose: StartVolumeOperation | Standby) -> None:

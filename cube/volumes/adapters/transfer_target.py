@@ -4,28 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from typing import Any
 
 from cube.cluster.state_feed import States
 from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId
 from cube.model.storage.operations import FailureCode, engine_name
 from cube.model.storage.requests import StartVolumeOperation
-from cube.ports.volumes import CopyProgress, OnProgress, VolumeUsage
-from cube.volumes.adapters.tool_shell import ToolShell, open_shell
+from cube.ports.volumes import CopyProgress, OnProgress
+from cube.volumes.adapters.mirror import Mirror, open_receiver, tool_mounts
+from cube.volumes.adapters.tool_shell import ToolShell
 from cube.volumes.adapters.toolbox import Toolbox, ToolMount
 from cube.volumes.adapters.transfer_link import Link
 from cube.volumes.adapters.transfer_sockets import TransferTls, connect
 from cube.volumes.adapters.transfer_source import until_ended
 from cube.volumes.core import transfer as t
-from cube.volumes.core.tools import Purpose
-from cube.volumes.core.transfer_scripts import (
-    Argv,
-    ScriptResult,
-    has_copied,
-    receive_script,
-    result_of,
-)
+from cube.volumes.core.transfer_scripts import Argv, ScriptResult, result_of
 
 REPLY_TIMEOUT_S = 1800.0  # a last resort, because the source limits each of its own steps
 PROGRESS_INTERVAL_S = 0.25
@@ -33,7 +28,7 @@ DISK_FULL = "No space left on device"
 
 
 class Receiver:
-    """The target node's end of a connection, and its helper containers.
+    """The target node's end of a connection, and its helper container.
 
     Both are set up at first use, and last until close() or until a connected() block fails.
     """
@@ -55,7 +50,7 @@ class Receiver:
         self._stack = contextlib.AsyncExitStack()
         self._busy = asyncio.Lock()
         self._link: Link | None = None
-        self._shells: dict[tuple[ToolMount, ...], ToolShell] = {}
+        self.mirror: Mirror | None = None
 
     @property
     def is_broken(self) -> bool:
@@ -81,30 +76,46 @@ class Receiver:
         async with self._busy:
             await self._close()
 
-    async def ask(self, request: t.Request, extra_s: float = 0) -> t.Reply:
-        """Send a request and return its reply, which may take `extra_s` longer than usual."""
+    async def ask(self, request: t.Request) -> t.Reply:
         assert self._link is not None
         self._link.send(request)
-        return await _reply(self._link, extra_s)
+        return await _reply(self._link)
 
-    async def shell(self, volumes: Mapping[str, str]) -> ToolShell:
-        """Return the helper container that writes to the volumes, given their Docker names."""
-        mounts = tuple(ToolMount(found, name, is_writable=True) for name, found in volumes.items())
-        if mounts not in self._shells:
-            opening = open_shell(self._toolbox, Purpose.RECEIVE, mounts)
-            self._shells[mounts] = await self._stack.enter_async_context(opening)
-        return self._shells[mounts]
+    async def open_copies(
+        self, mounts: tuple[ToolMount, ...], good: Sequence[str] = (), committed: int = 0
+    ) -> int:
+        """Start `mirror`, and return the copies' disk usage. See mirror.program.Receiving.recover."""
+        assert self._link is not None
+        self.mirror = await self._stack.enter_async_context(open_receiver(self._toolbox, mounts))
+        await self.mirror.call("recover", good, committed)
+        await self.mirror.attach_to(self._link)
+        _, used_bytes = await self.run_both(t.Connect(), "connect")
+        return int(used_bytes)
 
-    async def copy(self, volumes: Mapping[str, str], begun: t.Reply, *, is_final: bool) -> None:
-        """Receive the pass that the source began with the reply `begun`, and flush it to disk."""
-        for only_changed in (True, False) if begun.has_changes else (False,):
-            shell = await self.shell(volumes)
-            argv = receive_script(tuple(volumes), only_changed=only_changed)
-            await self.exchange(t.Send(only_changed), shell, argv, is_final=is_final)
+    async def call(self, *command: object) -> Any:
+        assert self.mirror is not None
+        return await self.mirror.call(*command)
 
-    async def exchange(
-        self, request: t.Request, shell: ToolShell, argv: Argv, *, is_final: bool = True
-    ) -> t.Reply:
+    async def run_both(self, request: t.Request, *command: object) -> tuple[t.Reply, Any]:
+        """Run a command while the source answers the request. The source notices if they stall."""
+        assert self._link is not None
+        assert self.mirror is not None
+        self._link.send(request)
+        remote = asyncio.ensure_future(self._link.receive(t.Reply))
+        local = asyncio.ensure_future(self.mirror.call(*command, silence_s_max=None))
+        try:
+            done, _ = await asyncio.wait([remote, local], return_when=asyncio.FIRST_COMPLETED)
+            (remote if remote in done else local).result()
+            async with asyncio.timeout(REPLY_TIMEOUT_S):
+                return await remote, await local
+        except TimeoutError:
+            raise VolumeFailed(FailureCode.TRANSFER, "the copy has stalled") from None
+        finally:
+            remote.cancel()
+            local.cancel()
+            await asyncio.gather(remote, local, return_exceptions=True)
+
+    async def exchange(self, request: t.Request, shell: ToolShell, argv: Argv) -> t.Reply:
         """Run a script whose streams are connected to the one that `request` starts on the source."""
         link = self._link
         assert link is not None
@@ -112,7 +123,7 @@ class Receiver:
         async with self._toolbox.execute(shell.tool, *argv) as streams:
             result = result_of(await link.relay(streams))
         reply = await _reply(link)
-        if has_copied(result, is_final=is_final):
+        if result.exit_code == 0:
             return reply
         if DISK_FULL in result.errors:
             raise VolumeFailed(FailureCode.NO_SPACE)
@@ -127,13 +138,13 @@ class Receiver:
         await self.ask(self._hello)
 
     async def _close(self) -> None:
-        link, self._link, self._shells = self._link, None, {}
+        link, self._link, self.mirror = self._link, None, None
         if link is not None:
             link.close()
         await self._stack.aclose()
 
 
-class RsyncTransfer:
+class MirrorTransfer:
     """The implementation of cube.ports.volumes.VolumeTransfer.
 
     The connection and the helper container last until a method fails or the move ends, so the final
@@ -154,20 +165,21 @@ class RsyncTransfer:
         self._spawn = spawn
         hello = t.Hello(request.id, request.target)
         self._receiver = Receiver(hello, request.source, states=states, toolbox=toolbox, tls=tls)
+        self._expected_bytes = 0  # known only for the first pass
         self._is_watching = False
 
-    async def measure(self) -> dict[str, VolumeUsage]:
+    async def measure(self) -> int:
         async with self._connected() as receiver:
-            return (await receiver.ask(t.Measure())).usage
+            self._expected_bytes = (await receiver.ask(t.Measure())).size_bytes
+        return self._expected_bytes
 
     async def copy_live(self, on_progress: OnProgress) -> int:
         async with self._connected() as receiver:
-            return await self._copy(receiver, on_progress, is_final=False)
+            return await self._copy(receiver, t.Pass(), on_progress)
 
     async def copy_final(self, on_progress: OnProgress) -> None:
         async with self._connected() as receiver:
-            await self._copy(receiver, on_progress, is_final=True)
-            await receiver.ask(t.EndPass())
+            await self._copy(receiver, t.LastPass(self._request.id), on_progress)
 
     def _connected(self) -> contextlib.AbstractAsyncContextManager[Receiver]:
         if not self._is_watching:
@@ -182,25 +194,25 @@ class RsyncTransfer:
             self._is_watching = False
             await self._receiver.close()
 
-    async def _copy(self, receiver: Receiver, on_progress: OnProgress, *, is_final: bool) -> int:
-        """Run one copy pass, and return the size of the changed files."""
-        request = self._request
-        volumes = {name: engine_name(name, request.id) for name in request.names}
-        await receiver.shell(volumes)
-        stop_s = t.stop_limit_ms(self._states.state, request) / 1000
-        begun = await receiver.ask(t.BeginPass(is_final), stop_s)
-        reporting = asyncio.create_task(_report(receiver, begun.changed_bytes, on_progress))
+    async def _copy(self, receiver: Receiver, request: t.Request, on_progress: OnProgress) -> int:
+        """Run one pass, flush it, and return the size of the changed files."""
+        if receiver.mirror is None:
+            volumes = {name: engine_name(name, self._request.id) for name in self._request.names}
+            await receiver.open_copies(tool_mounts(volumes, is_writable=True))
+        reporting = asyncio.create_task(_report(receiver, self._expected_bytes, on_progress))
         try:
-            await receiver.copy(volumes, begun, is_final=is_final)
+            reply, _ = await receiver.run_both(request, "receive", 0)
+            await receiver.call("flush")
         finally:
             reporting.cancel()
-        on_progress(CopyProgress(begun.changed_bytes, begun.changed_bytes))
-        return begun.changed_bytes
+        self._expected_bytes = 0
+        on_progress(CopyProgress(reply.changed_bytes, reply.changed_bytes))
+        return reply.changed_bytes
 
 
-async def _reply(link: Link, extra_s: float = 0) -> t.Reply:
+async def _reply(link: Link) -> t.Reply:
     try:
-        async with asyncio.timeout(REPLY_TIMEOUT_S + extra_s):
+        async with asyncio.timeout(REPLY_TIMEOUT_S):
             reply: t.Reply = await link.receive(t.Reply)
     except TimeoutError:
         raise VolumeFailed(FailureCode.TRANSFER, "the source is not responding") from None
@@ -208,7 +220,7 @@ async def _reply(link: Link, extra_s: float = 0) -> t.Reply:
 
 
 async def _report(receiver: Receiver, total_bytes: int, on_progress: OnProgress) -> None:
-    """Report the bytes received until cancelled. rsync's deltas may total less than `total_bytes`."""
+    """Report the bytes received until cancelled. Differences may total less than `total_bytes`."""
     before = receiver.received_bytes
     while True:
         on_progress(CopyProgress(min(receiver.received_bytes - before, total_bytes), total_bytes))

@@ -71,18 +71,18 @@ class Transfers:
     def receive(self, request: StartVolumeOperation) -> VolumeTransfer:
         """Return the receiving end of a move to this node. May raise VolumeFailed."""
         toolbox = self._toolbox()
-        from cube.volumes.adapters.transfer_target import RsyncTransfer
+        from cube.volumes.adapters.transfer_target import MirrorTransfer
 
-        return RsyncTransfer(
+        return MirrorTransfer(
             request, states=self._states, toolbox=toolbox, tls=self._tls, spawn=self._spawn
         )
 
     def receive_standby(self, standby: Standby) -> StandbyTransfer:
         """Return the receiving end of a standby on this node. May raise VolumeFailed."""
         toolbox = self._toolbox()
-        from cube.volumes.adapters.standby_target import RsyncStandbyTransfer
+        from cube.volumes.adapters.standby_target import MirrorStandbyTransfer
 
-        return RsyncStandbyTransfer(standby, states=self._states, toolbox=toolbox, tls=self._tls)
+        return MirrorStandbyTransfer(standby, states=self._states, toolbox=toolbox, tls=self._tls)
 
     async def salvage(self, clock: Clock, copy: AbandonedCopy, is_dry_run: bool) -> Selection:
         """Pull the files that only the abandoned copy has. `clock` gives cluster time."""

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from cube.data.project_backups import backups_of, scheduled_with
+from cube.data.project_backups import backups_of, is_replayable, scheduled_with
+from cube.data.standby_backups import HOURLY_MS, backup_node, has_hourly_backups
 from cube.data.volume_options import backup_options
 from cube.data.volume_sets import VolumeSet, active_backups, owners_of_set, sets_on
 from cube.model.cluster import ClusterState
@@ -31,6 +32,8 @@ def due_at_ms(state: ClusterState, volume_set: VolumeSet) -> int | None:
     interval_ms = backup_options(state, volume_set).backup_ms
     if not (state.settings.volumes.repository and interval_ms and volume_set.named_volumes):
         return None
+    if _needs_hourly_backup(state, volume_set):
+        interval_ms = HOURLY_MS
     volumes = [state.storage.data_of(volume_set.node_id, name) for name in volume_set.named_volumes]
     created_at_ms = max(record.created_at_ms for record in volume_set.records)
     first_ms = created_at_ms + min(interval_ms, NEW_VOLUME_MS)
@@ -42,6 +45,24 @@ def due_at_ms(state: ClusterState, volume_set: VolumeSet) -> int | None:
         return due_ms
     doublings = min(failed.backup_failures - 1, RETRY_MS_MAX.bit_length())
     return max(due_ms, failed.backup_tried_at_ms + min(RETRY_MS_MIN << doublings, RETRY_MS_MAX))
+
+
+def _needs_hourly_backup(state: ClusterState, volume_set: VolumeSet) -> bool:
+    """Return True if the project may have changed since the set's backup, and its standby is ready.
+
+    A database is restored to the instant of the files, so its commits need a newer instant too.
+    """
+    node_id = volume_set.node_id
+    standby = state.storage.standby_of(node_id, volume_set.names[0])
+    backups = [state.storage.data_of(node_id, name).backup for name in volume_set.names]
+    if not (standby and standby.copy and all(backups) and has_hourly_backups(state, volume_set)):
+        return False
+    if backup_node(state, volume_set, state.now_ms) == node_id:
+        return False
+    has_changed = any(backup and backup.at_ms < standby.copy.changed_at_ms for backup in backups)
+    return has_changed or any(
+        is_replayable(state, found) for found in scheduled_with(state, volume_set)[1]
+    )
 
 
 def next_backup(state: ClusterState, node_id: NodeId, now_ms: int) -> VolumeSet | None:
@@ -76,11 +97,13 @@ def command_for(
 ) -> StartVolumeOperation | StartProjectOperation:
     """Return the command that backs up the set, together with its project if that is possible."""
     project, sets = scheduled_with(state, due)
+    if _needs_hourly_backup(state, due):  # the databases' WAL is in the repository already
+        sets = [found for found in sets if backup_node(state, found, state.now_ms) != found.node_id]
     failures = state.storage.data_of(due.node_id, due.named_volumes[0]).backup_failures
     whole = StartProjectOperation(
         project, tuple(backups_of(sets, id_from_seed(id_), is_scheduled=True))
     )
-    if sets and failures < PROJECT_ATTEMPTS_MAX and refusal(state, whole) is None:
+    if len(sets) > 1 and failures < PROJECT_ATTEMPTS_MAX and refusal(state, whole) is None:
         return whole
     return backups_of([due], id_, is_scheduled=True)[0]
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import msgspec
 
 from cube.data.protection import is_disposable
@@ -16,6 +18,7 @@ from cube.model.storage.operations import (
     engine_name,
 )
 from cube.model.storage.requests import OperationKind, written_names
+from cube.model.storage.standbys import StandbyCopy
 from cube.volumes.core.moves import app_of_volume
 
 
@@ -29,6 +32,7 @@ class Leftover(msgspec.Struct, frozen=True):
     engine_name: str
     operation_id: str = ""
     app: str = ""  # see VolumeDisk.remove
+    volume: str = ""  # set if it is the redo log of a copy of this volume
 
 
 def leftovers(state: ClusterState, node_id: NodeId, now_ms: int) -> list[Leftover]:
@@ -56,7 +60,11 @@ def leftovers(state: ClusterState, node_id: NodeId, now_ms: int) -> list[Leftove
     if discarded := [copy for copy in state.storage.discarded if copy.node_id == node_id]:
         # The state machine discards none of these, but a deletion cannot be undone.
         kept = {copy.engine_name for copy in state.storage.copies()}
-        found += [Leftover(copy.engine_name) for copy in discarded if copy.engine_name not in kept]
+        found += [
+            Leftover(copy.engine_name, volume=copy.name if copy.log_of else "")
+            for copy in discarded
+            if copy.engine_name not in kept
+        ]
     return found
 
 
@@ -82,3 +90,17 @@ def _is_needed(state: ClusterState, copy: SetAsideCopy) -> bool:
         if may_share_engine and state.storage.data_of(node.id, copy.name).copy_id == copy.copy_id:
             return True
     return False
+
+
+def unapplied_logs(state: ClusterState, node_id: NodeId) -> Iterator[tuple[str, StandbyCopy]]:
+    """Yield the volume and the copy of each discarded redo log whose copy is kept, but not current."""
+    storage = state.storage
+    kept = {(copy.node_id, copy.name, copy.copy_id) for copy in storage.set_aside}
+    kept.update(volume for standby in storage.standbys for volume in standby.docker_volumes())
+    for log in storage.discarded:
+        if (
+            log.log_of
+            and log.node_id == node_id
+            and (node_id, log.name, log.log_of.copy_id) in kept
+        ):
+            yield log.name, log.log_of

@@ -3,7 +3,12 @@
 from __future__ import annotations
 
 from cube.data.failovers import lacks_last_copy
-from cube.data.freeze_budget import BUDGET_PERCENT, FROZEN_PERCENT_MAX, round_period_ms
+from cube.data.freeze_budget import (
+    BUDGET_PERCENT,
+    FROZEN_PERCENT_MAX,
+    round_period_ms,
+    usual_freeze_ms,
+)
 from cube.data.protection import protection_of
 from cube.data.volume_contents import expected_contents, mounted_by
 from cube.data.volume_options import backup_options
@@ -25,6 +30,7 @@ RETRY_MS_MAX = 60_000
 # A failed round may have frozen the tasks for all of pause_max, and the next one probably will too.
 FREEZE_RETRY_FACTOR = 10
 FREEZE_RETRY_MS_MAX = 3_600_000
+RELAXED_LOSS_MS = 3_600_000  # a set with such a max_loss has asked for rare rounds
 _DOUBLINGS_MAX = 16
 
 
@@ -41,7 +47,8 @@ def may_run(state: ClusterState, standby: Standby) -> bool:
     return copy_ids == standby.source_copy_ids and not any(
         operation.uses(standby.source, name)
         for operation in storage.active()
-        if operation.request.kind is not OperationKind.BACKUP and not new_name(operation.request)
+        if operation.request.kind not in (OperationKind.BACKUP, OperationKind.MOVE)
+        if not new_name(operation.request)
         for name in standby.names
     )
 
@@ -101,6 +108,15 @@ def round_gap_ms(state: ClusterState, volume_set: VolumeSet, standby: Standby, t
         first_ms = max(interval_ms, pause_max_ms * FREEZE_RETRY_FACTOR)
         return max(first_ms, min(first_ms * factor, FREEZE_RETRY_MS_MAX))
     return min(RETRY_MS_MIN * factor, max(RETRY_MS_MAX, period_ms))
+
+
+def may_run_early(state: ClusterState, standby: Standby) -> bool:
+    """Return True if a change should start a round without a freeze, which is likely to succeed."""
+    volume_set = copied_set(state, standby)
+    if volume_set is None or standby.failure or usual_freeze_ms(standby.freezes):
+        return False
+    is_switching = state.storage.promotion_of(standby.source, standby.names[0])
+    return not is_switching and protection_of(state, volume_set).max_loss_ms < RELAXED_LOSS_MS
 
 
 def frozen_percent_max(standby: Standby, frozen_at_ms: int) -> int:

@@ -21,6 +21,7 @@ class Mounts(enum.Enum):
     NOTHING = enum.auto()
     AGENT_DIRECTORY = enum.auto()
     STAGING = enum.auto()  # temporary volumes, which only Cube's own programs write to
+    IDLE_COPIES = enum.auto()  # those, or a standby's copy while its rounds are held back
     NEW_COPIES = enum.auto()  # volumes that were just created, and that no task has had yet
     ANY_VOLUME = enum.auto()
 
@@ -39,7 +40,7 @@ class Purpose(enum.Enum):
 
     MANAGE_REPOSITORY = "create, list, unlock and forget", Mounts.NOTHING, Trust.CREDENTIALS
     CHECK_REPOSITORY = "check, prune and try a restore", Mounts.NOTHING, Trust.CREDENTIALS
-    BACK_UP = "back up a staging copy", Mounts.STAGING, Trust.CREDENTIALS
+    BACK_UP = "back up a staging or standby copy", Mounts.IDLE_COPIES, Trust.CREDENTIALS
     RESTORE = "restore a backup", Mounts.NEW_COPIES, Trust.CREDENTIALS
     BACK_UP_CLUSTER = "back up the state or the images", Mounts.AGENT_DIRECTORY, Trust.CREDENTIALS
     RESTORE_CLUSTER = "restore the state or the images", Mounts.AGENT_DIRECTORY, Trust.CREDENTIALS
@@ -50,7 +51,7 @@ class Purpose(enum.Enum):
     MEASURE_VOLUME = "measure a volume", Mounts.ANY_VOLUME, Trust.PLAIN
     COPY = "copy data that was set aside", Mounts.ANY_VOLUME, Trust.PLAIN
     FLUSH = "flush a restored copy", Mounts.NEW_COPIES, Trust.PLAIN
-    STAGE = "fill a staging copy, and send it to a standby", Mounts.ANY_VOLUME, Trust.PLAIN
+    STAGE = "fill a staging copy, or send rounds to a standby", Mounts.ANY_VOLUME, Trust.PLAIN
     SEND = "send a move's volumes through the agent", Mounts.ANY_VOLUME, Trust.PLAIN
     RECEIVE = "receive a move or a round through the agent", Mounts.ANY_VOLUME, Trust.PLAIN
     SEND_ABANDONED = "list and send an abandoned copy's files", Mounts.ANY_VOLUME, Trust.PLAIN
@@ -76,6 +77,8 @@ class Purpose(enum.Enum):
         if engine_name.startswith(STAGING_PREFIX):
             is_exposed = is_writable and self.trust is Trust.JOB_IMAGE
             return not is_exposed and self.mounts not in (Mounts.NOTHING, Mounts.AGENT_DIRECTORY)
+        if self.mounts is Mounts.IDLE_COPIES:
+            return is_copy_name(engine_name) and not is_writable
         if self.mounts is Mounts.NEW_COPIES:
             return is_copy_name(engine_name)
         return self.mounts is Mounts.ANY_VOLUME

@@ -1,11 +1,9 @@
 """The messages between the two nodes of a move or standby, and the rules for what the source may send.
 
 The target sends Hello and then one request at a time. The source answers each with a Reply, or ends
-the connection with a VolumeFailure. A copy pass consists of four requests: BeginPass, a Send for
-the changed files, a Send for everything else, and EndPass. A standby's round consists of Measure,
-a live BeginPass, Freeze, and the two Sends, which read the source's staging copy. It ends after
-Measure if the spare already has the digest in that reply. A salvage consists of ListFiles,
-WantFiles and one Send.
+the connection with a VolumeFailure. After Connect, cube.volumes.mirror runs at both ends. A move
+then repeats Pass, and a standby repeats Capture. Both may end with LastPass. A salvage consists of
+ListFiles, WantFiles and Send.
 """
 
 from __future__ import annotations
@@ -15,9 +13,10 @@ import msgspec
 from cube.data.volume_contents import mounted_by
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
+from cube.model.storage.operations import VolumeFailure
 from cube.model.storage.requests import OperationKind, StartVolumeOperation
 from cube.model.storage.standbys import Standby
-from cube.ports.volumes import VolumeUsage
+from cube.ports.standbys import SourceStatus
 from cube.volumes.core.standby_rounds import may_run
 
 # The first byte of a transfer's connection to the API's port. It can begin neither HTTP nor TLS.
@@ -36,29 +35,35 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
 
 
 class Measure(msgspec.Struct, frozen=True, tag="measure"):
-    """A request for the disk usage of the moving volumes, which is returned in Reply.usage."""
+    """A request for the disk usage of the volumes, which is returned in Reply.size_bytes."""
 
 
-class BeginPass(msgspec.Struct, frozen=True, tag="begin"):
-    """A request to list the files that changed since the previous pass began."""
+class Connect(msgspec.Struct, frozen=True, tag="connect"):
+    """A request to read the description of the target's copy."""
 
-    is_final: bool
+
+class Poll(msgspec.Struct, frozen=True, tag="poll"):
+    """A request for Reply.status."""
+
+
+class Pass(msgspec.Struct, frozen=True, tag="pass"):
+    """A request to send changes while the tasks run."""
+
+
+class LastPass(msgspec.Struct, frozen=True, tag="last"):
+    """A request to wait until a move has stopped the tasks, and then to send all changes."""
+
+    move_id: str
 
 
 class Send(msgspec.Struct, frozen=True, tag="send"):
     """A request to run the sending rsync. The reply follows the end of its stream."""
 
-    only_changed: bool
 
+class Capture(msgspec.Struct, frozen=True, tag="capture"):
+    """A request to send the remaining changes as of one instant."""
 
-class EndPass(msgspec.Struct, frozen=True, tag="end"):
-    """A request to confirm that no task has started since the final pass began."""
-
-
-class Freeze(msgspec.Struct, frozen=True, tag="freeze"):
-    """A request to update the staging copy in a freeze, and to list what a standby's copy lacks."""
-
-    copy_id: str
+    may_freeze: bool
 
 
 class ListFiles(msgspec.Struct, frozen=True, tag="list"):
@@ -69,21 +74,20 @@ class WantFiles(msgspec.Struct, frozen=True, tag="want"):
     """A request to read, from the stream that follows, the paths for the next Send."""
 
 
-Request = Hello | Measure | BeginPass | Send | EndPass | Freeze | ListFiles | WantFiles
+MoveRequest = Measure | Connect | Pass | LastPass
+Request = Hello | MoveRequest | Poll | Capture | ListFiles | WantFiles | Send
 
 
 class Reply(msgspec.Struct, frozen=True, kw_only=True):
     """The answer to any request. `errors` is the error output of the sending rsync."""
 
-    usage: dict[str, VolumeUsage] = {}
-    has_changes: bool = False
+    status: SourceStatus | None = None
     changed_bytes: int = 0
     errors: str = ""
-    size_bytes: int = 0  # of all volumes of a standby
+    size_bytes: int = 0  # of all volumes
     freeze_ms: int = 0
-    digest: str = (
-        ""  # identifies the volumes' contents on this connection, unless they are changing
-    )
+    delay_ms: int = 0  # the copy's instant is at least this long after the request
+    failure: VolumeFailure | None = None  # of a Capture, if the connection remains usable
     wall_ms: int = 0  # in a salvage, the time on the clock that stamps the source's files
 
 

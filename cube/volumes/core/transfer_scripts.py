@@ -1,8 +1,4 @@
-"""The shell scripts that copy volumes between two helper containers, and their results.
-
-Each pass first copies the changed files (see changed_files.py). An ordinary run of rsync then handles
-deletions and everything that is not a regular file.
-"""
+"""The shell scripts with which a salvage copies files between two helper containers."""
 
 from __future__ import annotations
 
@@ -12,24 +8,15 @@ import msgspec
 
 from cube.model.storage.operations import DETAIL_CHARS_MAX
 from cube.model.storage.standbys import PARTIAL_PREFIX
-from cube.volumes.core.changed_files import list_changes_script
-from cube.volumes.core.staging_scripts import STAGING
 
 Argv = tuple[str, ...]
 
-_NOTES = "/tmp"  # in the source's container
-CHANGED = f"{_NOTES}/changed"
-PARTIAL_TRANSFER, FILES_VANISHED = 23, 24  # rsync's exit codes
+WANTED = "/tmp/wanted"  # in the source's container
 
 # The exit code is the last line of the error output, so an interrupted script has none.
 _REPORTING = 'sh -ec "$0" transfer "$@"; printf "\\nexit %d\\n" $? >&2'
 _EXIT = re.compile(r"(.*)\nexit (\d+)\n", re.DOTALL)
 
-# Print numbers that add up to the size of the changed files, or nothing if there are none.
-_SUM_SIZES = """
-xargs -0 -r -n 5000 sh -c 'IFS=+; sum="$*"; echo $(($sum))' sum <sizes
-rm sizes
-"""
 
 # The source chooses its own options and paths. It takes only the list of the protocol's features
 # from the target, because that depends on the target's version of rsync.
@@ -49,29 +36,6 @@ cat <&5 >&4 2>/dev/null &
 exec cat <&3 4>&- 5<&- 2>/dev/null
 """
 
-_RECEIVE = """
-remote_shell=$1 flushes=$2
-shift 2
-printf %s "$remote_shell" >/tmp/remote-shell
-unusual=$(find /volumes -type f \\( -links +1 -printf 'linked\\n' , -size +32G -printf 'huge\\n' \\) |
-    sort -u)
-# A write in place would also change a former hard link that is now a separate file at the source.
-case $unusual in *linked*) ;; *) set -- --inplace "$@";; esac
-# Databases change pages of 8 KiB. The checksums of a huge file's pages would not fit into memory.
-case $unusual in *huge*) ;; *) set -- --block-size=8192 "$@";; esac
-code=0
-rsync --rsh='sh /tmp/remote-shell' --blocking-io "$@" /volumes/ 3<&0 4>&1 >&2 || code=$?
-[ -z "$flushes" ] || sync -f /volumes/*
-exit $code
-"""
-
-# Remember that a standby's copy has the digest $1. The container ends if a round breaks off.
-NOTE_DIGEST = 'printf %s "$1" >/tmp/digest'
-# Succeed if the copy has the digest $1, and nobody has changed it since.
-HAS_DIGEST = """
-[ -n "$1" ] && [ "$1" = "$(cat /tmp/digest)" ] &&
-    changed=$(find /volumes/* -cnewer /tmp/digest -print -quit) && [ -z "$changed" ]
-"""
 
 _RECEIVER_OPTIONS = (
     *("-aHAXS", "--numeric-ids", "--no-whole-file", "--modify-window=-1"),
@@ -79,16 +43,6 @@ _RECEIVER_OPTIONS = (
     *("--filter=-x security.selinux", "--filter=-x system.*"),
 )
 _LISTED = ("--from0", "--ignore-missing-args")
-
-# Messages that only mean that a task changed a file while rsync read it. The error numbers are
-# ENOENT, ENOTDIR, EISDIR, EINVAL, ELOOP and ENODATA.
-_RACE = re.compile(
-    r"rsync: (?!\[receiver\]|\[generator\]).* \((2|20|21|22|40|61)\)"
-    r"|(file|directory) has vanished: .*"
-    r"|(WARNING|ERROR): .* failed verification -- .*"
-    r"|IO error encountered -- skipping file deletion"
-    r"|rsync (error|warning): some files.*"
-)
 
 
 class ScriptResult(msgspec.Struct, frozen=True):
@@ -99,53 +53,17 @@ class ScriptResult(msgspec.Struct, frozen=True):
 
     @property
     def message(self) -> str:
-        """Return the error text.
-
-        Errors caused by a task's writes are included only if there are no others.
-        """
-        text = " ".join(_unexplained(self.errors) or self.errors.split())
+        text = " ".join(self.errors.split())
         ending = "it was interrupted" if self.exit_code is None else f"exit code {self.exit_code}"
         return text[:DETAIL_CHARS_MAX] or ending
 
 
-def note_script(*, is_final: bool) -> str:
-    """Return the script with which the source node lists the files that a pass must copy."""
-    return list_changes_script(_NOTES, is_final=is_final) + _SUM_SIZES
-
-
-def note_staged_script(directory: str) -> str:
-    """Return the counterpart of note_script for a staging copy, with its notes in `directory`."""
-    listing = list_changes_script(directory, is_final=False, root=STAGING, may_be_mapped=False)
-    return f"{listing}mv changed {CHANGED} || exit{_SUM_SIZES}"
-
-
-def send_script(
-    names: tuple[str, ...], *, only_changed: bool, limit_bytes_per_s: int, root: str = "/volumes"
-) -> Argv:
-    """Return the source's counterpart of receive_script. A limit of 0 means no limit."""
-    # With --inplace, the sender does not refer to blocks that the receiver has already overwritten.
-    options = ["-@-1", "--numeric-ids", "--inplace"]
+def send_script(limit_bytes_per_s: int) -> Argv:
+    """Return the source's counterpart of fetch_script. A limit of 0 means no limit."""
+    options = ["-@-1", "--numeric-ids", f"--files-from={WANTED}", *_LISTED]
     if limit_bytes_per_s:
         options.append(f"--bwlimit={max(1, limit_bytes_per_s // 1024)}")
-    if only_changed:
-        options += [f"--files-from={CHANGED}", *_LISTED]
-        return _script(_SEND, "lHogDtpAXdRSI", *options, ".", f"{root}/")
-    return _script(_SEND, "lHogDtpAXrS", *options, ".", *(f"{root}/{name}" for name in names))
-
-
-def receive_script(names: tuple[str, ...], *, only_changed: bool) -> Argv:
-    """Return the target node's rsync command.
-
-    With `only_changed`, it copies the listed files. Otherwise, it copies the rest and flushes the
-    disk.
-    """
-    if only_changed:
-        options = ("--ignore-times", "--force", f"--files-from=:{CHANGED}", *_LISTED)
-        return _script(
-            _RECEIVE, _REMOTE_SHELL, "", *_RECEIVER_OPTIONS, *options, "source:/volumes/"
-        )
-    paths = (f"source:/volumes/{name}" for name in names)
-    return _script(_RECEIVE, _REMOTE_SHELL, "flush", *_RECEIVER_OPTIONS, "--delete", *paths)
+    return _script(_SEND, "lHogDtpAXdRSI", *options, ".", "/volumes/")
 
 
 def result_of(stderr: bytes) -> ScriptResult:
@@ -153,20 +71,6 @@ def result_of(stderr: bytes) -> ScriptResult:
     text = stderr.decode(errors="replace")
     found = _EXIT.fullmatch(text)
     return ScriptResult(None, text) if found is None else ScriptResult(int(found[2]), found[1])
-
-
-def has_copied(result: ScriptResult, *, is_final: bool) -> bool:
-    """Return True if rsync succeeded.
-
-    Errors caused by files changing during the copy are tolerated, except in the final pass.
-    """
-    if is_final or result.exit_code not in (PARTIAL_TRANSFER, FILES_VANISHED):
-        return result.exit_code == 0
-    return result.exit_code == FILES_VANISHED or not _unexplained(result.errors)
-
-
-def _unexplained(errors: str) -> list[str]:
-    return [line for line in errors.split("\n") if line and not _RACE.fullmatch(line)]
 
 
 def _script(text: str, *arguments: str) -> Argv:
@@ -182,6 +86,7 @@ _ARRIVALS = f"{_TOP}/.cube-salvage"  # in the volume, because a rename cannot cr
 # Each record is `CTIME MTIME VERSION PATH`. Equal files have equal versions.
 _LIST = rf"""find {_TOP} -mindepth 1 -ignore_readdir_race -type d -printf '%C@ %T@ d0 %P\0' \
     -o -printf '%C@ %T@ %y%s@%T@ %P\0'"""
+FREE = f"echo $(($(stat -f -c '%a * %S' {_TOP})))"
 SEND_LISTING = _script(_LIST + r"; printf 'end\0'")
 RECEIVE_LISTING = _script(
     "cd /scratch; cat >sent; grep -qzx end sent; head -z -n -1 sent >old; rm sent"
@@ -212,14 +117,14 @@ STORE_WANTED = 'head -c "$1" >/scratch/wanted'
 STORE_PARTIAL = 'head -c "$1" >/scratch/partial; : >/scratch/unreplaced'
 LIST_UNREPLACED = "cat /scratch/unreplaced"
 SEND_WANTED = _script("cat /scratch/wanted")
-RECEIVE_WANTED = _script(f"cat >{CHANGED}")
+RECEIVE_WANTED = _script(f"cat >{WANTED}")
 REMOVE_ARRIVALS = f"rm -rf {_ARRIVALS}"
 
 # Rename each path into place, unless it has gone there with its directory. The working directory
 # and descriptor 5 stay the same directories, even if a task replaces their paths with links. If $0 is
 # "replace", a partial file is copied aside and then extended, because a task may have it open.
 _PLACE = rf"""
-complete() {{
+extend() {{
     [ -f "$name" ] && [ ! -L "$name" ] && [ ! "$name" -nt "$from" ] || return
     size=$(stat -c %s "$name") || return
     digest=$(timeout {DIGEST_TIMEOUT_S} head -c "$size" "$name" | sha256sum)
@@ -236,7 +141,7 @@ for path; do
     [ -e "$from" ] || [ -L "$from" ] || continue
     cd -P "$parent" && [ "$PWD" = "$parent" ] || {{ echo 'a directory has changed' >&2; exit 255; }}
     if [ "$0" = replace ]; then
-        complete || printf '%s\0' "${{path#*/}}" >>/scratch/unreplaced
+        extend || printf '%s\0' "${{path#*/}}" >>/scratch/unreplaced
         rm "$from"
         continue
     fi
@@ -263,5 +168,5 @@ sync -f .
 
 def fetch_script(count: int) -> Argv:
     """Return the command that receives `count` wanted files, and adds them once all are on disk."""
-    options = (*_RECEIVER_OPTIONS, "--ignore-times", f"--files-from=:{CHANGED}", *_LISTED)
+    options = (*_RECEIVER_OPTIONS, "--ignore-times", f"--files-from=:{WANTED}", *_LISTED)
     return _script(_FETCH, _REMOTE_SHELL, _PLACE, str(count), *options)

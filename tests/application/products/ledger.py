@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+FILE_LOSS_S_MAX = 10  # beside PostgreSQL, files need no freeze, and are copied every few seconds
+
 
 @dataclass(frozen=True)
 class Kind:
@@ -75,6 +77,8 @@ def check_failover(writes: Sequence[Write], cut_at: float, *, has_postgres: bool
     if has_postgres:
         lost = [write for write in affected if write.lacks_row]
         assert not lost, f"PostgreSQL lost rows: {lost}"
+        old = [write for write in affected if write.acked_at < cut_at - FILE_LOSS_S_MAX]
+        assert not old, f"lost, although finished long before the cut: {old}"
     else:
         _check_rows_have_files(affected)
 

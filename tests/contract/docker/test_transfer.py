@@ -1,4 +1,4 @@
-"""Tests for both ends of a volume transfer, using real rsync, TLS and a Docker engine."""
+"""Tests for both ends of a volume transfer, using real helpers, TLS and a Docker engine."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ import subprocess
 import time
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -30,6 +31,7 @@ from cube.model.storage.operations import (
 )
 from cube.ports.volumes import CopyProgress
 from cube.volumes.adapters import transfer_link
+from cube.volumes.adapters.mirror import Mirror
 from cube.volumes.core import transfer
 from tests.contract.docker.transfer_rig import OTHER, TARGET, Move, started_move
 from tests.contract.docker_rig import IMAGE, DockerRig
@@ -138,7 +140,6 @@ async def test_no_change_hides_when_times_mislead_and_target_loses_power_afterwa
 
 async def test_final_pass_succeeds_when_blocks_of_a_file_have_changed_places(move: Move) -> None:
     generator = random.Random(0)
-    # rsync retries a file once. With repeated blocks, the retry is as difficult as the first try.
     pages = [generator.randbytes(8192) for _ in range(20)] * 20
     (move.source / "table").write_bytes(b"".join(pages))
     await move.copy_live()
@@ -194,8 +195,7 @@ async def test_final_pass_sends_only_changed_blocks_when_cluster_is_insecure(
 ) -> None:
     async with started_move(rig, tmp_path, has_tls=False) as move:
         (move.source / "table").write_bytes(random.Random(0).randbytes(8 * MB))
-        usage = await move.transfer.measure()
-        assert [usage[name].files for name in move.names] == [1, 0]
+        assert 8 * MB <= await move.transfer.measure() < 9 * MB
         assert await move.copy_live() == 8 * MB
         inode, move.wire.carried_bytes = (move.copy / "table").stat().st_ino, 0
         overwrite(move.source / "table", b"new" + bytes(20_000))
@@ -250,16 +250,19 @@ async def test_final_pass_fails_without_copying_when_volume_may_be_in_use(
     assert list(move.copy.iterdir()) == []
 
 
-async def test_final_pass_fails_when_container_starts_during_it(move: Move) -> None:
-    def on_progress(progress: CopyProgress) -> None:
-        if not move.progress:
-            start_writer(move)
-        move.progress.append(progress)
+async def test_final_pass_fails_when_container_starts_during_it(
+    move: Move, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    call = Mirror.call
 
-    move.hold()
-    move.is_held.set()
+    async def start_and_call(mirror: Mirror, *command: object, **options: Any) -> Any:
+        if command == ("live_pass",):
+            start_writer(move)
+        return await call(mirror, *command, **options)
+
+    monkeypatch.setattr(Mirror, "call", start_and_call)
     with pytest.raises(VolumeFailed, match="in use during the final pass"):
-        await move.transfer.copy_final(on_progress)
+        await move.finish()
 
 
 @pytest.mark.parametrize("goes_silent", [False, True], ids=["cut", "silent"])
@@ -283,6 +286,7 @@ async def test_cancelled_pass_removes_tools_when_bandwidth_limit_keeps_it_from_f
 ) -> None:
     move.machine.do(c.ChangeSettings(volumes=VolumeSettings(bandwidth_bytes_per_s=32 << 10)))
     (move.source / "table").write_bytes(random.Random(0).randbytes(16 * MB))  # takes 8 minutes
+    await move.transfer.measure()
     copying = asyncio.create_task(move.copy_live())
     await until(lambda: len({one.done_bytes for one in move.progress}) > 3 or copying.done())
     assert move.progress[-1].done_bytes < 4 * MB

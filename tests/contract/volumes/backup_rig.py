@@ -5,11 +5,16 @@ from __future__ import annotations
 import os
 import secrets
 import stat
+from collections.abc import Awaitable, Callable
 from pathlib import Path
+from typing import Any
+
+import pytest
 
 from cube.drivers.docker.engine.engine import Engine
 from cube.host.system_clock import SystemClock
 from cube.volumes.adapters.freezer import Freezer
+from cube.volumes.adapters.mirror import Mirror
 from cube.volumes.adapters.staging import EngineStaging
 from cube.volumes.adapters.toolbox import Toolbox
 from cube.volumes.adapters.toolbox_disk import EngineVolumeDisk
@@ -99,3 +104,19 @@ def describe(root: Path) -> dict[str, tuple[object, ...]]:
             *(attributes, content),
         )
     return found
+
+
+def force_freezes(
+    monkeypatch: pytest.MonkeyPatch, while_frozen: Callable[[], Awaitable[object]]
+) -> None:
+    """Make every capture need a freeze, as a busy database does."""
+    call = Mirror.call
+
+    async def hooked(mirror: Mirror, *command: object, **options: Any) -> Any:
+        if command == ("capture", False):
+            return False
+        if command == ("capture", True):
+            await while_frozen()
+        return await call(mirror, *command, **options)
+
+    monkeypatch.setattr(Mirror, "call", hooked)

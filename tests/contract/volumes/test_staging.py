@@ -14,6 +14,7 @@ import time
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import docker.errors
 import pytest
@@ -22,8 +23,13 @@ from cube.model.errors import VolumeFailed
 from cube.model.ids import TaskId
 from cube.model.storage.operations import FailureCode, VolumeFailure
 from cube.volumes.adapters import staging
-from cube.volumes.core import staging_scripts
-from tests.contract.volumes.backup_rig import PATIENCE_MS, BackupRig, describe, plant_odd_files
+from tests.contract.volumes.backup_rig import (
+    PATIENCE_MS,
+    BackupRig,
+    describe,
+    force_freezes,
+    plant_odd_files,
+)
 from tests.support.programs import require
 from tests.support.waiting import until
 
@@ -81,6 +87,7 @@ def around_freeze(
     node: BackupRig, monkeypatch: pytest.MonkeyPatch, before: Callable[[], object]
 ) -> None:
     """Call `before` just before each freeze, after the running tasks' data has been copied."""
+    force_freezes(monkeypatch, AsyncMock())
     frozen = node.freezer.frozen
 
     def hooked(*arguments: Any) -> Any:
@@ -155,19 +162,18 @@ async def test_copy_is_discarded_when_unfrozen_process_writes(
 ) -> None:
     monkeypatch.setattr(staging, "ROUNDS_MAX", 1)
     volume = await node.new_volume()
-    # The copying waits for a write to happen, and then continues.
-    wait = "touch /notes/all/began; until [ -e /volumes/db/written ]; do sleep 0.01; done;"
-    monkeypatch.setattr(staging_scripts, "COPY_FINAL", wait + staging_scripts.COPY_FINAL)
-
-    async def write() -> None:
-        await until(lambda: list(node.path(volume).parents[1].glob("cube-staging-*/*/began")))
-        (node.path(volume) / "written").touch()
-
-    writing = asyncio.create_task(write())
-    with pytest.raises(VolumeFailed, match="unsteady"):
-        async with node.staging.copy({"db": volume}, TASKS, PATIENCE_MS):
-            pass
-    await writing
+    file = node.path(volume) / "table"
+    file.write_bytes(os.urandom(100 << 20))  # many writes happen while this is copied
+    writer = await asyncio.create_subprocess_exec(
+        "sh", "-c", 'while :; do echo 1<>"$0"; done', file
+    )
+    try:
+        with pytest.raises(VolumeFailed, match="unsteady"):
+            async with node.staging.copy({"db": volume}, TASKS, PATIENCE_MS):
+                pass
+    finally:
+        writer.kill()
+        await writer.wait()
     assert await node.disk.names() == [volume]
 
 
@@ -176,14 +182,7 @@ async def test_copy_succeeds_when_a_task_restarts_during_every_freeze(
 ) -> None:
     volume = await node.new_volume()
     (node.path(volume) / "table").write_text("rows")
-    run = staging.Stage.run
-
-    async def start_and_run(stage: staging.Stage, script: str, *arguments: str) -> Any:
-        if script == staging_scripts.COPY_FINAL:
-            node.start(volume=volume)
-        return await run(stage, script, *arguments)
-
-    monkeypatch.setattr(staging.Stage, "run", start_and_run)
+    force_freezes(monkeypatch, lambda: asyncio.to_thread(node.start, volume=volume))
     async with node.staging.copy({"db": volume}, TASKS, PATIENCE_MS) as copy:
         assert describe(node.path(copy.volumes["db"])) == describe(node.path(volume))
 
@@ -193,8 +192,8 @@ async def test_failed_freeze_makes_the_next_stage_rest(
 ) -> None:
     volumes = {"db": await node.new_volume()}
     node.start()
-    monkeypatch.setattr(staging_scripts, "COPY_FINAL", "sleep 1000")
-    async with node.staging.open(volumes) as stage:
+    force_freezes(monkeypatch, asyncio.Event().wait)
+    async with node.staging.open(volumes, {}) as stage:
         assert stage.rest_s(lambda _: 1) == 0
         with pytest.raises(VolumeFailed, match="freeze_too_long"):
             async with node.staging.copy(volumes, TASKS, 1000):

@@ -104,7 +104,19 @@ def test_project_stays_protected_while_services_crash_cannot_start_or_add_volume
         wait_for_round(first, since)
         after = directories(cluster, target)
         assert before.keys() < after.keys()  # the standby was not begun again
-        (copy,) = (name for name in after if name.startswith("game_late"))
+        (copy,) = (name for name in after if name.startswith("game_late") and name.endswith("-a"))
+        wait_for(
+            "it is applied",
+            lambda: (
+                not any(
+                    file
+                    for name in after
+                    if name.endswith("-log")
+                    for file in after[name].glob("[0-9]*")
+                )
+            ),
+            WAIT_S,
+        )
         logs = (after[copy.replace("late", name, 1)] / "log" for name in ("ping", "pong"))
         ping, pong = (log.stat().st_size for log in logs)
         assert 0 < pong <= ping <= pong + 1

@@ -203,6 +203,9 @@ class Tools:
             at_ms = self._agent.time.now_ms()
             yield StagedCopy(volumes=copies, sizes=sizes, at_ms=at_ms, freeze_ms=0)
 
+    async def sizes(self, volumes: Mapping[str, str]) -> dict[str, int]:
+        return dict.fromkeys(volumes, WRITE_BYTES)
+
     async def recover(self) -> None:
         for name in self.volumes.keys() - self._staged:
             if name.startswith(STAGING_PREFIX):

@@ -101,14 +101,14 @@ class Observer:
     async def _read_promise(self) -> Promise:
         ledger = self._world.ledger
         names = [name for name in (await self.deployed()).data if name in ledger.current]
-        before = {name: ledger.exposure_s(name) for name in names}
+        before = {name: ledger.loss_s(name) for name in names}
         projects = (await self._read("/v1/forecast"))["projects"]
         promise = Promise(next((one["verdict"] for one in projects if one["job"] == "shop"), ""))
         self._cluster.note(f"verdict: {promise.verdict}")
         for name in names if promise.is_protected else ():
             self._cluster.counts["checked: a promise against the disks"] += 1
             # The verdict was true at some instant of the request.
-            breach = promise.breach(name, ledger.exposure_s(name))
+            breach = promise.breach(name, ledger.loss_s(name))
             if breach and promise.breach(name, before[name]):
                 self._world.violate(f"shop is said to be protected, but a dead host loses {breach}")
         return promise

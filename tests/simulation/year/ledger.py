@@ -168,14 +168,20 @@ class Ledger:
         for host in self._cluster.hosts.values():
             for engine_name, data in self._disk_of(host).items():
                 is_staged = engine_name.startswith(STAGING_PREFIX)
-                if data.lineage == name and data.is_whole and not is_staged:
-                    yield host, data
+                for copy in data, *data.rounds.values():
+                    if copy.lineage == name and copy.is_whole and not is_staged:
+                        yield host, copy
 
     def exposure_s(self, name: str) -> float | None:
         """Return the least span of writes that the loss of the data's host would cost, if any."""
         home = self.current[name].host
         lags_s = [self._lag_s(data) for host, data in self._copies(name) if host is not home]
         return min(lags_s, key=lambda lag_s: -1 if lag_s is None else lag_s, default=math.inf)
+
+    def loss_s(self, name: str) -> float | None:
+        """Return the exposure, given that a failover starts a new volume empty."""
+        exposure_s = self.exposure_s(name)
+        return self._lag_s(Data(name)) if exposure_s == math.inf else exposure_s
 
     def _lag_s(self, copy: Data) -> float | None:
         """Return the span of the writes that a copy lacks, or None if it lacks none."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -19,15 +19,14 @@ from cube.volumes.standby_loop import StandbyLoop
 
 
 def rounds_copy_nothing(patch: pytest.MonkeyPatch) -> None:
-    """Take a standby's spare for up to date, once it has been filled."""
+    """Take a standby's copy for up to date, once it has been filled."""
     fill = StandbyLoop._fill
+    idle = Mock(fill=AsyncMock(return_value=RoundResult(size_bytes=1)))
 
-    async def is_up_to_date(_copy_id: str) -> RoundResult:
-        return RoundResult(size_bytes=1)
-
-    def planted_fill(loop: StandbyLoop, standby: Standby, transfer: Any) -> Any:
-        is_filled = standby.round > 3
-        return fill(loop, standby, Mock(prepare=is_up_to_date) if is_filled else transfer)
+    def planted_fill(
+        loop: StandbyLoop, standby: Standby, transfer: Any, move_id: str, **options: bool
+    ) -> Any:
+        return fill(loop, standby, idle if standby.round > 3 else transfer, move_id, **options)
 
     patch.setattr(StandbyLoop, "_fill", planted_fill)
 

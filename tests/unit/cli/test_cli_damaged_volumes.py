@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
 from cube.api.render_volumes import operation_view
 from cube.model import commands as c
 from cube.model.commands.storage import ReportVolumes, SeenVolume
@@ -22,7 +20,7 @@ from tests.fakes.local_volumes import FakeLocalVolumes
 from tests.fakes.served import served
 from tests.support.builders import World
 from tests.support.command_line import cube
-from tests.support.volume_operations import complete, node_id, record_round, start
+from tests.support.volume_operations import node_id, record_round, start
 from tests.unit.cli.test_cli_failover import copy_to_n1, mark, shop, warning
 
 MISSING = VolumeFailure(FailureCode.NO_DATA, "data")
@@ -53,15 +51,12 @@ def report_missing(world: World) -> None:
     )
 
 
-def lose_good_copy(world: World, rounds: int) -> tuple[str, str]:
-    """Take n2 down and find the good copy deleted. Return the spare's name and the error's hint."""
+def lose_good_copy(world: World) -> tuple[str, str]:
+    """Take n2 down and find the good copy deleted. Return its name and the error's hint."""
     copy_to_n1(world)
-    id_ = world.state.storage.standbys[0].id
-    for _ in range(rounds - 1):
-        record_round(world, id_)
     mark(world, "n2")
-    spare = f"data.cube-{id_}-{'b' if rounds % 2 else 'a'}"
-    return spare, fail_for_missing_data(world, "failover")
+    name = f"data.cube-{world.state.storage.standbys[0].id}-a"
+    return name, fail_for_missing_data(world, "failover")
 
 
 async def test_home_without_its_data_leads_to_the_standby() -> None:
@@ -105,55 +100,38 @@ async def test_restore_of_missing_data_warns_that_it_discards_a_newer_standby() 
         assert_has_steps((await cube(api, "volume restore data --node n1")).err, second)
 
 
-@pytest.mark.parametrize("rounds", [2, 3])
-async def test_spare_is_named_but_not_used_after_the_good_copy_was_deleted(rounds: int) -> None:
+async def test_failover_is_refused_after_the_good_copy_was_deleted() -> None:
     world = shop()
-    spare, hint = lose_good_copy(world, rounds)
+    _, hint = lose_good_copy(world)
     async with served(world) as api:
         refused = await cube(api, "volume failover data --yes")
     assert refused.code != 0 and not world.state.storage.active()
     for text in (hint, warning(world), refused.err, why(world)):
-        assert spare in text and "inconsistent" in text, text
+        assert "copy was deleted" in text, text
 
 
-def test_spare_outlives_the_removal_of_the_home() -> None:
+def test_deletion_is_not_mentioned_after_the_next_good_round() -> None:
     world = shop()
-    lose_good_copy(world, 2)
-    world.do(c.RemoveNode(node_id(world, "n2")))
-    assert not world.state.storage.discarded
-
-
-def test_restore_sets_the_spare_aside_after_the_good_copy_was_deleted() -> None:
-    world = shop()
-    world.do(c.ChangeSettings(volumes=VolumeSettings(repository="s3:host/bucket")))
-    spare, _ = lose_good_copy(world, 2)
-    complete(world, "restore", "n2", "n1", id_="restored")
-    assert spare in [one.engine_name for one in world.state.storage.set_aside]
-    assert spare not in [one.engine_name for one in world.state.storage.discarded]
-
-
-def test_spare_is_not_mentioned_after_the_next_good_round() -> None:
-    world = shop()
-    lose_good_copy(world, 2)
+    lose_good_copy(world)
     mark(world, "n2", NodeStatus.READY)
     record_round(world, world.state.storage.standbys[0].id)
-    assert not world.state.storage.standbys[0].salvage_id
+    assert not world.state.storage.standbys[0].was_deleted
 
 
 async def test_restore_explains_that_a_name_belongs_to_a_standby() -> None:
     world = shop()
-    spare, _ = lose_good_copy(world, 2)
+    copy, _ = lose_good_copy(world)
     async with served(world) as api:
-        done = await cube(api, f"volume restore {spare} --as rescued --yes")
+        done = await cube(api, f"volume restore {copy} --as rescued --yes")
     assert "belongs to the standby of volume data" in done.err, done.err
-    assert f"docker volume inspect {spare}" in done.err
+    assert f"docker volume inspect {copy}" in done.err
 
 
 async def test_foreign_volume_in_place_of_a_copy_must_be_removed_by_hand() -> None:
     world = shop()
     copy_to_n1(world)
     (standby,) = world.state.storage.standbys
-    name = f"data.cube-{standby.id}-b"
+    name = f"data.cube-{standby.id}-a"
     record_round(world, standby.id, VolumeFailure(FailureCode.NAME_TAKEN, name))
     async with served(world) as api:
         api.local_tasks.volumes[name] = True

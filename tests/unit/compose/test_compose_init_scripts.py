@@ -50,7 +50,7 @@ def test_adding_ro_gives_a_running_database_its_stream_and_can_be_undone(top: Tr
     cluster.deploy(read_only, **LINE)
     cluster.fill_standbys()
     [project] = cluster.forecast().projects
-    assert project.verdict == "shop is protected: a dead host loses no commit in ./data"
+    assert project.verdict.startswith("shop is protected: a dead host loses no commit in ./data;")
 
     [home] = cluster.hosts("db")
     after = HostLoss(cluster.state, cluster.now_ms, VOTERS).without(cluster.node(home))

@@ -9,8 +9,9 @@ import yaml
 
 from cube.data.project_backups import is_project
 from cube.data.volume_claims import volume_reference
+from cube.model import commands as c
 from cube.model.commands.storage import ReportVolumes, SeenVolume
-from cube.model.storage.operations import Contents
+from cube.model.storage.operations import Contents, VolumeSettings
 from cube.scheduler import project_plans
 from cube.scheduler.why.shared_hosts import shared_hosts
 from cube.scheduler.why.standbys import standby_warnings
@@ -43,7 +44,7 @@ def test_new_project_is_advised_the_line_which_then_protects_it(services: Tree) 
     [after] = ComposeCluster().preview(services, **LINE).projects
     assert after.verdict == (
         "shop will be protected once its standbys are ready: "
-        "a dead host loses at most 1m of tables, uploads, ./var/my_data"
+        "a dead host loses at most 1m of tables, uploads, ./var/my_data; it has no backups"
     )
 
 
@@ -193,7 +194,7 @@ def test_services_that_only_look_like_a_quorum_can_be_protected() -> None:
     lines = project_plans.warnings(cluster.state, cluster.shop.spec, cluster.shop.spelling)
     assert "if it is not, set volumes.v1.x-cube.max_loss" in lines[0]
     [project] = cluster.preview(sites, volumes=dict.fromkeys(volumes, LINE), **LINE).projects
-    assert project.verdict.endswith("a dead host loses at most 1m of v1, v2, v3")
+    assert project.verdict.endswith("a dead host loses at most 1m of v1, v2, v3; it has no backups")
 
 
 def test_volume_with_the_name_of_its_project_does_not_hide_the_project() -> None:
@@ -205,3 +206,26 @@ def test_volume_with_the_name_of_its_project_does_not_hide_the_project() -> None
     assert is_project(cluster.state, "shop")
     [home] = cluster.hosts()
     assert volume_reference(cluster.state, cluster.node(home), "shop") == f"shop@{home}"
+
+
+@pytest.mark.parametrize(
+    ("services", "backup", "ending"),
+    [
+        ({"web": WEB, "db": POSTGRES}, {}, "losing all hosts would cost about 1h"),
+        ({"db": POSTGRES}, {}, "losing all hosts would cost about 1m"),
+        ({"web": WEB}, {"backup": "6h"}, "losing all hosts would cost about 6h"),
+        (
+            {"web": service("web", "uploads:/u")},
+            {"backup": "off"},
+            "there are no backups of uploads",
+        ),
+    ],
+)
+def test_verdict_names_the_cost_of_losing_all_hosts(
+    services: Tree, backup: Tree, ending: str
+) -> None:
+    cluster = ComposeCluster()
+    cluster.do(c.ChangeSettings(volumes=VolumeSettings(repository="/backups")))
+    cluster.deploy(services, volumes={"uploads": {"x-cube": backup}}, **LINE)
+    cluster.fill_standbys()
+    assert cluster.forecast().projects[0].verdict.endswith(ending)

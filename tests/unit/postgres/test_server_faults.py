@@ -233,3 +233,10 @@ def test_healthy_database_fails_over_only_on_request_and_in_sync() -> None:
     assert not may_fail_over(cluster.state, *volume, is_automatic=True)
     cluster.release()
     assert isinstance(start(cluster, "failover", "a", "b"), Rejected)
+
+
+@virtual
+async def test_moments_with_room_count_towards_a_full_disks_outage() -> None:
+    cluster = Streaming()
+    full = Reading(ServerFault.NO_SPACE)
+    assert await fault_after_30_s(cluster, [full, WORKING] * 4 + [full] * 9) is ServerFault.NO_SPACE

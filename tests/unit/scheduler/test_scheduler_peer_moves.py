@@ -123,10 +123,14 @@ def test_second_of_two_simultaneous_drains_stops_its_member_after_the_first() ->
     operation.wait_until = AsyncMock()
     adapter = AsyncMock()
     adapter.free_bytes.return_value, adapter.copy_live.return_value = GIB, 0
-    adapter.measure.return_value = {}
+    adapter.measure.return_value = 0
     clock = MagicMock(now_ms=lambda: cluster.now_ms)
     runner = MoveRunner(
-        disk=lambda: adapter, transfer=lambda _: adapter, pull_image=AsyncMock(), clock=clock
+        refresh=AsyncMock(),
+        disk=lambda: adapter,
+        transfer=lambda _: adapter,
+        pull_image=AsyncMock(),
+        clock=clock,
     )
 
     async def scenario() -> None:

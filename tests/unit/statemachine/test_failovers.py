@@ -51,7 +51,7 @@ def test_failover_makes_the_copy_current_and_keeps_the_old_data_for_ever() -> No
     assert (current.engine_name, current.must_exist) == ("data.cube-standbyb-a", True)
     assert data_on(cluster, "a").engine_name not in ("data", current.engine_name)
     assert cluster.set_aside() == {"data on id-a"}
-    assert cluster.discarded() == {"data.cube-standbyb-b on id-b"}
+    assert cluster.discarded() == {"data.cube-standbyb-a-log on id-b"}
     assert leftovers(cluster.state, old.node_id, cluster.now_ms + YEAR_MS) == []
     (record,) = cluster.state.storage.failovers
     times = record.good_until_ms, record.last_seen_ms, record.stopped_by_ms
@@ -222,7 +222,10 @@ def test_failing_back_keeps_the_diverged_data_of_both_nodes() -> None:
     cluster = failed_back()
     assert (cluster.where("db"), data_on(cluster, "a").copy_id) == ({0: "a"}, "standbya-a")
     assert cluster.set_aside() == {"data on id-a", "data.cube-standbyb-a on id-b"}
-    assert cluster.discarded() == {"data.cube-standbyb-b on id-b", "data.cube-standbya-b on id-a"}
+    assert cluster.discarded() == {
+        "data.cube-standbyb-a-log on id-b",
+        "data.cube-standbya-a-log on id-a",
+    }
 
 
 def test_limit_on_set_aside_copies_spares_those_of_failovers(

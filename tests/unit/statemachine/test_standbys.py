@@ -14,25 +14,25 @@ from cube.model.job import MountSpec, MountType
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done, Rejected
 from cube.model.storage.operations import FailureCode, ForgetVolumeCopy
-from cube.model.storage.standbys import EndStandby, RecordStandbyRound
+from cube.model.storage.standbys import EndStandby, RecordStandbyRound, StandbyCopy
 from cube.model.storage.volumes import RelocateVolume
 from cube.volumes.core.leftovers import leftovers
 from tests.support.builders import group, job
 from tests.support.failovers import MANUAL, StandbyCluster, database
 from tests.support.volume_operations import complete, node_id, start, volumes
 
-GOOD, SPARE = "data.cube-standbyb-a on id-b", "data.cube-standbyb-b on id-b"
+GOOD, LOG = "data.cube-standbyb-a on id-b", "data.cube-standbyb-a-log on id-b"
 YEAR_MS = 365 * 86_400_000
 
 
-def test_rounds_alternate_between_two_copies_and_a_failure_keeps_the_good_one() -> None:
+def test_only_a_successful_round_is_committed() -> None:
     cluster = StandbyCluster()
     seen = []
     for code in (None, FailureCode.TRANSFER, FailureCode.TRANSFER, None):
         cluster.round(code)
         assert cluster.standby.copy is not None
-        seen.append((cluster.standby.copy.copy_id[-1], cluster.standby.failures))
-    assert seen == [("b", 0), ("b", 1), ("b", 2), ("a", 0)]
+        seen.append((cluster.standby.copy.round, cluster.standby.failures))
+    assert seen == [(2, 0), (2, 1), (2, 2), (5, 0)]
     assert cluster.discarded() == set()
     events = [one for step in cluster.steps for one in step.events if type(one) is ClusterEvent]
     kinds = [one.kind.removeprefix("volume_standby_") for one in events if one.name == "data"]
@@ -59,9 +59,10 @@ def test_empty_round_invalidates_a_delayed_round_and_keeps_the_failure() -> None
     assert cluster.standby == msgspec.structs.replace(before, round=delayed.round)
 
 
-def test_round_that_names_the_good_copy_is_rejected() -> None:
+def test_round_that_names_another_copy_is_rejected() -> None:
     cluster = StandbyCluster()
-    wrong = msgspec.structs.replace(cluster.next_round(), copy=cluster.standby.copy)
+    other = StandbyCopy(node_id=cluster.node("b"), copy_id="other-a", at_ms=0)
+    wrong = msgspec.structs.replace(cluster.next_round(), copy=other)
     assert isinstance(cluster.do(wrong), Rejected)
 
 
@@ -87,9 +88,9 @@ def test_good_copy_is_kept_until_the_new_target_has_one() -> None:
     cluster = StandbyCluster()
     cluster.assign_standby("c")
     cluster.round(FailureCode.NO_SPACE)
-    assert cluster.discarded() == {SPARE}
+    assert cluster.discarded() == {LOG}
     cluster.round()
-    assert cluster.discarded() == {GOOD, SPARE}
+    assert cluster.discarded() == {GOOD, LOG}
     b = cluster.node("b")
     for leftover in leftovers(cluster.state, b, cluster.now_ms):
         assert cluster.do(ForgetVolumeCopy(b, leftover.engine_name)) == Done()
@@ -148,7 +149,7 @@ def test_copies_are_discarded_when_the_volume_is_replaced_while_its_home_is_up(
 ) -> None:
     cluster = StandbyCluster()
     change(cluster)
-    assert (cluster.state.storage.standbys, cluster.discarded()) == ((), {GOOD, SPARE})
+    assert (cluster.state.storage.standbys, cluster.discarded()) == ((), {GOOD, LOG})
 
 
 @pytest.mark.parametrize(
@@ -169,7 +170,7 @@ def test_good_copy_is_kept_for_ever_when_a_lost_volume_is_replaced(
     change(cluster)
     assert (cluster.state.storage.standbys, cluster.set_aside()) == ((), {GOOD})
     found = leftovers(cluster.state, cluster.node("b"), cluster.now_ms + YEAR_MS)
-    assert [one.engine_name for one in found] == ["data.cube-standbyb-b"]
+    assert [one.engine_name for one in found] == ["data.cube-standbyb-a-log"]
 
 
 def test_restore_under_another_name_leaves_the_standby_alone() -> None:
@@ -206,6 +207,6 @@ def test_removed_target_falls_back_to_the_node_with_the_copy_and_then_ends_the_s
     cluster = StandbyCluster()
     cluster.assign_standby("c")
     cluster.remove_node("c")
-    assert (cluster.standby.target, cluster.discarded()) == (cluster.node("b"), {SPARE})
+    assert (cluster.standby.target, cluster.discarded()) == (cluster.node("b"), {LOG})
     cluster.remove_node("b")
     assert (cluster.state.storage.standbys, cluster.discarded()) == ((), set())

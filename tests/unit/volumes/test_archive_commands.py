@@ -261,9 +261,9 @@ async def test_undo_skips_the_copy_that_a_standby_left(shop: Shop) -> None:
     )
     complete(shop.world, "restore", "n2", "n1", BOTH, id_="second")
     shop.world.do(c.SetNodeStatus(TERM, node_id(shop.world, "n2"), NodeStatus.READY))
-    spare = f"data.cube-{standby.id}-b"
-    assert spare in [one.reference for one in shop.world.state.storage.set_aside]
-    assert "half-written" in (await shop.run(f"volume undo {spare}")).err
+    copy = f"data.cube-{standby.id}-a"
+    assert copy in [one.reference for one in shop.world.state.storage.set_aside]
+    assert "half-written" in (await shop.run(f"volume undo {copy}")).err
     await undo(shop)
     assert current(shop) == [("n2", "data"), ("n2", "wal")]
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 from typing import cast
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -36,7 +37,7 @@ from tests.support.waiting import until
 from tests.unit.manager.test_leader_loop import run_with_leader
 from tests.unit.volumes.test_move_loops import virtual
 
-GOOD, SPARE = "data.cube-standbyb-a", "data.cube-standbyb-b"
+GOOD, LOG = "data.cube-standbyb-a", "data.cube-standbyb-a-log"
 A_WHILE_S = 30.0
 
 
@@ -44,7 +45,7 @@ class Agent:
     """The volume loops of one node. It also acts as the node's disk and pulls its images."""
 
     def __init__(self, cluster: StandbyCluster, name: str = "b") -> None:
-        self.volumes = {GOOD, SPARE}
+        self.volumes = {GOOD, LOG}
         self.pulled: list[str] = []
         self.has_registry = True
         self.busy_removals = 0
@@ -57,7 +58,11 @@ class Agent:
                 lambda: str(cluster.state.index),
             ),
             disk=lambda: disk,
-            runners={StartFailover: FailoverRunner(disk=lambda: disk, pull_image=self.pull)},
+            runners={
+                StartFailover: FailoverRunner(
+                    disk=lambda: disk, pull_image=self.pull, settle=AsyncMock()
+                )
+            },
             is_serving=lambda _: False,
         )
         self._tasks = [asyncio.create_task(run()) for run in loops.by_name.values()]
@@ -96,7 +101,7 @@ async def test_home_assigns_a_standby_without_any_further_change_of_the_state() 
 
 
 @virtual
-async def test_restarted_target_continues_the_failover_and_deletes_only_the_spare() -> None:
+async def test_restarted_target_continues_the_failover_and_deletes_only_the_log() -> None:
     cluster = failing_over()
     agent = Agent(cluster)
     agent.busy_removals = 2
@@ -217,7 +222,7 @@ def test_standby_copy_must_belong_to_the_volumes_application(
     failure = access_failure(
         state,
         NodeId("id-b"),
-        SPARE,
+        LOG,
         cluster_label=state.cluster_id,
         app_label=label,
         allows_foreign=False,

@@ -6,6 +6,7 @@ import asyncio
 import functools
 from collections.abc import Callable, Coroutine
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -25,7 +26,7 @@ from cube.model.storage.operations import (
 )
 from cube.model.storage.requests import OperationKind, StartMove
 from cube.model.task import Task
-from cube.ports.volumes import OnProgress, VolumeDisk, VolumeUsage
+from cube.ports.volumes import OnProgress, VolumeDisk
 from cube.volumes.core.leftovers import Leftover, leftovers
 from cube.volumes.core.moves import HOLD_IDLE_MS, needs_another_pass
 from cube.volumes.moves import MoveRunner
@@ -66,7 +67,11 @@ class Moving:
     async def start_agent(self, name: str) -> None:
         disk = cast("VolumeDisk", self)
         runner = MoveRunner(
-            disk=lambda: disk, transfer=lambda _: self, pull_image=self.pull, clock=VirtualClock()
+            refresh=AsyncMock(),
+            disk=lambda: disk,
+            transfer=lambda _: self,
+            pull_image=self.pull,
+            clock=VirtualClock(),
         )
         loops = VolumeLoops(
             node_context(self.cluster.node(name), self.cluster, self.access.propose),
@@ -122,8 +127,8 @@ class Moving:
         self._called("remove")
         self.volumes.discard(name)
 
-    async def measure(self) -> dict[str, VolumeUsage]:
-        return {"db": VolumeUsage(GIB, 1)}
+    async def measure(self) -> int:
+        return GIB
 
     async def copy_live(self, on_progress: OnProgress) -> int:
         self._called("live")

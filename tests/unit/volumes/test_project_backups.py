@@ -43,7 +43,7 @@ from cube.ports.volume_backups import StoredBackup
 from cube.ports.volumes import VolumeSnapshot, WalSpan
 from cube.postgres.core.archive import Archive, expired_pieces, owner_tag, with_pins
 from cube.postgres.wal_archives import list_backups
-from cube.volumes.core.backup_schedule import command_for
+from cube.volumes.core.backup_schedule import command_for, due_at_ms
 from cube.volumes.core.leftovers import leftovers
 from cube.volumes.core.restic_listing import ListedSnapshot
 from cube.volumes.core.retention import DAY_MS, expired_backups
@@ -53,7 +53,14 @@ from tests.fakes.served import Served, served
 from tests.support.builders import group, job
 from tests.support.command_line import cube
 from tests.support.failovers import PROTECTED
-from tests.support.volume_operations import advance, assign_standby, data_on, start, volumes
+from tests.support.volume_operations import (
+    advance,
+    assign_standby,
+    data_on,
+    record_round,
+    start,
+    volumes,
+)
 from tests.support.waiting import until
 from tests.unit.api.security.test_api_auth import SECRET, bearer
 from tests.unit.postgres.test_wal_archive import DAY_S, base, piece
@@ -495,3 +502,17 @@ async def test_listing_finds_the_batch_and_the_servers_clock() -> None:
 )
 def test_copy_gets_the_name_that_the_file_gives_it_in_the_new_project(name: str, copy: str) -> None:
     assert copied_name(name, "my-shop", "test") == copy
+
+
+def test_files_beside_a_database_are_backed_up_hourly_without_a_base_backup() -> None:
+    cluster = Shop()
+    record_round(cluster, assign_standby(cluster, "a", "b", FILES).id)
+    assert cluster.do(cluster.scheduled(FILES)) == Done()
+    assert cluster.parts()[FILES].target == cluster.node("b")
+    backup = BackupRecord(snapshot="f" * 64, at_ms=cluster.now_ms + 1)
+    for part in cluster.parts().values():
+        cluster.do(AdvanceVolumeOperation(part.id, OperationStep.DONE, backup=backup))
+    files = set_or_alone(cluster.state, cluster.node("a"), FILES)
+    assert due_at_ms(cluster.state, files) == backup.at_ms + 3_600_000
+    assert not isinstance(cluster.scheduled(FILES), StartProjectOperation)
+    assert isinstance(cluster.scheduled(DB), StartProjectOperation)

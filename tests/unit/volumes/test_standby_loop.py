@@ -20,17 +20,16 @@ from cube.model.launch import LaunchCopy
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done, Rejected
 from cube.model.storage.operations import Contents, FailureCode
-from cube.model.storage.requests import StartMove
 from cube.model.storage.standbys import AssignStandby, EndStandby, RecordStandbyRound, Standby
 from cube.model.task import Task
 from cube.ports.cluster import Proposed
-from cube.ports.standbys import RoundResult
+from cube.ports.standbys import RoundResult, SourceStatus
 from cube.scheduler.why.standbys import standby_warnings
 from cube.volumes.standby_images import fetch_image
 from cube.volumes.standby_loop import StandbyLoop
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.scheduler_cluster import Cluster
-from tests.fakes.standbys import TORN, FakeStandbyTransfer, FakeVolumeDisk, Files
+from tests.fakes.standbys import FakeStandbyTransfer, FakeVolumeDisk, Files
 from tests.support.builders import group, job
 from tests.support.volume_operations import node_context
 from tests.unit.volumes.test_move_loops import virtual
@@ -43,11 +42,13 @@ class CountingTransfer(FakeStandbyTransfer):
     fills = 0
     is_cut_off = False
 
-    async def fill(self, copy_id: str) -> RoundResult:
+    async def fill(self, number: int, move_id: str = "", *, may_freeze: bool = True) -> RoundResult:
+        if self.freeze_ms and not may_freeze:
+            raise VolumeFailed(FailureCode.UNSTEADY)
         self.fills += 1
         if self.is_cut_off:
             raise VolumeFailed(FailureCode.ENGINE)
-        return await super().fill(copy_id)
+        return await super().fill(number, move_id)
 
 
 class Rounds:
@@ -98,14 +99,13 @@ class Rounds:
 
 
 @virtual
-async def test_rounds_alternate_between_the_copies_after_an_empty_record() -> None:
+async def test_rounds_begin_after_an_empty_record_and_are_applied_once_committed() -> None:
     rounds = Rounds()
     await asyncio.sleep(0.5)
     assert (rounds.standby.round, rounds.standby.copy) == (1, None)
     await asyncio.sleep(5)
     rounds.source.volumes["db"] = SECOND
     await asyncio.sleep(5)
-    assert rounds.disk.volumes == {f"db.cube-{ID}-a": FIRST, f"db.cube-{ID}-b": TORN}
     assert rounds.good == FIRST
     await asyncio.sleep(1)
     assert (rounds.standby.round, rounds.good) == (3, SECOND)
@@ -113,21 +113,7 @@ async def test_rounds_alternate_between_the_copies_after_an_empty_record() -> No
 
 
 @virtual
-async def test_unchanged_copy_is_as_old_as_the_start_of_its_scan() -> None:
-    async def scan(_copy_id: str) -> RoundResult:
-        await asyncio.sleep(3)
-        return RoundResult()
-
-    rounds = Rounds()
-    with patch.object(rounds.transfer, "prepare", scan):
-        await asyncio.sleep(5)
-    assert rounds.standby.copy is not None
-    assert rounds.machine.state.now_ms - rounds.standby.copy.at_ms >= 3_000
-    assert rounds.transfer.fills == 0
-
-
-@virtual
-async def test_spare_is_not_written_while_a_delayed_record_could_make_it_the_good_copy() -> None:
+async def test_no_round_begins_while_a_delayed_record_could_commit_an_earlier_one() -> None:
     rounds = Rounds()
     await asyncio.sleep(10.5)
     rounds.delayed = delayed = list[c.Body]()
@@ -163,23 +149,21 @@ async def test_rounds_in_ten_minutes_depend_on_freezes_and_failures(
     assert rounds.standby.failure == (failure and failure.failure)
 
 
-@pytest.mark.parametrize("event", ["end", "down", "move", "removal"])
+@pytest.mark.parametrize("event", ["end", "down", "removal"])
 @virtual
 async def test_rounds_stop_and_release_their_tools(event: str) -> None:
     rounds = Rounds()
     await asyncio.sleep(10.5)
-    home, target = rounds.home, rounds.target
-    move = StartMove(id="move01", names=("db",), source=home, target=target)
     if event == "down":
         rounds.machine.down("a", NodeStatus.DOWN)
     else:
         removal = c.DeleteJob("db")
-        bodies: dict[str, c.Body] = {"end": EndStandby(ID), "move": move, "removal": removal}
+        bodies: dict[str, c.Body] = {"end": EndStandby(ID), "removal": removal}
         assert not isinstance(rounds.machine.do(bodies[event]), Rejected)
     await asyncio.sleep(60)
     assert (rounds.transfer.fills, rounds.transfer.is_open) == (2, False)
     if event != "removal":
-        assert rounds.disk.volumes[f"db.cube-{ID}-b"] == TORN
+        assert rounds.disk.volumes[f"db.cube-{ID}-a"] == FIRST
         assert not await rounds.loop.refresh(ID)
 
 
@@ -187,7 +171,7 @@ async def test_rounds_stop_and_release_their_tools(event: str) -> None:
 @virtual
 async def test_round_that_crashes_fails_without_ending_the_loop() -> None:
     rounds = Rounds()
-    with patch.object(rounds.transfer, "prepare", side_effect=ValueError):
+    with patch.object(rounds.transfer, "open", side_effect=ValueError):
         await asyncio.sleep(5)
     assert rounds.standby.failure is not None
     assert rounds.loop.is_running(ID)
@@ -215,7 +199,6 @@ async def test_deleted_good_copy_is_replaced_before_the_interval_is_over() -> No
     await asyncio.sleep(5)
     rounds.disk.volumes.clear()
     await asyncio.sleep(60)
-    assert rounds.disk.volumes == {f"db.cube-{ID}-b": FIRST}
     assert rounds.good == FIRST
 
 
@@ -243,8 +226,39 @@ async def test_copy_is_not_overwritten_while_it_is_read() -> None:
         rounds.source.volumes["db"] = FIRST
         await asyncio.sleep(3 * 3600)
         assert rounds.disk.volumes[f"db.cube-{copy.copy_id}"] == SECOND
+        assert rounds.standby.copy is not None and rounds.standby.copy.round > copy.round
+    assert await rounds.loop.refresh(ID)
+    assert rounds.good == FIRST
+
+
+@virtual
+async def test_failover_stops_a_backup_and_applies_the_rounds_that_waited_for_it() -> None:
+    rounds = Rounds()
     await asyncio.sleep(5)
-    assert rounds.transfer.fills == 4
+    with pytest.raises(VolumeFailed, match="cancelled"):  # noqa: PT012
+        async with rounds.loop.reading(ID):
+            rounds.source.volumes["db"] = SECOND
+            await asyncio.sleep(30)
+            rounds.machine.down("a", NodeStatus.DOWN)
+            await asyncio.sleep(30)
+    assert rounds.good == FIRST
+    await rounds.loop.settle(rounds.standby)
+    assert rounds.good == SECOND
+
+
+@pytest.mark.parametrize(
+    ("has_changes", "freeze_ms", "interval_ms", "fills"),
+    [(True, 0, 10_000, 20), (False, 0, 10_000, 6), (True, 1, 10_000, 6), (True, 0, 600_000, 1)],
+)
+@virtual
+async def test_changes_bring_rounds_forward_unless_they_freeze(
+    has_changes: bool, freeze_ms: int, interval_ms: int, fills: int
+) -> None:
+    rounds = Rounds(interval_ms)
+    rounds.transfer.freeze_ms = freeze_ms
+    rounds.transfer.status = SourceStatus(has_changes, room_bytes=1 << 40)
+    await asyncio.sleep(59)
+    assert (rounds.transfer.fills, rounds.standby.failure) == (fills, None)
 
 
 @virtual

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from cube.model import commands as c
 from cube.model.errors import VolumeFailed
-from cube.model.job import Affinity, Placement
+from cube.model.job import Affinity, Placement, VolumeOptions
 from cube.model.outcome import Done
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
@@ -24,10 +24,11 @@ from cube.model.storage.operations import (
 )
 from cube.model.storage.requests import StartBackup
 from cube.model.storage.standbys import StandbyCopy
-from cube.ports.volume_backups import StagedCopy
 from cube.scheduler.move_targets import best_target
 from cube.scheduler.volume_drains import next_move
 from cube.volumes.backup_runners import back_up_standby
+from cube.volumes.cleanup_loop import finish_kept_copies
+from cube.volumes.core.backup_schedule import due_at_ms
 from cube.volumes.moves import MoveRunner
 from cube.volumes.operation_loop import OperationLoop, RunningOperation
 from tests.fakes.cluster import FakeCluster
@@ -77,7 +78,7 @@ def test_drain_prefers_the_standby_to_a_better_node_until_it_has_failed() -> Non
     ("target", "has_copy", "expected"),
     [("b", True, {"rows": b"old"}), ("b", False, {}), ("c", True, {})],
 )
-async def test_move_starts_from_the_standbys_copy_if_its_target_has_it(
+async def test_move_starts_from_the_standbys_copy_if_rounds_to_its_target_fail(
     target: str, has_copy: bool, expected: dict[str, bytes]
 ) -> None:
     cluster = StandbyCluster()
@@ -88,11 +89,15 @@ async def test_move_starts_from_the_standbys_copy_if_its_target_has_it(
         seen.append(disk.volumes["data.cube-first1"])
         return 0
 
-    transfer = AsyncMock(measure=AsyncMock(return_value={}))
+    transfer = AsyncMock(measure=AsyncMock(return_value=0))
     transfer.copy_live.side_effect = copy_live
     assert start(cluster, "move", "a", target) == Done()
     runner = MoveRunner(
-        disk=lambda: disk, transfer=lambda _: transfer, pull_image=AsyncMock(), clock=VirtualClock()
+        refresh=AsyncMock(return_value=False),
+        disk=lambda: disk,
+        transfer=lambda _: transfer,
+        pull_image=AsyncMock(),
+        clock=VirtualClock(),
     )
     await runner(running(cluster))
     assert seen == [expected]
@@ -169,9 +174,7 @@ async def test_home_finishes_the_backup_that_the_standbys_node_gave_up(is_restar
     assert (runners["a"].await_count, runners["b"].await_count) == (1, 0 if is_restarted else 1)
 
 
-async def test_backup_uploads_a_new_round_under_the_volumes_series_without_blocking_rounds() -> (
-    None
-):
+async def test_backup_uploads_the_standbys_own_copy_under_the_volumes_series() -> None:
     cluster, is_reading = with_repository(), False
     start_backup(cluster)
     cluster.now_ms += 5_000
@@ -185,12 +188,11 @@ async def test_backup_uploads_a_new_round_under_the_volumes_series_without_block
 
     standbys = MagicMock(refresh=AsyncMock(side_effect=lambda _: cluster.round()), reading=reading)
     staging, repository = MagicMock(), AsyncMock()
-    staged = StagedCopy(volumes={"data": "staged"}, sizes={"data": 7}, at_ms=0, freeze_ms=0)
-    staging.copy.return_value.__aenter__.side_effect = lambda _: is_reading and staged
-    repository.back_up.side_effect = lambda *_: "blocks rounds" if is_reading else "abc"
+    staging.sizes = AsyncMock(return_value={"data": 7})
+    repository.back_up.side_effect = lambda *_: "abc" if is_reading else "torn"
     record = await back_up_standby(running(cluster), repository, staging, standbys)
     assert record == BackupRecord(snapshot="abc", at_ms=cluster.now_ms, size_bytes=7)
-    assert staging.copy.call_args.args[:2] == ({"data": "data.cube-standbyb-b"}, [])
+    assert repository.back_up.await_args.args[0] == {"data": "data.cube-standbyb-a"}
     assert "volume:data@id-a" in repository.back_up.await_args.args[1]
 
 
@@ -202,3 +204,38 @@ async def test_backup_never_uploads_an_old_copy() -> None:
     with pytest.raises(VolumeFailed):
         await back_up_standby(running(cluster), repository, MagicMock(), standbys)
     repository.back_up.assert_not_awaited()
+
+
+@pytest.mark.parametrize(
+    ("options", "sent_bytes", "failure", "hours"),
+    [
+        (PROTECTED, 1, None, 1),
+        (PROTECTED, 0, None, 24),
+        (PROTECTED, 1, FailureCode.NO_SPACE, 24),
+        (replace(PROTECTED, before=("sync",)), 1, None, 24),
+        (replace(PROTECTED, backup_ms=6 * 3_600_000), 1, None, 6),
+    ],
+)
+def test_changed_set_is_backed_up_hourly_if_that_needs_no_freeze(
+    options: VolumeOptions, sent_bytes: int, failure: FailureCode | None, hours: int
+) -> None:
+    cluster = with_repository()
+    cluster.submit(database(failover=MANUAL, options=options))
+    start_backup(cluster)
+    backup = replace(RECORD, at_ms=cluster.now_ms)
+    cluster.do(AdvanceVolumeOperation("first1", OperationStep.DONE, backup=backup))
+    cluster.now_ms += 10_000
+    record = cluster.next_round()
+    assert record.copy is not None
+    cluster.do(replace(record, copy=replace(record.copy, sent_bytes=sent_bytes)))
+    cluster.round(failure)
+    assert due_at_ms(cluster.state, cluster.volume_set()) == backup.at_ms + hours * 3_600_000
+
+
+async def test_copy_of_a_replaced_standby_gets_the_committed_rounds_from_its_log() -> None:
+    cluster, copy = StandbyCluster(), "data.cube-standbyb-a"
+    cluster.round()
+    disk = FakeVolumeDisk({copy: {}}, rounds={copy: {2: {"rows": b"good"}, 3: {"rows": b"late"}}})
+    cluster.assign_standby("c")
+    await finish_kept_copies(disk, cluster.state, cluster.node("b"), ["data"])
+    assert disk.volumes[copy] == {"rows": b"good"}

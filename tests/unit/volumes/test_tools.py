@@ -67,7 +67,8 @@ def test_each_tool_has_its_own_row() -> None:
 def test_tool_with_credentials_cannot_mount_what_a_task_has(
     purpose: Purpose, is_writable: bool
 ) -> None:
-    allowed = {STAGED, COPY} if purpose is Purpose.RESTORE else {STAGED}
+    reads_standby = purpose is Purpose.BACK_UP and not is_writable
+    allowed = {STAGED, COPY} if purpose is Purpose.RESTORE or reads_standby else {STAGED}
     assert mountable(purpose, is_writable=is_writable) <= allowed
 
 

@@ -11,16 +11,13 @@ from cube.model.storage.operations import OperationStep, VolumeOperation
 from cube.model.storage.requests import StartMove, StartRestore, StartVolumeOperation
 from cube.model.storage.state import Storage
 from cube.volumes.core.transfer import STOP_MARGIN_MS, served_move, stop_limit_ms
-from cube.volumes.core.transfer_scripts import ScriptResult, has_copied, result_of
+from cube.volumes.core.transfer_scripts import ScriptResult, result_of
 from tests.support.builders import Machine, group, job
 
 N1, N2, N3 = NodeId("id-n1"), NodeId("id-n2"), NodeId("id-n3")
 MOVE = StartMove(id="move01", names=("data",), source=N1, target=N2)
 RESTORE = StartRestore(id=MOVE.id, names=MOVE.names, source=N1, target=N2, snapshot="snapshot")
 TRUNCATED = 'rsync: [sender] read errors mapping "/volumes/data/wal": No data available (61)'
-UNREADABLE = 'rsync: [sender] read errors mapping "/volumes/data/wal": Input/output error (5)'
-UNWRITABLE = 'rsync: [receiver] lsetxattr("/volumes/data/f","user.a") failed: Invalid argument (22)'
-SUMMARY = "rsync error: some files/attrs were not transferred (see previous errors) (code 23)"
 
 
 @pytest.mark.parametrize(
@@ -64,30 +61,15 @@ def test_stop_limit_covers_slowest_task_that_mounts_the_volumes() -> None:
 
 
 @pytest.mark.parametrize(
-    ("stderr", "suffices_live", "suffices_finally"),
-    [
-        ("\nexit 0\n", True, True),
-        ("", False, False),
-        ("\nexit 0\nand more", False, False),
-        ('file has vanished: "/volumes/data/f"\n\nexit 24\n', True, False),
-        (f"{TRUNCATED}\n{SUMMARY}\n\nexit 23\n", True, False),
-        (f"{TRUNCATED}\n{UNREADABLE}\n{SUMMARY}\n\nexit 23\n", False, False),
-        (f"{UNWRITABLE}\n{SUMMARY}\n\nexit 23\n", False, False),
-        (f"{TRUNCATED}\n\nexit 12\n", False, False),
-    ],
+    ("stderr", "code"), [(b"\nexit 0\n", 0), (b"", None), (b"\nexit 0\nmore", None)]
 )
-def test_pass_tolerates_only_races_with_a_task_and_only_while_it_runs(
-    stderr: str, suffices_live: bool, suffices_finally: bool
-) -> None:
-    result = result_of(stderr.encode())
-    assert has_copied(result, is_final=False) is suffices_live
-    assert has_copied(result, is_final=True) is suffices_finally
+def test_only_the_last_line_counts_as_the_exit_code(stderr: bytes, code: int | None) -> None:
+    assert result_of(stderr).exit_code == code
 
 
 @pytest.mark.parametrize(
     ("result", "message"),
     [
-        (ScriptResult(23, f"{TRUNCATED}\n{UNREADABLE}\n{SUMMARY}"), UNREADABLE),
         (ScriptResult(23, TRUNCATED), TRUNCATED),
         (ScriptResult(137, ""), "exit code 137"),
         (ScriptResult(None, ""), "it was interrupted"),

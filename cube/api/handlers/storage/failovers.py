@@ -12,7 +12,12 @@ from cube.api.handlers.storage.operations import new_operation_id, start_operati
 from cube.api.render_volumes import failover_view, whole_second
 from cube.data.data_names import data_label
 from cube.data.explain.missing_data import remedies
-from cube.data.explain.standbys import absent_part, describe_salvage, failovers_of, present_primary
+from cube.data.explain.standbys import (
+    absent_part,
+    describe_lost_copy,
+    failovers_of,
+    present_primary,
+)
 from cube.data.failovers import (
     is_gone,
     is_last_copy,
@@ -132,8 +137,8 @@ def _copy_to_use(
     if standby is None:
         raise Problem("refused", "it has no standby", hint=other)
     copy = usable_copy(state, volume_set)
-    if copy is None and (salvage := describe_salvage(state, standby)):
-        raise Problem("refused", salvage, hint=other)
+    if copy is None and (lost := describe_lost_copy(state, standby)):
+        raise Problem("refused", lost, hint=other)
     if copy is None:
         target = state.name_of_node(standby.target)
         raise Problem("refused", f"its standby on {target} has no complete copy yet", hint=other)

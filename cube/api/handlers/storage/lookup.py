@@ -76,8 +76,7 @@ def _refuse_standby_copy(state: ClusterState, name: str) -> None:
                     "refused",
                     f"{name} belongs to the standby of volume {volume}, and Cube cannot open it",
                     hint=f"docker volume inspect {name}    on {state.name_of_node(node_id)}, to find "
-                    "its files, which may be inconsistent\n"
-                    "see docs/guides/recover-data.md#if-the-standbys-copy-was-deleted",
+                    "its files, which may be inconsistent",
                 )
 
 

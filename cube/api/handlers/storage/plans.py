@@ -25,7 +25,7 @@ from cube.api.slots import SlotState, state_of_slot
 from cube.data.data_names import data_label
 from cube.data.explain.failures import describe_failure, volumes_named
 from cube.data.explain.standbys import describe_copy, describe_fault, describe_rescue
-from cube.data.failovers import is_gone, is_stranded, usable_copy
+from cube.data.failovers import can_switch_over, is_gone, is_stranded, usable_copy
 from cube.data.migrations import describe_rerun, migrations_of, migrations_since
 from cube.data.project_backups import is_project, project_sets
 from cube.data.volume_claims import node_name, unassigned_copies
@@ -61,11 +61,10 @@ from cube.statemachine.handlers.volume_operations import refusal
 from cube.volumes.core.moves import app_of_volume, space_needed_bytes
 from cube.volumes.core.owners import changed_owners
 
-# Upper estimates for the time that a move's final rsync pass takes. `scripts/bench volumes` checks
+# Upper estimates for the time that a move's final pass takes. `scripts/bench volumes` checks
 # them.
 LAST_PASS_S = 2.0
 LAST_PASS_S_PER_BYTE = 20 / 1e9
-LAST_PASS_S_PER_FILE = 8 / 100_000
 
 
 def check_start(state: ClusterState, request: StartVolumeOperation) -> None:
@@ -125,11 +124,9 @@ async def plan_move(
         space_of(call, source, list(copies)), space_of(call, target, [])
     )
     size_bytes = sum(used.sizes.values())
-    if not is_switchover:
+    if not can_switch_over(state, volume_set, target.id):
         check_free_space(space, size_bytes)
-    last_pass_s = (
-        size_bytes * LAST_PASS_S_PER_BYTE + sum(used.files.values()) * LAST_PASS_S_PER_FILE
-    )
+    last_pass_s = size_bytes * LAST_PASS_S_PER_BYTE
     warnings = bind_mount_warnings(state, volume_set, target)
     if (task := running_batch_task(state, volume_set)) is not None:
         is_awaited = state.jobs[task.job_id].scheduled_group

@@ -111,7 +111,7 @@ def _upload(
 def volume_export(settings: Settings, name: str, path: str, yes: bool) -> None:
     """Copy a volume to a new directory, a .tar or .tar.gz file, or - for standard output.
 
-    The tasks are frozen briefly, so that the copy captures a single point in time. An archive
+    Busy tasks are frozen briefly, so that the copy captures a single point in time. An archive
     always keeps the files' owners; a directory keeps them if you are root. Device files are left
     out. VOLUME may be data that was set aside.
     """

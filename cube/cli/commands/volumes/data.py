@@ -114,7 +114,7 @@ def _print_move_plan(plan: MovePlan, apply_command: str) -> None:
 def volume_backup(settings: Settings, name: str) -> None:
     """Back up a project now, or a volume and the others of its tasks.
 
-    The tasks are frozen briefly, so that the backup captures a single point in time. If VOLUME
+    Busy tasks are frozen briefly, so that the backup captures a single point in time. If VOLUME
     has a standby, its node makes the backup. A lone streamed database is not frozen.
     """
     with explaining(f"cannot back up {name}"):

@@ -1,0 +1,289 @@
+"""Run the agent's commands: `program (Sending | Receiving) ROOT`.
+
+Each line of input is a JSON list of a method's name and its arguments. The reply is a line with an
+object that has a `result`, or a `code` and a `detail`. Empty lines show that the work goes on. The
+program accepts nothing after an error, and ends as soon as its input does.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import json
+import os
+import queue
+import signal
+import sqlite3
+import subprocess
+import sys
+import threading
+import time
+from typing import IO
+
+from cube.volumes.mirror import files, stream
+from cube.volumes.mirror.changes import Source
+from cube.volumes.mirror.index import Row
+from cube.volumes.mirror.receiver import Replica
+from cube.volumes.mirror.sender import LocalCopy, Sender, Sink
+
+# A task can give a sparse file any size, but the sum of a set's sizes must fit into the log.
+SIZE_BYTES_MAX = 1 << 53
+CUT_SHORT = "the stream of changes was cut short"
+HEARTBEAT_S = 10.0
+BUFFER_BYTES = 64 << 10
+EARLY_ROUNDS_CPU_SHARE = 0.05
+
+
+class VolumeDeleted(Exception):
+    """Raised when a volume's directory was deleted on the host. It would look empty."""
+
+
+class _End:
+    """One end of a copy. ROOT has the directories `volumes`, `scratch`, and `tmp` in memory."""
+
+    def __init__(self, root: str) -> None:
+        self._root = root
+        self._names = sorted(os.listdir(f"{root}/volumes"))
+
+    def make_pipes(self) -> None:
+        os.mkfifo(f"{self._root}/tmp/in")
+        os.mkfifo(f"{self._root}/tmp/out")
+
+    def _open_pipes(self) -> tuple[IO[bytes], IO[bytes]]:
+        pipes = f"{self._root}/tmp"
+        return open(f"{pipes}/in", "rb", BUFFER_BYTES), open(f"{pipes}/out", "wb", BUFFER_BYTES)
+
+    def measure(self, parent: str, *options: str) -> dict[str, int]:
+        """Return each volume's size according to du, which prints one even if files vanish."""
+        command = ["du", "-s", "--block-size=1", *options, "--", *self._names]
+        done = subprocess.run(command, cwd=parent, capture_output=True, check=False)
+        sizes = (min(int(size), SIZE_BYTES_MAX) for size in done.stdout.split()[::2])
+        return dict(zip(self._names, sizes, strict=True))
+
+    def restored_sizes(self, parent: str) -> dict[str, int]:
+        """Return the space that each volume's backup needs. restic may fill a sparse file's holes."""
+        apparent = self.measure(parent, "--apparent-size")
+        return {name: max(size, apparent[name]) for name, size in self.measure(parent).items()}
+
+    def free_bytes(self) -> int:
+        return files.free_bytes(f"{self._root}/volumes/{self._names[0]}")
+
+    def abort(self) -> None:
+        """Free the disk space of unfinished work."""
+
+
+class Sending(_End):
+    """The commands for the end that reads the volumes. First call connect() or copy_locally()."""
+
+    def __init__(self, root: str) -> None:
+        super().__init__(root)
+        self._source = Source(f"{root}/volumes", list(map(os.fsencode, self._names)))
+        self._cpu_s = 0.0
+        self._rest_until_s = 0.0
+
+    def connect(self) -> None:
+        """Learn what the receiver has."""
+        incoming, outgoing = self._open_pipes()
+        for path, *row in stream.read_sequence(incoming):
+            self._source.index.put(path, Row(*row))
+        self._remote = stream.RemoteCopy(incoming, outgoing)
+        self._begin(self._remote)
+
+    def copy_locally(self) -> bool:
+        """Make ROOT/staging the copy. Return True if its files will be clones."""
+        self._begin(LocalCopy(f"{self._root}/staging"))
+        places = [f"{self._root}/scratch", f"{self._root}/staging/{self._names[0]}"]
+        volumes = [f"{self._root}/volumes/{name}" for name in self._names]
+        with open(f"{places[0]}/probe", "w+b", 0) as one, open(f"{places[1]}/probe", "wb") as other:
+            os.unlink(other.name)
+            one.write(b"probe")
+            is_one_disk = len({os.stat(place).st_dev for place in places + volumes}) == 1
+            return is_one_disk and files.try_to_clone(one.fileno(), other.fileno())
+
+    def _begin(self, sink: Sink) -> None:
+        root = self._root
+        self._sender = Sender(self._source, sink, memory=f"{root}/tmp", scratch=f"{root}/scratch")
+        self.catch_up = self._sender.catch_up
+        self.prepare_freeze = self._sender.prepare_freeze
+
+    def capture(self, is_frozen: bool) -> bool | None:
+        """Return True if the remaining changes are staged, or None if there is no room for them."""
+        try:
+            return self._sender.capture_frozen() if is_frozen else self._sender.capture_live()
+        except OSError as error:  # the program must live on, so that the set can leave this disk
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT, errno.EROFS):
+                raise
+        self._sender.discard_capture()
+        return None
+
+    def limit_bandwidth(self, bytes_per_s: int) -> None:
+        self._remote.limit_bytes_per_s = bytes_per_s
+
+    def poll(self) -> tuple[bool, int]:
+        """Return whether an early round is worth its cost, and the room for the tasks' writes."""
+        is_due = self._source.watcher.has_changes() and time.monotonic() > self._rest_until_s
+        try:  # this fails on a read-only disk, or on one without a free inode
+            os.close(os.open(f"{self._root}/scratch", os.O_TMPFILE | os.O_WRONLY))
+        except OSError as error:
+            if error.errno in (errno.ENOSPC, errno.EROFS, errno.EIO):
+                return is_due, 0
+        return is_due, self.free_bytes()
+
+    def audit(self) -> tuple[int, int]:
+        """Return the numbers of changes that the watcher has missed, and of unwatched directories."""
+        self._cpu_s = time.thread_time()
+        return self._source.audit(), len(self._source.unwatched)
+
+    def live_pass(self) -> int:
+        """Send all changes, including busy files, and return their size in bytes."""
+        self._sender.changed_bytes = 0
+        self._sender.live_pass(skips_busy=False)
+        self._check_volumes()
+        return min(self._sender.changed_bytes, SIZE_BYTES_MAX)
+
+    def send_capture(self) -> int:
+        """Send what was captured. Return the copy's disk usage, or 0 if the volumes are empty."""
+        self._sender.send_capture()
+        self._check_volumes()
+        index = self._source.index
+        has_files = any(any(index.children(volume)) for volume in self._source.volumes)
+        return max(1, self._sender.used_bytes) if has_files else 0
+
+    def end_sequence(self) -> None:
+        self._remote.end_sequence()
+
+    def flush(self) -> None:
+        self._sender.flush()
+        cost_s = time.thread_time() - self._cpu_s
+        self._rest_until_s = time.monotonic() + cost_s / EARLY_ROUNDS_CPU_SHARE
+
+    def _check_volumes(self) -> None:
+        for name in self._names:
+            if not os.stat(f"{self._root}/volumes/{name}").st_nlink:
+                raise VolumeDeleted(name)
+
+
+class Receiving(_End):
+    """The commands for the end that writes the copies. Each has its log in ROOT/scratch/NAME."""
+
+    def __init__(self, root: str) -> None:
+        super().__init__(root)
+        self._replicas: dict[bytes, Replica] = {}
+
+    def recover(self, good: list[str], committed: int) -> None:
+        """Open the copies, and bring those of the volumes `good` to the round `committed`."""
+        for name in self._names:
+            volume = os.fsencode(name)
+            log = f"{self._root}/scratch/{name}"
+            self._replicas[volume] = Replica(
+                f"{self._root}/volumes", volume, log, is_new=name not in good
+            )
+            self._replicas[volume].recover(committed)
+
+    def connect(self) -> int:
+        """Tell the sender what the copies have. Return their disk usage."""
+        self._incoming, self._outgoing = self._open_pipes()
+        used_bytes = 0
+        for replica in self._replicas.values():
+            for path, row in replica.describe():
+                stream.write(self._outgoing, (path, *row[:-1]))  # without its fingerprint
+                used_bytes += row.used_bytes
+        self._reply(None)
+        return used_bytes
+
+    def receive(self, spare_bytes: int) -> None:
+        """Receive a sequence of records, and keep this much space free."""
+        for record in stream.read_sequence(self._incoming):
+            kind, path, *arguments = record
+            replica = self._replicas[files.volume_of(path)]
+            replica.spare_bytes = spare_bytes
+            if kind == stream.ASK:
+                self._reply(replica.digests(path, Row(*arguments[0])))
+            else:
+                replica.receive(record, self._incoming)
+
+    def _reply(self, value: bytes | None) -> None:
+        stream.write(self._outgoing, value)
+        self._outgoing.flush()
+
+    def flush(self) -> None:
+        for replica in self._replicas.values():
+            replica.flush()
+
+    def seal(self, number: int) -> bool:
+        """End a round. Return False if committing it would change nothing."""
+        for replica in self._replicas.values():
+            replica.audit()
+        changed = [replica.seal(number) for replica in self._replicas.values()]
+        return any(changed)
+
+    def replay(self, committed: int) -> None:
+        for replica in self._replicas.values():
+            replica.replay(committed)
+
+    def abort(self) -> None:
+        for replica in self._replicas.values():
+            replica.discard_round()
+
+
+def _describe(error: Exception) -> dict[str, str]:
+    """Return a FailureCode and its detail. The names of files are data, so they are left out."""
+    match error:
+        case VolumeDeleted():
+            return {"code": "no_data", "detail": str(error)}
+        case (
+            OSError(errno=errno.ENOSPC | errno.EDQUOT)
+            | sqlite3.Error(sqlite_errorcode=sqlite3.SQLITE_FULL)
+        ):
+            return {"code": "no_space", "detail": ""}
+        case EOFError() | BrokenPipeError():
+            return {"code": "transfer", "detail": CUT_SHORT}
+        case OSError():
+            return {"code": "transfer", "detail": str(error.strerror)}
+        case subprocess.CalledProcessError():
+            return {"code": "transfer", "detail": "cannot delete a directory"}
+        case _:
+            return {"code": "transfer", "detail": str(error) or type(error).__name__}
+
+
+def _answer(reply: object) -> None:
+    os.write(1, json.dumps(reply).encode() + b"\n")
+
+
+def _read_commands(commands: queue.Queue[str]) -> None:
+    for line in sys.stdin:
+        commands.put(line)
+    os._exit(0)
+
+
+def _beat(clock: int) -> None:
+    """Print an empty line whenever the main thread, whose CPU clock this is, has done any work."""
+    while True:
+        before_ns = time.clock_gettime_ns(clock)
+        time.sleep(HEARTBEAT_S)
+        if time.clock_gettime_ns(clock) != before_ns:
+            os.write(1, b"\n")
+
+
+def main(role: str, root: str) -> None:
+    """Answer commands until the input ends or one of them fails."""
+    signal.signal(signal.SIGIO, signal.SIG_IGN)  # see files.may_have_writer
+    commands: queue.Queue[str] = queue.Queue(maxsize=1)
+    clock = time.pthread_getcpuclockid(threading.get_ident())
+    threading.Thread(target=_read_commands, args=[commands]).start()
+    threading.Thread(target=_beat, args=[clock], daemon=True).start()
+    end = _End(root)
+    try:
+        end = Sending(root) if role == Sending.__name__ else Receiving(root)
+        while True:
+            name, *arguments = json.loads(commands.get())
+            _answer({"result": getattr(end, name)(*arguments)})
+    except Exception as error:  # noqa: BLE001 - the agent reports it
+        with contextlib.suppress(OSError):
+            end.abort()
+        _answer(_describe(error))
+        threading.Event().wait()  # open pipes keep the other end from failing first
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

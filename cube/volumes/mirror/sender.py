@@ -1,0 +1,326 @@
+"""Bring a copy up to date in live passes, and then make it show one instant."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import stat
+import time
+from collections.abc import Iterator
+from typing import NamedTuple, Protocol
+
+from cube.volumes.mirror import files
+from cube.volumes.mirror.changes import (
+    SECOND_NS,
+    TICK_NS,
+    Change,
+    Source,
+    TooMuchWork,
+    changed_at_ns,
+    differs,
+    is_since,
+    try_to_flush,
+)
+from cube.volumes.mirror.files import Entry, ancestors, is_directory
+from cube.volumes.mirror.index import Row, compare, row_of
+from cube.volumes.mirror.watcher import Hints
+
+LARGE_BYTES = 128 << 10  # a larger file is sent as differences, and is not sent while it is busy
+RENAMED_BYTES_MIN = 256 << 10  # sending less again is quicker than the flushes around a rename
+PASSES_MAX = 100
+SHORT_PASS_S = 0.1
+CAPTURED_MAX = 2_000  # with more work than this, a capture gives up, so that its freeze is short
+CAPTURES_MAX = 5  # without a freeze
+STAGED_IN_MEMORY_BYTES_MAX = 32 << 20
+CACHED_BYTES_MAX = 512 << 20  # half of a helper container's memory
+FLUSHED_FILES_MAX = 64  # with more files than this, it is faster to flush the whole file system
+SPARE_BYTES = 64 << 20
+
+_CLOCK_REALTIME_COARSE = 5  # the clock that stamps files
+
+
+class Sink(Protocol):
+    """The copy, on this host or another."""
+
+    def put(self, entry: Entry, file: int, base: Row | None) -> None:
+        """Write an entry. `base` is the version at its path, if that may be changed in place."""
+
+    def remove(self, path: bytes) -> None: ...
+
+    def rename(self, old: bytes, new: bytes) -> None: ...
+
+
+class LocalCopy(files.Tree):
+    """The Sink for a staging copy."""
+
+    def put(self, entry: Entry, file: int, base: Row | None) -> None:
+        self.write(entry, lambda copy: files.copy_contents(file, copy, SPARE_BYTES))
+
+
+class _Staged(NamedTuple):
+    change: Change
+    entry: Entry | None = None
+    contents: str = ""  # the path of a temporary file
+
+
+class Sender:
+    """The passes over a source. Captured files go to the directory `memory` or `scratch`.
+
+    `used_bytes` is the disk usage of the copy, and `changed_bytes` adds up the files sent.
+    """
+
+    def __init__(self, source: Source, sink: Sink, *, memory: str, scratch: str) -> None:
+        self._source = source
+        self._index = source.index
+        self._sink = sink
+        self._memory = memory
+        self._scratch = scratch
+        self._staged: list[_Staged] = []
+        self._captured = Hints()  # the hints that `_staged` answers
+        self._in_memory_bytes = 0
+        self._has_renamed = False
+        self._busy: list[bytes] = []
+        self._unflushed: set[bytes] = set()
+        self.used_bytes = sum(map(self._index.used_bytes_below, source.volumes))
+        self.changed_bytes = 0
+
+    def live_pass(self, *, skips_busy: bool) -> None:
+        """Send the changes straight from the volumes. If nothing writes, the copy is then exact."""
+        self.discard_capture()
+        self._has_renamed = False
+        self._send_changes(skips_busy=skips_busy, follows_renames=True)
+        if self._has_renamed:
+            self._send_changes(skips_busy=skips_busy, follows_renames=False)
+
+    def _send_changes(self, *, skips_busy: bool, follows_renames: bool) -> None:
+        self._busy = []
+        for change in self._source.changes(self._source.watcher.take()):
+            if change.status is None:
+                self._remove(change.paths[0])
+            elif skips_busy and _is_busy(change.status):
+                self._busy += change.paths
+            else:
+                with self._source.read(change, may_flush=True) as (entry, file):
+                    if entry and follows_renames:
+                        self._follow_rename(entry)
+                    if entry:
+                        self._put(entry, file)
+        self._source.look_again(self._busy)
+
+    def catch_up(self) -> None:
+        """Repeat live passes until little is left, or until more of them would not help."""
+        previous_s = float("inf")
+        for _ in range(PASSES_MAX):
+            began_s = time.monotonic()
+            self.live_pass(skips_busy=True)
+            took_s = time.monotonic() - began_s
+            is_shrinking = SHORT_PASS_S < took_s < previous_s * 0.75
+            if not is_shrinking and self._source.work < CAPTURED_MAX // 2:
+                return
+            previous_s = took_s
+
+    def capture_live(self) -> bool:
+        """Try to stage the remaining changes as of one instant, while the tasks run."""
+        source = self._source
+        databases = filter(None, map(source.tree.status, source.writers.intersection(self._busy)))
+        if sum(status.st_size for status in databases) > STAGED_IN_MEMORY_BYTES_MAX:
+            return False  # they would change again before they had been copied
+        deadline_s = time.monotonic() + CAPTURES_MAX * SHORT_PASS_S / 2
+        for _ in range(CAPTURES_MAX):
+            flushed_ns = time.clock_gettime_ns(_CLOCK_REALTIME_COARSE)
+            written = [
+                path
+                for path in source.writers.union(self._busy)
+                if differs(compare(source.tree, self._index, path))
+            ]
+            flushed = {
+                path: flushed_ns for path, file in self._open_all(written) if try_to_flush(file)
+            }
+            if self._capture(time.clock_gettime_ns(_CLOCK_REALTIME_COARSE), flushed):
+                return True
+            if time.monotonic() > deadline_s:
+                break
+            time.sleep(TICK_NS / SECOND_NS)
+        return False
+
+    def prepare_freeze(self) -> None:
+        """Flush the busy files, as cloning would, and cache them, which direct I/O does not."""
+        with files.closing(os.open(os.devnull, os.O_WRONLY)) as nowhere:
+            for _, file in self._open_all(self._busy):
+                try_to_flush(file)
+                if os.fstat(file).st_size < CACHED_BYTES_MAX:
+                    with contextlib.suppress(OSError):
+                        os.sendfile(nowhere, file, 0, CACHED_BYTES_MAX)
+
+    def capture_frozen(self) -> bool:
+        """Stage the remaining changes. Return False if they are too many, or something writes."""
+        return self._capture(time.time_ns(), flushed=None)
+
+    def _capture(self, instant_ns: int, flushed: dict[bytes, int] | None) -> bool:
+        """Stage the changes, and check that none of those entries has changed since the instant.
+
+        Other entries may have, because the copy already holds them as they were. A running writer
+        can change a dirty page unnoticed, so its file must be unchanged since it was `flushed`.
+        """
+        source = self._source
+
+        def is_steady(path: bytes) -> bool:
+            if (status := source.tree.status(path)) is None:
+                return False
+            if flushed is None:
+                return not is_since(status.st_ctime_ns, instant_ns)
+            since_ns = flushed.get(path, 0) if path in source.writers else instant_ns
+            return not is_since(changed_at_ns(status), since_ns)
+
+        self._captured = source.watcher.take()
+        with contextlib.suppress(TooMuchWork):
+            changes = list(source.changes(self._captured, CAPTURED_MAX))
+            read = [paths[0] for paths, status in changes if status and not is_directory(status)]
+            read += source.listed
+            is_staged = all(map(is_steady, read)) and all(map(self._stage, changes))
+            if is_staged and all(map(is_steady, read)) and not self._has_later_events(changes):
+                return True
+        self.discard_capture()
+        return False
+
+    def _stage(self, change: Change) -> bool:
+        if change.status is None:
+            self._staged.append(_Staged(change))
+            return True
+        with self._source.read(change, may_flush=False) as (entry, file):
+            if entry is None or file < 0:
+                self._staged.append(_Staged(change, entry))
+                return entry is not None
+            fits = self._in_memory_bytes + entry.size_bytes <= STAGED_IN_MEMORY_BYTES_MAX
+            self._in_memory_bytes += entry.size_bytes if fits else 0
+            contents = f"{self._memory if fits else self._scratch}/staged-{len(self._staged)}"
+            with files.closing(os.open(contents, os.O_WRONLY | os.O_CREAT | os.O_EXCL)) as copy:
+                self._staged.append(_Staged(change, entry, contents))
+                files.copy_contents(file, copy, 0 if fits else SPARE_BYTES)
+        return True
+
+    def _has_later_events(self, changes: list[Change]) -> bool:
+        paths = self._captured.changed | self._captured.trees
+        paths.update(path for change in changes for path in change.paths)
+        directories = {directory for path in paths for directory in ancestors(path)}
+        # A rename or deletion is visible before its event, but locks its directory until then.
+        for directory in directories:
+            next(self._source.tree.children(directory), None)
+        later = self._source.watcher.take()
+        self._source.watcher.give_back(later)
+        has_overflowed = not later.trees.isdisjoint(self._source.volumes)
+        is_moved = not later.trees.isdisjoint(paths | directories)
+        return has_overflowed or is_moved or not paths.isdisjoint(later.changed | later.closed)
+
+    def send_capture(self) -> None:
+        """Send the staged changes, after which the copy shows their instant."""
+        for change, entry, contents in self._staged:
+            if entry is None:
+                self._remove(change.paths[0])
+            else:
+                with files.closing(os.open(contents or os.devnull, os.O_RDONLY)) as file:
+                    self._put(entry, file)
+        self._captured = Hints()
+        self._delete_staged()
+
+    def discard_capture(self) -> None:
+        self._source.watcher.give_back(self._captured)
+        self._captured = Hints()
+        self._delete_staged()
+
+    def _delete_staged(self) -> None:
+        for staged in self._staged:
+            if staged.contents:
+                os.unlink(staged.contents)
+        self._staged = []
+        self._in_memory_bytes = 0
+
+    def flush(self) -> None:
+        """Flush the originals of what was sent, so that a power cut cannot destroy them."""
+        if len(self._unflushed) <= FLUSHED_FILES_MAX:
+            for _, file in self._open_all(sorted(self._unflushed)):
+                try_to_flush(file)
+        else:
+            for volume in self._source.volumes:
+                with contextlib.suppress(OSError):
+                    self._source.tree.flush_file_system(volume)
+        self._unflushed.clear()
+
+    def _open_all(self, paths: list[bytes]) -> Iterator[tuple[bytes, int]]:
+        tree = self._source.tree
+        for path in paths:
+            status = tree.status(path)
+            if files.is_regular(status) or is_directory(status):
+                with (
+                    contextlib.suppress(OSError),
+                    files.closing(os.open(tree.locate(path), files.READING)) as file,
+                ):
+                    yield path, file
+
+    def _has_parent(self, path: bytes) -> bool:
+        """Return False if the path's directory is too new to be in the copy. Its scan is due."""
+        parent = files.parent_of(path)
+        row = self._index.get(parent)
+        return row.is_directory if row else not parent
+
+    def _put(self, entry: Entry, file: int) -> None:
+        # The paths were found at different times, so one may even be below another.
+        found = set(entry.paths)
+        paths = [path for path in entry.paths if found.isdisjoint(ancestors(path))]
+        if not (paths := list(filter(self._has_parent, paths))):
+            return
+        entry = entry._replace(paths=paths)
+        row = row_of(entry)
+        base = self._base_for(entry)
+        for path in paths:
+            old = self._index.get(path)
+            if old and old.is_directory != row.is_directory:
+                self._remove(path)
+                old = None
+            if path not in self._source.volumes:
+                self.used_bytes += row.used_bytes - (old.used_bytes if old else 0)
+            self._index.put(path, row)
+        self._sink.put(entry, file, base)
+        self.changed_bytes += entry.size_bytes if stat.S_ISREG(entry.mode) else 0
+        if len(self._unflushed) <= FLUSHED_FILES_MAX:
+            self._unflushed.add(paths[0])
+        if entry.stamp < 0 and not row.is_directory:
+            self._source.look_again(paths)
+
+    def _base_for(self, entry: Entry) -> Row | None:
+        """Return the row of the copy's file, if that is large and no other path shares it."""
+        path, *links = entry.paths
+        if links or entry.size_bytes < LARGE_BYTES or not stat.S_ISREG(entry.mode):
+            return None
+        row = self._index.get(path)
+        if row is None or row.is_directory or row.size_bytes < LARGE_BYTES:
+            return None
+        return None if self._index.other_paths(path, row.inode) else row
+
+    def _remove(self, path: bytes) -> None:
+        if row := self._index.get(path):
+            self.used_bytes -= row.used_bytes + self._index.used_bytes_below(path)
+            self._index.remove(path)
+            self._sink.remove(path)
+
+    def _follow_rename(self, entry: Entry) -> None:
+        """Rename the copy's directory that has this inode. A scan then corrects a wrong guess."""
+        new = entry.paths[0]
+        if not stat.S_ISDIR(entry.mode) or not self._has_parent(new):
+            return
+        if (row := self._index.get(new)) and row.inode == entry.inode:
+            return
+        for old in self._index.other_paths(new, entry.inode):
+            is_nested = old in ancestors(new) or new in ancestors(old)
+            if not is_nested and self._index.used_bytes_below(old) >= RENAMED_BYTES_MIN:
+                self._remove(new)
+                self._index.rename(old, new)
+                self._sink.rename(old, new)
+                self._source.scan_again(old)
+                self._has_renamed = True
+                return
+
+
+def _is_busy(status: os.stat_result) -> bool:
+    is_large = files.is_regular(status) and status.st_size >= LARGE_BYTES
+    return is_large and is_since(status.st_ctime_ns, time.time_ns() - SECOND_NS)

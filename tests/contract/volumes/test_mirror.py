@@ -1,0 +1,271 @@
+"""Tests that a standby's copy equals its volume at one instant, whatever changes or crashes."""
+
+from __future__ import annotations
+
+import contextlib
+import mmap
+import os
+import random
+import signal
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from cube.volumes.mirror import changes, index, sender
+from cube.volumes.mirror.files import Tree
+from cube.volumes.mirror.watcher import Hints
+from tests.contract.volumes.backup_rig import describe
+from tests.contract.volumes.mirror_rig import LARGE_BYTES, Crashed, Ends, RandomTask, remove
+
+SEEDS = [*range(4), *(pytest.param(n, marks=pytest.mark.variation) for n in range(4, 40))]
+
+
+@pytest.fixture
+def ends(tmp_path: Path) -> Iterator[Ends]:
+    ends = Ends(tmp_path)
+    ends.recover()
+    ends.connect()
+    yield ends
+    ends.kill()
+
+
+def let_ctimes_age(age_ns: int = 2 * changes.TICK_NS) -> None:
+    """Wait until the ctimes are trusted. A younger file is read again even without an event."""
+    time.sleep(age_ns / changes.SECOND_NS)
+
+
+@contextlib.contextmanager
+def overflowing(ends: Ends) -> Iterator[None]:
+    """Make the kernel drop the events of the block."""
+    ends.sender.process.send_signal(signal.SIGSTOP)
+    queued_max = int(Path("/proc/sys/fs/inotify/max_queued_events").read_text())
+    for _ in range(queued_max // 2 + 1_000):
+        os.close(os.open(ends.volume, os.O_RDONLY))
+        os.utime(ends.volume)
+    yield
+    ends.sender.process.send_signal(signal.SIGCONT)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_committed_copy_equals_the_volume_despite_floods_and_crashes(ends: Ends, seed: int) -> None:
+    rng = random.Random(seed)
+    task = RandomTask(ends.volume, rng)
+    ends.round()
+    committed = describe(ends.volume)
+    for _ in range(25):
+        with overflowing(ends) if rng.random() < 0.1 else contextlib.nullcontext():
+            task.change()
+        let_ctimes_age()
+        try:
+            if rng.random() < 0.15:
+                rng.choice((ends.sender, ends.receiver)).call("crash_after", rng.randrange(80))
+            ends.receiver.begin("receive", 0)
+            ends.sender.begin("catch_up")
+            task.change()
+            ends.sender.result()
+            if task.has_linked:  # only the audit finds a write through a short-lived link
+                task.has_linked = False
+                ends.sender.call("audit")
+            assert ends.sender.call("capture", True)
+            instant = describe(ends.volume)
+            task.change(3)
+            ends.seal_round()
+            assert describe(ends.copy) == committed
+            if rng.random() < 0.05:
+                raise Crashed
+            ends.committed += 1
+            committed = instant
+            if rng.random() < 0.2:
+                ends.receiver.call("crash_after", rng.randrange(80))
+            ends.receiver.call("replay", ends.committed)
+        except Crashed:
+            ends.recover()
+            ends.watches_max = rng.choice((0, 2, 1_000, 1_000))
+            ends.connect()
+        assert describe(ends.copy) == committed
+
+
+def local_copy(root: Path) -> tuple[changes.Source, sender.Sender]:
+    """Return what copies `volumes/db` to `staging/db` within this process."""
+    for parent in "volumes", "staging":
+        (root / parent / "db").mkdir(parents=True)
+    source = changes.Source(str(root / "volumes"), [b"db"])
+    copy = sender.LocalCopy(str(root / "staging"))
+    return source, sender.Sender(source, copy, memory=str(root), scratch=str(root))
+
+
+def without_directory_times(root: Path) -> dict[str, tuple[object, ...]]:
+    found = describe(root)
+    return {
+        name: facts[:3] + facts[4:] if (root / name).is_dir() else facts
+        for name, facts in found.items()
+    }
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_capture_without_a_freeze_shows_its_instant_or_fails(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    volume, copy = tmp_path / "volumes/db", tmp_path / "staging/db"
+    monkeypatch.setattr(sender, "CAPTURES_MAX", 1)
+    monkeypatch.setattr(index, "AUDIT_S_MIN", 60)
+    source, passes = local_copy(tmp_path)
+    task = RandomTask(volume, random.Random(seed))
+    take = source.watcher.take
+
+    def take_and_change() -> Hints:
+        hints = take()
+        task.change(2)
+        return hints
+
+    results = set()
+    for _ in range(40):
+        task.change()
+        let_ctimes_age()
+        passes.catch_up()
+        task.change(4)
+        let_ctimes_age()
+        if task.has_linked:
+            task.has_linked = False
+            source.audit()
+        instant = without_directory_times(volume)
+        with monkeypatch.context() as patch:
+            patch.setattr(source.watcher, "take", take_and_change)
+            results.add(is_captured := passes.capture_live())
+        if is_captured:
+            passes.send_capture()
+            assert without_directory_times(copy) == instant
+    assert results == {False, True}
+
+
+@pytest.mark.parametrize("is_mapped_first", [False, True])
+def test_write_to_a_mapped_page_is_copied_without_any_event(
+    ends: Ends, is_mapped_first: bool
+) -> None:
+    (ends.volume / "table").write_text("old")
+    let_ctimes_age()
+    ends.round()
+    with (ends.volume / "table").open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
+        if is_mapped_first:
+            ends.recover()
+            ends.connect()
+        for content in b"one", b"two":
+            let_ctimes_age(changes.SECOND_NS + changes.TICK_NS)
+            ends.round()
+            mapped[:] = content
+            ends.round()
+            assert (ends.copy / "table").read_bytes() == content
+
+
+def test_unchanged_data_is_not_sent_again_after_a_rename_an_edit_or_a_restart(ends: Ends) -> None:
+    (ends.volume / "old").mkdir()
+    (ends.volume / "old/table").write_bytes(os.urandom(LARGE_BYTES))
+    for number in range(100):
+        (ends.volume / f"old/{number}").write_bytes(os.urandom(1_000))
+    let_ctimes_age()
+    ends.round()
+    assert ends.round() == 0
+    (ends.volume / "old").rename(ends.volume / "new")
+    assert ends.round() < 2_000
+    ends.recover()
+    with (ends.volume / "new/table").open("r+b") as file:
+        file.write(b"changed")
+    ends.connect()
+    assert ends.round() < 12_000
+    assert describe(ends.copy) == describe(ends.volume)
+
+
+def test_freeze_gives_up_if_too_much_is_left(ends: Ends) -> None:
+    ends.begin_round()
+    for number in range(sender.CAPTURED_MAX + 10):
+        (ends.volume / str(number)).touch()
+    assert not ends.sender.call("capture", True)
+    ends.sender.call("catch_up")
+    assert ends.sender.call("capture", True)
+    ends.seal_round()
+    assert describe(ends.copy) == describe(ends.volume)
+
+
+def test_audit_reports_and_repairs_a_write_through_a_short_lived_link(ends: Ends) -> None:
+    (ends.volume / "file").write_text("old")
+    let_ctimes_age()
+    ends.round()
+    assert ends.sender.call("audit") == [0, 0]
+    os.link(ends.volume / "file", ends.volume / "link")
+    (ends.volume / "link").write_text("new")
+    (ends.volume / "link").unlink()
+    assert ends.sender.call("audit") == [1, 0]
+    ends.round()
+    assert (ends.copy / "file").read_text() == "new"
+
+
+@pytest.mark.parametrize("damage", ["deleted", "changed", "added", "index"])
+def test_copy_that_was_changed_outside_cube_is_repaired(ends: Ends, damage: str) -> None:
+    (ends.volume / "file").write_text("good")
+    let_ctimes_age()
+    ends.round()
+    if damage == "deleted":
+        (ends.copy / "file").unlink()
+    else:
+        (ends.copy / ("other" if damage == "added" else "file")).write_text("evil")
+    with pytest.raises(AssertionError, match="changed outside Cube"):
+        ends.round()
+    if damage == "index":
+        remove(ends.log)
+    ends.recover()
+    ends.connect()
+    ends.round()
+    assert describe(ends.copy) == describe(ends.volume)
+
+
+@pytest.mark.promise("P2")
+def test_neither_end_follows_a_link_that_replaces_a_directory(ends: Ends, tmp_path: Path) -> None:
+    outside, trap = tmp_path / "outside", ends.volume / "trap"
+    outside.mkdir()
+    (outside / "secret").write_text("of the host")
+    before = describe(outside)
+    for _ in range(2):
+        remove(trap)
+        trap.mkdir()
+        (trap / "secret").write_text("planted")
+        ends.round()
+        remove(trap)
+        trap.symlink_to(outside)
+        ends.round()
+    assert (describe(ends.copy), describe(outside)) == (describe(ends.volume), before)
+    # A task can also swap the link in between a hint and the look at its path.
+    assert Tree(str(ends.volume.parent)).status(b"db/trap/secret") is None
+
+
+def test_rounds_are_applied_after_a_restored_state_has_set_their_numbers_back(ends: Ends) -> None:
+    for number in range(4):
+        (ends.volume / "file").write_text(str(number))
+        ends.round()
+    ends.committed = 1
+    ends.recover()
+    ends.connect()
+    (ends.volume / "file").write_text("new")
+    ends.round()
+    assert (ends.copy / "file").read_text() == "new"
+
+
+def test_new_directory_keeps_its_files_if_it_changes_while_it_is_read(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source, passes = local_copy(tmp_path)
+    directory = tmp_path / "volumes/db/new"
+    directory.mkdir(0o700)
+    (directory / "file").touch()
+    read = source.read
+
+    def chmod_and_read(change: changes.Change, *, may_flush: bool) -> object:
+        if change.paths == [b"db/new"]:
+            directory.chmod(0o755)
+        return read(change, may_flush=may_flush)
+
+    monkeypatch.setattr(source, "read", chmod_and_read)
+    for _ in range(2):
+        passes.live_pass(skips_busy=False)
+    assert (tmp_path / "staging/db/new/file").exists()
