@@ -43,7 +43,7 @@ from cube.model.storage.requests import (
 )
 from cube.model.task import Task
 from cube.model.views.volumes import ComposeVolume, SalvageView
-from cube.ports.volumes import CopyProgress, VolumeArchive, VolumeDisk, VolumeSnapshot, VolumeUsage
+from cube.ports.volumes import CopyProgress, VolumeArchive, VolumeDisk, VolumeSnapshot
 from cube.volumes import backup_runners
 from cube.volumes.adapters.transfer_sockets import TransferTls
 from cube.volumes.adapters.transfers import Transfers
@@ -209,9 +209,9 @@ class NodeVolumes:
         async with self.backups.staging.copy({name: engine_name}, tasks, pause_max_ms) as copy:
             if not is_current or state.storage.data_of(node_id, name).is_replicated:
                 await self.databases.detach(copy.volumes[name])
-            usage = await self.usage(copy.volumes[name])
+            size_bytes = await self.size_bytes(copy.volumes[name])
             async with pack(toolbox, copy.volumes[name]) as chunks:
-                yield VolumeArchive(0 if usage is None else usage.size_bytes, chunks)
+                yield VolumeArchive(size_bytes or 0, chunks)
 
     async def salvage(self, old: SetAsideCopy, *, is_dry_run: bool) -> SalvageView:
         if self._salvages is None:
@@ -243,8 +243,8 @@ class NodeVolumes:
         arrivals = Arrivals(engine, self._base.config.node.data_dir)
         await copier.copy(engine, arrivals, address, task_id, image)
 
-    async def usage(self, engine_name: str) -> VolumeUsage | None:
-        return await self.disk.usage(engine_name)
+    async def size_bytes(self, engine_name: str) -> int | None:
+        return await self.disk.size_bytes(engine_name)
 
     async def free_bytes(self) -> int:
         return await self.disk.free_bytes()

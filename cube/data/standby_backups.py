@@ -42,3 +42,12 @@ def has_hourly_backups(state: ClusterState, volume_set: VolumeSet) -> bool:
     is_default = backup_options(state, volume_set).backup_ms == DEFAULT_OPTIONS.backup_ms
     is_copied = bool(protection.copied) and not protection.streamed
     return is_default and is_copied and not before_commands(state, volume_set)
+
+
+def backup_interval_ms(state: ClusterState, volume_set: VolumeSet) -> int:
+    """Return the time between the backups of a set that keeps changing, or 0 if it has none."""
+    return (
+        HOURLY_MS
+        if has_hourly_backups(state, volume_set)
+        else backup_options(state, volume_set).backup_ms
+    )

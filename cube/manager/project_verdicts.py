@@ -18,9 +18,9 @@ from cube.data.memory_stores import describe_unsaved, unsaved_groups
 from cube.data.plan import parts_of
 from cube.data.protection import has_spare_node, protection_of
 from cube.data.replica_volumes import with_sharing
-from cube.data.standby_backups import HOURLY_MS, has_hourly_backups
+from cube.data.standby_backups import backup_interval_ms
 from cube.data.volume_claims import NAMES_SHOWN_MAX
-from cube.data.volume_options import WAL_UPLOAD_MS, archives_wal, backup_options
+from cube.data.volume_options import WAL_UPLOAD_MS, archives_wal
 from cube.data.volume_sets import VolumeSet, set_or_alone
 from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render
@@ -206,19 +206,13 @@ def _losses(
 def _loss_of_all_hosts(state: ClusterState, job: Job, sets: Sequence[VolumeSet]) -> str:
     if not state.settings.volumes.makes_backups:
         return "it has no backups"
-    if without := [found for found in sets if not backup_options(state, found).backup_ms]:
+    if without := [found for found in sets if not backup_interval_ms(state, found)]:
         return f"there are no backups of {_names(state, job, without)}"
-
-    def interval_ms(volume_set: VolumeSet) -> int:
-        if archives_wal(state, volume_set):
-            return WAL_UPLOAD_MS
-        return (
-            HOURLY_MS
-            if has_hourly_backups(state, volume_set)
-            else backup_options(state, volume_set).backup_ms
-        )
-
-    return f"losing all hosts would cost about {exact_duration(max(map(interval_ms, sets)))}"
+    loss_ms = max(
+        WAL_UPLOAD_MS if archives_wal(state, found) else backup_interval_ms(state, found)
+        for found in sets
+    )
+    return f"losing all hosts would cost about {exact_duration(loss_ms)}"
 
 
 def _data_sets(state: ClusterState, job: Job) -> list[VolumeSet]:

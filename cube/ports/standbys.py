@@ -21,6 +21,7 @@ class RoundResult(msgspec.Struct, frozen=True, kw_only=True):
 class SourceStatus(msgspec.Struct, frozen=True):
     has_changes: bool  # an early round is worth its cost
     room_bytes: int  # for the tasks' writes; 0 if the disk is read-only
+    lacks_watches: bool = False
 
 
 class StandbyTransfer(Protocol):

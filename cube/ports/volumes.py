@@ -79,13 +79,6 @@ class VolumeInspector(Protocol):
         ...
 
 
-class VolumeUsage(msgspec.Struct, frozen=True):
-    """The disk space and the number of files that a volume uses."""
-
-    size_bytes: int
-    files: int
-
-
 class CopyProgress(msgspec.Struct, frozen=True):
     """The progress of the current pass or restic run. `total_bytes` is 0 if it is unknown."""
 
@@ -107,7 +100,7 @@ class VolumeDisk(Protocol):
         """Return the sorted names of this cluster's Docker volumes, current or not."""
         ...
 
-    async def usage(self, name: str) -> VolumeUsage | None:
+    async def size_bytes(self, name: str) -> int | None:
         """Measure a volume, or return None if it does not exist."""
         ...
 
@@ -220,7 +213,7 @@ class LocalVolumes(Protocol):
     Every method has a timeout and raises only VolumeFailed.
     """
 
-    async def usage(self, engine_name: str) -> VolumeUsage | None:
+    async def size_bytes(self, engine_name: str) -> int | None:
         """Measure a volume in this node's engine, or return None if it does not exist."""
         ...
 

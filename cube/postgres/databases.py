@@ -220,8 +220,8 @@ class NodeDatabases:
     async def _fill(self, connection: Connection, name: str, volume: str) -> StagedCopy:
         primary = connection.primary
         current = self.node.state.storage.data_of(self.node.id, name).engine_name
-        whole = await self.disk().usage(current) if connection.beside else None
-        size_bytes = whole.size_bytes if whole else await primary.size_bytes()
+        whole_bytes = await self.disk().size_bytes(current) if connection.beside else None
+        size_bytes = whole_bytes or await primary.size_bytes()
         await check_space(self.disk(), size_bytes)
         before = await wal_position(primary.psql)
         at_ms = (
@@ -236,8 +236,7 @@ class NodeDatabases:
         await self.detach(volume)
         if connection.path:
             await self._add_beside(current, volume, connection.path, size_bytes)
-        usage = await self.disk().usage(volume)
-        sizes = {name: usage.size_bytes if usage else 0}
+        sizes = {name: await self.disk().size_bytes(volume) or 0}
         return StagedCopy(volumes={name: volume}, sizes=sizes, at_ms=at_ms, freeze_ms=0, tags=tags)
 
     async def _add_beside(self, source: str, target: str, path: str, size_bytes: int) -> None:

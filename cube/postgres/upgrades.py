@@ -66,7 +66,7 @@ class Upgrade:
         """Return once the job may have its next version. Raise VolumeFailed if it may not."""
         new = await self._container(self._tasks.new)
         disk = self.databases.disk()
-        if new is None or (usage := await disk.usage(self._current)) is None:
+        if new is None or (size_bytes := await disk.size_bytes(self._current)) is None:
             return
         image = new.image
         data = upgrades.data_for(image, await self._run_tool(upgrades.LOCATE, "old"))
@@ -79,11 +79,11 @@ class Upgrade:
             raise VolumeFailed(FailureCode.MOUNT_POINT, new.shell.cause(image.mount_point))
         if upgrades.is_dropped(image, new.wanted, self.operation.request.names[0], new.mounted_at):
             raise VolumeFailed(FailureCode.MOUNT_POINT, HOME)
-        await check_space(disk, usage.size_bytes + data.tables_bytes + upgrades.WAL_BYTES)
+        await check_space(disk, size_bytes + data.tables_bytes + upgrades.WAL_BYTES)
         await self._check_running_server()
         if not self.operation.request.may_upgrade:
             raise VolumeFailed(FailureCode.NEEDS_UPGRADE, f"{majors} {data.tables_bytes}")
-        self._limit_s = copy_limit_s(usage.size_bytes)
+        self._limit_s = copy_limit_s(size_bytes)
         await self._hold()
         try:
             await self._transfer(new, image.owner, image.path, data)

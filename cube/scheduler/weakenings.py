@@ -27,6 +27,7 @@ from cube.data.plan import (
     plan,
 )
 from cube.data.protection import has_spare_node, has_two_hosts, protection_of, replanned
+from cube.data.standby_backups import has_hourly_backups
 from cube.data.volume_claims import NAMES_SHOWN_MAX, records_named
 from cube.data.volume_options import DEFAULT_OPTIONS, archives_wal, backup_options
 from cube.data.volume_sets import VolumeSet, jobs_of_set, set_or_alone
@@ -50,8 +51,9 @@ _NO_REPLAY = "could then be restored only to the times of its backups, instead o
 
 class _Safeguards(NamedTuple):
     protection: ProtectedSet
-    is_backed_up: bool
+    backup_ms: int
     archives_wal: bool
+    is_hourly: bool
 
 
 def of_deploy(
@@ -96,13 +98,19 @@ def _of_volumes(
             losses.append(f"{effect}; {_remedy(deployed, job, record, spelling)}")
         # A file that turns off a volume's own backups has answered the question.
         is_answered = not (is_rollback or spec.volumes.get(record.name, DEFAULT_OPTIONS).backup_ms)
-        if old.is_backed_up and not (new.is_backed_up or is_answered):
+        if old.backup_ms and not (new.backup_ms or is_answered):
             off = spelling.pair("backup", '"off"')
             losses.append(f"would no longer be backed up; to avoid that, deploy without {off}")
-        if old.archives_wal and new.is_backed_up and not (new.archives_wal or losses):
+        if old.archives_wal and new.backup_ms and not (new.archives_wal or losses):
             losses.append(
                 f"{_NO_REPLAY}; to avoid that, let its services mount no other volume, and the "
                 "project's files only read-only (:ro)"
+            )
+        is_daily = new.backup_ms == DEFAULT_OPTIONS.backup_ms and not new.is_hourly
+        if old.is_hourly and is_daily and not (new.archives_wal or losses):
+            losses.append(
+                "would be backed up daily instead of hourly; to avoid that, give the volume "
+                + spelling.pair("backup", '"1h"')
             )
         for loss in losses:
             names_by_loss.setdefault(loss, []).append(record.name)
@@ -156,8 +164,9 @@ def _safeguards(state: ClusterState, records: Sequence[Volume]) -> list[_Safegua
             volume_set = set_or_alone(state, record.node_id, record.name)
             found = _Safeguards(
                 protection_of(state, volume_set),
-                has_repository and bool(backup_options(state, volume_set).backup_ms),
+                backup_options(state, volume_set).backup_ms if has_repository else 0,
                 has_repository and archives_wal(state, volume_set),
+                has_repository and has_hourly_backups(state, volume_set),
             )
             known |= {(record.node_id, name): found for name in volume_set.names}
     return [known[record.node_id, record.name] for record in records]

@@ -197,10 +197,10 @@ async def open_set_aside(operation: RunningOperation[StartClone], disk: VolumeDi
     if await disk.is_in_use(request.set_aside):
         raise VolumeFailed(FailureCode.IN_USE, request.set_aside)
     await finish_kept_copies(disk, operation.state, request.target, request.names)
-    usage = await disk.usage(request.set_aside)
-    if usage is None:
+    size_bytes = await disk.size_bytes(request.set_aside)
+    if size_bytes is None:
         raise VolumeFailed(FailureCode.NO_DATA, request.set_aside)
-    await check_space(disk, usage.size_bytes)
+    await check_space(disk, size_bytes)
     target = engine_name(request.as_name, request.id)
     await disk.create(target, app_of_volume(operation.state, request.as_name))
     await disk.copy(request.set_aside, target)
@@ -216,7 +216,7 @@ async def undo(
     for copy in state.storage.set_aside_for(request).values():
         if await disk.is_in_use(copy.engine_name):
             raise VolumeFailed(FailureCode.IN_USE, copy.engine_name)
-        if await disk.usage(copy.engine_name) is None:
+        if await disk.size_bytes(copy.engine_name) is None:
             raise VolumeFailed(FailureCode.NO_DATA, copy.engine_name)
     if request.source != request.target:
         await pull_images(pull_image, state, set_or_alone(state, request.source, request.names[0]))

@@ -39,6 +39,8 @@ JOIN_TIMEOUT_S = 120.0  # how long a move waits for a streaming standby on its t
 # raises DriverFailed.
 PullImage = Callable[[ClusterState, Task], Awaitable[str | None]]
 
+_LAST_ROUND_FAILED = VolumeFailure(FailureCode.TRANSFER, "the last round failed")
+
 _log = logging.getLogger(__name__)
 
 
@@ -72,10 +74,7 @@ class MoveRunner:
             RUN_TIMEOUT_S, operation.wait_until(lambda state: not _has_run(state, request))
         )
         volume_set = _checked_set(operation.state, request)
-        is_alone = len(request.names) == 1
-        if is_alone and self._promoter and await self._switch_over(operation, self._promoter):
-            return
-        if await self._switch_over_copies(operation):
+        if await self._switch_over(operation):
             return
         disk = self._disk()
         transfer = self._transfer(request)
@@ -97,69 +96,52 @@ class MoveRunner:
         await operation.hold()
         await transfer.copy_final(operation.report)
 
-    async def _switch_over(
-        self, operation: RunningOperation[StartMove], promoter: Callable[[], Promoter]
-    ) -> bool:
-        """Promote this node's streaming standby instead of copying. Return False if it cannot."""
+    async def _switch_over(self, operation: RunningOperation[StartMove]) -> bool:
+        """Promote this node's standbys instead of copying. Return False if they are not suitable."""
         request = operation.request
-
-        def here(state: ClusterState) -> Standby | None:
-            found = state.storage.standby_of(request.source, request.names[0])
-            return found if found and found.stream and found.target == request.target else None
-
-        def is_decided(state: ClusterState) -> bool:
-            found = here(state)
-            is_running = database_task(state, request.source, request.names[0]) is not None
-            return (
-                not (found and found.stream and is_running)
-                or found.in_sync
-                or bool(found.stream.refusal)
-            )
-
-        await within(JOIN_TIMEOUT_S, operation.wait_until(is_decided))
-        standby = here(operation.state)
-        if standby is None or not standby.in_sync or await promoter().would_lose_tables(standby):
-            return False
-        if await promoter().would_lose_files(standby):
-            return False
-        await pull_images(self._pull_image, operation.state, find_set(operation.state, request))
-        while self._must_wait(operation):  # noqa: ASYNC110 - it depends on the time too
-            await asyncio.sleep(HOLD_CHECK_INTERVAL_S)
-        await promoter().prepare_switchover(here(operation.state) or standby)
-        await operation.hold(is_switchover=True)
-        await let_server_stop(operation, moves.stop_max_ms(operation.state, request) / 1000)
-        await promoter().promote(here(operation.state) or standby)
-        if await promoter().would_lose_tables(standby):
-            raise VolumeFailed(FailureCode.JOB_CHANGED)  # the next attempt copies the volume
-        return True
-
-    async def _switch_over_copies(self, operation: RunningOperation[StartMove]) -> bool:
-        """Complete this node's standby with a last round. Return False if it has no suitable one."""
-        request = operation.request
+        await within(
+            JOIN_TIMEOUT_S, operation.wait_until(lambda state: not _is_joining(state, request))
+        )
         volume_set = find_set(operation.state, request)
         if not can_switch_over(operation.state, volume_set, request.target):
             return False
-        *streams, copied = operation.state.storage.standbys_of(request.source, request.names)
-        if copied.stream:
-            return False
-        # A full disk may have no room to stage an ordinary round, but the last one needs none.
-        if not request.for_full_disk and (streams or not await self._refresh(copied.id)):
-            return False
+        standbys = operation.state.storage.standbys_of(request.source, request.names)
+        for standby in standbys:
+            if not await self._is_ready(standby):
+                return False
         await pull_images(self._pull_image, operation.state, volume_set)
         while self._must_wait(operation):  # noqa: ASYNC110 - it depends on the time too
             await asyncio.sleep(HOLD_CHECK_INTERVAL_S)
+        for standby in standbys:
+            if standby.stream and self._promoter:
+                await self._promoter().prepare_switchover(_current(operation.state, standby))
         _checked_set(operation.state, request)
         await operation.hold(is_switchover=True)
-        if not await self._refresh(copied.id):
-            standby = operation.state.storage.standby(copied.id) or copied
-            failure = standby.failure or VolumeFailure(
-                FailureCode.TRANSFER, "the last round failed"
-            )
-            raise VolumeFailed(failure.code, failure.detail)
-        for standby in streams:
-            assert self._promoter is not None
-            await self._promoter().promote(standby)
+        for standby in reversed(standbys):  # files first, because a promotion is hard to undo
+            await self._complete(operation, standby)
         return True
+
+    async def _is_ready(self, standby: Standby) -> bool:
+        """Return True if promoting the standby would lose nothing, and would be quick."""
+        if not standby.stream:
+            # A full disk may have no room to stage this round, but the last one needs none.
+            return await self._refresh(standby.id) or standby.is_source_full
+        if self._promoter is None or await self._promoter().would_lose_tables(standby):
+            return False
+        return not await self._promoter().would_lose_files(standby)
+
+    async def _complete(self, operation: RunningOperation[StartMove], standby: Standby) -> None:
+        """Give the standby the last writes of the tasks, which are being stopped."""
+        if standby.stream and self._promoter:
+            await let_server_stop(
+                operation, moves.stop_max_ms(operation.state, operation.request) / 1000
+            )
+            await self._promoter().promote(_current(operation.state, standby))
+            if await self._promoter().would_lose_tables(standby):
+                raise VolumeFailed(FailureCode.JOB_CHANGED)  # the next attempt copies the volume
+        elif not await self._refresh(standby.id):
+            failure = _current(operation.state, standby).failure or _LAST_ROUND_FAILED
+            raise VolumeFailed(failure.code, failure.detail)
 
     def _must_wait(self, operation: RunningOperation[StartMove]) -> bool:
         """Return True if a peer has failed or begun to move since a drain started this move."""
@@ -167,6 +149,20 @@ class MoveRunner:
         request = operation.request
         turn = awaited_turn(state, find_set(state, request), self._clock.now_ms())
         return request.for_drain and turn is not None
+
+
+def _current(state: ClusterState, standby: Standby) -> Standby:
+    return state.storage.standby(standby.id) or standby
+
+
+def _is_joining(state: ClusterState, request: StartMove) -> bool:
+    """Return True if a streaming standby on the move's target should soon be in sync."""
+    return any(
+        database_task(state, request.source, standby.names[0])
+        for standby in state.storage.standbys_of(request.source, request.names)
+        if standby.stream and standby.target == request.target
+        if not (standby.in_sync or standby.stream.refusal)
+    )
 
 
 async def let_server_stop(operation: RunningOperation[Any], grace_s: float) -> None:

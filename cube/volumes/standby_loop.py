@@ -47,7 +47,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass
 class _Pace:
-    """What the loop knows about one standby. It outlives the interruptions of its rounds."""
+    """The loop's state for one standby, which is kept when its task is restarted."""
 
     ended_ms: int | None = None  # monotonic
     took_ms: int = 0
@@ -60,6 +60,8 @@ class _Pace:
     applying: asyncio.Lock = field(default_factory=asyncio.Lock)
     readers: list[asyncio.Timeout] = field(default_factory=list)  # one for each reading() block
     disk: FullDisk = field(default_factory=FullDisk)
+    is_source_full: bool = False
+    lacks_watches: bool = False
 
     async def stop_readers(self) -> None:
         for reader in self.readers:
@@ -125,7 +127,7 @@ class StandbyLoop:
             raise VolumeFailed(FailureCode.CANCELLED) from None
 
     async def settle(self, standby: Standby) -> None:
-        """Wait for the end of the rounds, which a failover causes, and apply the committed ones."""
+        """Prepare the copy for a failover: wait until its rounds stop, and apply the committed ones."""
         if task := self._tasks.get(standby.id):
             await asyncio.wait([task])
         pace = self._paces.get(standby.id) or _Pace()
@@ -212,7 +214,9 @@ class StandbyLoop:
                 if is_due and standby.round == accepted:
                     has_changes = False
                     accepted = await self._run_round(standby, pace, connect, is_early=wait_s > 0)
-                elif is_due or _image_fault(standby) != self._new_image_fault(standby):
+                    if pace.took_ms > POLL_S * 1000:  # the next one may be due at once
+                        await self._poll(standby, pace, transfer)
+                elif is_due or self._has_news(standby):
                     accepted = await self._record(
                         RecordStandbyRound(id=id_, round=standby.round + 1)
                     )
@@ -241,7 +245,9 @@ class StandbyLoop:
             status = await transfer.poll() if transfer and transfer.is_open else None
         if status is None:
             return False
-        is_full = pace.disk.has_lasted(status.room_bytes, node.clock.monotonic_ms())
+        pace.lacks_watches = status.lacks_watches
+        pace.is_source_full = pace.disk.has_lasted(status.room_bytes, node.clock.monotonic_ms())
+        is_full = standby.is_source_full and pace.is_source_full
         if is_full and (move := escape(node.state, standby, node.clock.now_ms(), node.new_id())):
             await node.try_to_propose(move)
         return status.has_changes
@@ -346,19 +352,25 @@ class StandbyLoop:
     async def _record(self, record: RecordStandbyRound) -> int | None:
         """Propose the record. Return its number if it is known to have been accepted."""
         if (standby := self._node.state.storage.standby(record.id)) is not None:
-            image, differs = self._new_image_fault(standby)
-            record = msgspec.structs.replace(record, missing_image=image, image_differs=differs)
+            record = msgspec.structs.replace(record, **self._findings(standby))
         if (outcome := await self._node.try_to_propose(record)) is None:
             return None
         self._log_epoch_ms = self._node.state.now_ms - self._node.clock.monotonic_ms()
         return record.round if isinstance(outcome, Done) else None
 
-    def _new_image_fault(self, standby: Standby) -> tuple[str, bool]:
-        """Return the values that Standby.missing_image and Standby.image_differs should have."""
-        pace = self._paces.get(standby.id)
-        if pace is None or pace.missing_image is None:
-            return _image_fault(standby)
-        return pace.missing_image, pace.image_differs
+    def _findings(self, standby: Standby) -> dict[str, object]:
+        """Return the values of the standby's fields that every record sets."""
+        pace = self._paces.get(standby.id) or _Pace()
+        images = standby if pace.missing_image is None else pace
+        return {
+            "missing_image": images.missing_image,
+            "image_differs": images.image_differs,
+            "is_source_full": pace.is_source_full,
+            "lacks_watches": pace.lacks_watches,
+        }
+
+    def _has_news(self, standby: Standby) -> bool:
+        return standby != msgspec.structs.replace(standby, **self._findings(standby))
 
     async def _watch_copy(self, id_: str, pace: _Pace) -> None:
         """Bring the next round forward if somebody has deleted the good copy."""
@@ -382,9 +394,8 @@ class StandbyLoop:
     async def _keep_images(self, id_: str, pace: _Pace) -> None:
         """Pull the images of the set's tasks, so that a failover does not have to wait for them."""
         due_ms: dict[tuple[str, str, int], int] = {}
-        missing: dict[
-            tuple[str, str, int], tuple[bool, str]
-        ] = {}  # whether it differs, and its name
+        # Each value says whether the image differs, and names it.
+        missing: dict[tuple[str, str, int], tuple[bool, str]] = {}
         while True:
             state = self._node.state
             standby = state.storage.standby(id_)
@@ -415,10 +426,6 @@ class StandbyLoop:
             if tasks or standby is None or not standby.image_differs:
                 pace.image_differs, pace.missing_image = max(missing.values(), default=(False, ""))
             await asyncio.sleep(IMAGE_POLL_S)
-
-
-def _image_fault(standby: Standby) -> tuple[str, bool]:
-    return standby.missing_image, standby.image_differs
 
 
 def _answer(requests: list[asyncio.Future[None]], *, is_done: bool) -> None:

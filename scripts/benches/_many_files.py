@@ -131,7 +131,7 @@ class Photos:
         return 100 * used_s / seconds
 
     def memory_mib(self) -> Counter[str]:
-        """Return the processes' memory, apart from mapped files, for Cube's and for Docker's."""
+        """Return the private memory of the processes, under the keys "cube" and "docker"."""
         found = Counter[str]()
         for process in self.processes():
             with contextlib.suppress(psutil.Error):

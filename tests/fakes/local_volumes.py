@@ -9,19 +9,15 @@ from dataclasses import dataclass, field
 
 from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import SetAsideCopy
-from cube.model.views.volumes import (
-    ComposeVolume,
-    LeftOutFiles,
-    SalvageView,
-)
-from cube.ports.volumes import CopyProgress, VolumeArchive, VolumeSnapshot, VolumeUsage
+from cube.model.views.volumes import ComposeVolume, LeftOutFiles, SalvageView
+from cube.ports.volumes import CopyProgress, VolumeArchive, VolumeSnapshot
 
 
 @dataclass
 class FakeLocalVolumes:
     """A fake LocalVolumes whose methods return the values stored in its fields.
 
-    usage() and snapshots() block forever for the volumes listed in `hanging`. When cancelled, they
+    size_bytes() and snapshots() block forever for the volumes listed in `hanging`. When cancelled, they
     wait for `can_clean_up` if it is given, as the real methods wait for a helper container's removal.
     """
 
@@ -44,10 +40,10 @@ class FakeLocalVolumes:
             if self.can_clean_up is not None:
                 await self.can_clean_up.wait()
 
-    async def usage(self, engine_name: str) -> VolumeUsage | None:
+    async def size_bytes(self, engine_name: str) -> int | None:
         if engine_name in self.hanging:
             await self._hang()
-        return VolumeUsage(self.sizes[engine_name], 10) if engine_name in self.sizes else None
+        return self.sizes.get(engine_name)
 
     async def free_bytes(self) -> int:
         return self.free

@@ -10,7 +10,6 @@ from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import FailureCode, engine_name
 from cube.model.storage.standbys import Standby
 from cube.ports.standbys import RoundResult, SourceStatus
-from cube.ports.volumes import VolumeUsage
 
 Files = dict[str, bytes]  # by path
 TORN: Files = {"torn": b"a round was writing here"}
@@ -27,9 +26,9 @@ class FakeVolumeDisk:
     async def names(self) -> list[str]:
         return sorted(self.volumes)
 
-    async def usage(self, name: str) -> VolumeUsage | None:
+    async def size_bytes(self, name: str) -> int | None:
         files = self.volumes.get(name)
-        return None if files is None else VolumeUsage(sum(map(len, files.values())), len(files))
+        return None if files is None else sum(map(len, files.values()))
 
     async def free_bytes(self) -> int:
         return self.free

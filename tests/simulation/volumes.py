@@ -30,7 +30,7 @@ from cube.model.storage.requests import (
 )
 from cube.model.storage.standbys import Standby, log_id
 from cube.ports.standbys import Promoter, RoundResult
-from cube.ports.volumes import LocalVolumes, OnProgress, VolumeUsage
+from cube.ports.volumes import LocalVolumes, OnProgress
 from cube.volumes.core.standby_rounds import copied_set, may_run
 from cube.volumes.failovers import FailoverRunner
 from cube.volumes.moves import MoveRunner, PullImage
@@ -271,9 +271,9 @@ class Disk:
     async def names(self) -> list[str]:
         return sorted(await self._engine())
 
-    async def usage(self, name: str) -> VolumeUsage | None:
+    async def size_bytes(self, name: str) -> int | None:
         data = (await self._engine()).get(name)
-        return None if data is None else VolumeUsage(data.size_bytes, 1)
+        return None if data is None else data.size_bytes
 
     async def free_bytes(self) -> int:
         await self._engine()

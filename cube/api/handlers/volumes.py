@@ -19,17 +19,15 @@ from cube.api.forwarding import read_from
 from cube.api.handlers.forecast import standby_views
 from cube.api.lookup import CANDIDATES_MAX, find_node, shown
 from cube.api.render import rfc3339
-from cube.api.render_volumes import (
-    failover_view,
-    last_backup_view,
-)
+from cube.api.render_volumes import failover_view, last_backup_view
 from cube.api.security.app_scope import may_delete_volume
 from cube.api.security.audit import PASSED_ON
 from cube.data.data_names import data_label
-from cube.data.explain.backups import describe_backup_failure
+from cube.data.explain.backups import BackupStatus, describe_backup_failure, watched_volumes
 from cube.data.explain.missing_data import missing_everywhere
 from cube.data.explain.standbys import failovers_of, watched_sets
 from cube.data.protection import is_disposable
+from cube.data.standby_backups import backup_interval_ms
 from cube.data.volume_claims import (
     all_volumes,
     claims_of,
@@ -40,7 +38,7 @@ from cube.data.volume_claims import (
     resolve_reference,
 )
 from cube.data.volume_contents import mounted_by
-from cube.data.volume_options import backup_options, is_wal_archived
+from cube.data.volume_options import is_wal_archived
 from cube.data.volume_sets import sets_on
 from cube.model.cluster import ClusterState, Node
 from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable
@@ -82,8 +80,13 @@ async def list_volumes(call: Call) -> Reply[Page[VolumeView]]:
         for one, view in zip(watched, await standby_views(call, watched, now_ms), strict=True)
         for name in one.names
     }
+    late = {
+        (volume.data.node_id, volume.data.name)
+        for volume in watched_volumes(state, now_ms)
+        if volume.status is BackupStatus.LATE
+    }
     views = tuple(
-        _view(state, one, intervals.get(key, 0.0), standbys.get(key))
+        _view(state, one, intervals.get(key, 0.0), standbys.get(key), is_late=key in late)
         for one in page
         for key in [(one.node_id, one.name)]
     )
@@ -108,7 +111,7 @@ def _backup_intervals(state: ClusterState, nodes: set[NodeId]) -> dict[tuple[Nod
     intervals: dict[tuple[NodeId, str], float] = {}
     for node_id in nodes if state.settings.volumes.repository else ():
         for found in sets_on(state, node_id):
-            interval_s = backup_options(state, found).backup_ms / 1000
+            interval_s = backup_interval_ms(state, found) / 1000
             intervals |= {(node_id, name): interval_s for name in found.named_volumes}
     return intervals
 
@@ -118,7 +121,12 @@ def _key(volume: Volume) -> str:
 
 
 def _view(
-    state: ClusterState, volume: Volume, backup_interval: float, standby: StandbyView | None
+    state: ClusterState,
+    volume: Volume,
+    backup_interval: float,
+    standby: StandbyView | None,
+    *,
+    is_late: bool,
 ) -> VolumeView:
     failovers = failovers_of(state, volume.node_id, volume.name)
     unseen = [one for one in failovers if not one.is_acknowledged]
@@ -147,6 +155,7 @@ def _view(
         backup=last_backup_view(data),
         backup_failure=describe_backup_failure(data, state.name_of_node(volume.node_id)),
         backup_interval=backup_interval,
+        backup_late=is_late,
         operation=next(using, None),
         engine_name=data.engine_name,
         standby=standby,

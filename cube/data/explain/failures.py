@@ -57,6 +57,10 @@ _TEXTS = {
         "to let the application use that data: cube app assign APP volume={detail}",
     ),
     FailureCode.NO_SPACE: ("{node} {detail}", "cube node gc {node}    (frees disk space)"),
+    FailureCode.SOURCE_FULL: (
+        "{detail} cannot start a helper container, because its disk is full or read-only",
+        "make room there; or shut that host down, and run cube volume failover {name}",
+    ),
     FailureCode.NO_TOOLS: (
         "{detail} is not installed",
         "install {detail} on every host, then: {again}",

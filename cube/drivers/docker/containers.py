@@ -305,20 +305,21 @@ def attempts_so_far(client: Client, node_labels: NodeLabels, launch: Launch) -> 
                 f"attempt {container.attempt} of task {launch.task_id} has already been started",
                 transient=False,
             )
-        if container.attempt < launch.attempt and _still_runs(client, container):
+        is_earlier = container.attempt < launch.attempt
+        if is_earlier and container.is_running and still_runs(client, container.id):
             raise DriverFailed(
                 "still_running", f"attempt {container.attempt} is still running", transient=True
             )
     return others
 
 
-def _still_runs(client: Client, container: Found) -> bool:
+def still_runs(client: Client, container_id: str) -> bool:
     """Return True if a listed container is really running.
 
     If the engine's disk is full when a container exits, its list says "running" until the container
     is next started, renamed or removed.
     """
-    inspected = inspect(client, container.id) if container.is_running else None
+    inspected = inspect(client, container_id)
     return inspected is not None and bool(inspected["State"]["Running"])
 
 
@@ -471,7 +472,7 @@ def remove(client: Client, node_labels: NodeLabels, task_id: TaskId, *, keep_log
     """
     task_containers = listing(client, node_labels, task_id)
     for container in task_containers:
-        if not container.is_kept and _still_runs(client, container):
+        if not container.is_kept and container.is_running and still_runs(client, container.id):
             raise DriverFailed(
                 "still_running",
                 f"attempt {container.attempt} of task {task_id} is still running",

@@ -83,6 +83,8 @@ class Standby(msgspec.Struct, frozen=True, kw_only=True):
     - `was_deleted`: True if somebody has deleted the copy, and no round has replaced it yet.
     - `missing_image`: an image of the set's tasks that `target` has failed to get.
     - `image_differs`: whether that is because `target` has another image of that name.
+    - `is_source_full`: whether the volumes' disk on `source` has been full or read-only for a minute.
+    - `lacks_watches`: whether the kernel of `source` cannot watch all of their directories.
     """
 
     id: str
@@ -99,6 +101,8 @@ class Standby(msgspec.Struct, frozen=True, kw_only=True):
     was_deleted: bool = False
     missing_image: str = ""
     image_differs: bool = False
+    is_source_full: bool = False
+    lacks_watches: bool = False
     stream: Stream | None = None
     freezes: Freezes = Freezes()
 
@@ -222,7 +226,7 @@ class RecordStandbyRound(msgspec.Struct, frozen=True, kw_only=True, tag="standby
     With neither `copy` nor `failure`, only the number advances. A node sends such a command before
     its first round, so that a delayed command of an earlier agent cannot commit a round that this
     agent has discarded. A failed round names in `deleted` the volumes whose good copy
-    no longer exists. Every record sets Standby.missing_image and Standby.image_differs.
+    no longer exists. Every record sets the Standby fields from `missing_image` to `lacks_watches`.
     """
 
     id: str
@@ -233,6 +237,8 @@ class RecordStandbyRound(msgspec.Struct, frozen=True, kw_only=True, tag="standby
     deleted: tuple[str, ...] = ()
     missing_image: str = ""
     image_differs: bool = False
+    is_source_full: bool = False
+    lacks_watches: bool = False
 
 
 class FenceFailover(msgspec.Struct, frozen=True, kw_only=True, tag="failover_fence"):

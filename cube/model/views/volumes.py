@@ -157,6 +157,7 @@ class VolumeView(msgspec.Struct, frozen=True, kw_only=True):
     backup: BackupView | None = None
     backup_failure: FailureView | None = None
     backup_interval: float = 0.0
+    backup_late: bool = False
     operation: str | None = None
     engine_name: str = ""
     standby: StandbyView | None = None
@@ -216,14 +217,13 @@ class VolumeRecovered(msgspec.Struct, frozen=True, kw_only=True):
 class VolumeSpace(msgspec.Struct, frozen=True, kw_only=True):
     """The sizes of a node's volumes, and the free space for new ones.
 
-    `sizes` and `files` are keyed by the volume's name in the container engine. They omit volumes
+    `sizes` is keyed by the volume's name in the container engine. It omits volumes
     that do not exist or could not be measured; `unmeasured` lists the latter.
     """
 
     node: str
     free_bytes: int | None
     sizes: dict[str, int]
-    files: dict[str, int]
     unmeasured: tuple[str, ...] = ()
 
 
@@ -332,7 +332,7 @@ class MovePlan(msgspec.Struct, frozen=True, kw_only=True):
     is the free space on the target. `interruption_max` is the estimated delay that copying adds to
     the restart if every file changes. A value is null if it could not be measured in time.
     `costs_majority` is true if a quorum would stop working while the tasks restart. In a `switchover`, the
-    database's standby takes over, and nothing is copied unless there are unlogged tables.
+    standby takes over, and nothing is copied unless a database has unlogged tables.
     """
 
     volumes: tuple[str, ...]

@@ -21,7 +21,7 @@ from cube.data.volume_claims import WARNINGS_MAX, volume_reference
 from cube.data.volume_sets import slots_in_use
 from cube.model.cluster import ClusterState, Node
 from cube.model.storage.operations import OperationStep, VolumeOperation
-from cube.model.storage.requests import OperationKind
+from cube.model.storage.requests import OperationKind, StartMove
 from cube.model.storage.standbys import Standby
 from cube.model.units import format_duration, format_time
 from cube.scheduler.failovers import LOSSES_MAX, Blocker, failover_outlook
@@ -138,7 +138,30 @@ def failover_hint(state: ClusterState, watched: WatchedSet) -> tuple[str, str]:
 
 def standby_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> str:
     """Return why the standby is behind or cannot take over and what to do, or "" if it is fine."""
-    return describe_problem(state, watched, now_ms) or _describe_unfit(state, watched, now_ms)
+    problem = describe_problem(state, watched, now_ms) or _describe_unfit(state, watched, now_ms)
+    return "; ".join(filter(None, (_describe_source(state, watched), problem)))
+
+
+def _describe_source(state: ClusterState, watched: WatchedSet) -> str:
+    standby = watched.standby
+    primary = watched.primary
+    if standby is None or watched.is_primary_gone or is_gone(state, standby.target):
+        return ""
+    if standby.is_source_full:
+        cause = f"the disk of {primary} is full or read-only"
+        if any(standby.names[0] in move.names for move in state.storage.running(StartMove)):
+            return f"{cause}, and the data is being moved"
+        return (
+            f"{cause}, and Cube has not moved the data (it does so at most once a day); make room, "
+            f"or run cube volume move {watched.reference(state)} {state.name_of_node(standby.target)}"
+        )
+    if standby.lacks_watches:
+        return (
+            f"{primary} cannot watch all of the directories, so each copy scans them and may "
+            "freeze the tasks for longer; run sysctl fs.inotify.max_user_watches=2000000 there "
+            "(each directory then takes 1 KiB of memory)"
+        )
+    return ""
 
 
 def _describe_unfit(state: ClusterState, watched: WatchedSet, now_ms: int) -> str:

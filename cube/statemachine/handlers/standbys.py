@@ -335,7 +335,12 @@ def _record(draft: Draft, standby: Standby, body: RecordStandbyRound) -> Outcome
         return Done()
     image = body.missing_image[:REFERENCE_CHARS_MAX]
     after = msgspec.structs.replace(
-        standby, round=body.round, missing_image=image, image_differs=body.image_differs
+        standby,
+        round=body.round,
+        missing_image=image,
+        image_differs=body.image_differs,
+        is_source_full=body.is_source_full,
+        lacks_watches=body.lacks_watches,
     )
     if body.copy is not None and (missing := draft.storage.missing(standby.source, standby.names)):
         failure = VolumeFailure(FailureCode.NO_DATA, missing[0])

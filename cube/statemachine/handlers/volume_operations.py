@@ -514,7 +514,7 @@ def _switch(draft: Draft, operation: VolumeOperation) -> None:
         _abandon_tasks(draft, volume_set)
         return
     replace_tasks(draft, volume_set, _STOP_REASONS.get(request.kind, StopReason.VOLUME_RESTORED))
-    if is_switchover:
+    if is_switchover and len(request.names) == 1:
         swap_roles(draft, request)
 
 

@@ -223,7 +223,8 @@ class Freezer:
             if (writes and not is_tool) or (is_ours and labels.get(LABEL_TASK) in tasks):
                 with contextlib.suppress(docker.errors.NotFound):
                     state = client.inspect_container(listed["Id"])["State"]
-                    users[listed["Id"]] = (state["Status"], state["StartedAt"])
+                    if state["Running"]:  # the list is outdated if the engine's disk is full
+                        users[listed["Id"]] = (state["Status"], state["StartedAt"])
         return users
 
 

@@ -6,9 +6,11 @@ import asyncio
 import contextlib
 import dataclasses
 from collections.abc import AsyncIterator, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 import msgspec
+import psutil
 
 from cube.drivers.docker.engine.frames import Frames
 from cube.model.errors import VolumeFailed
@@ -18,9 +20,11 @@ from cube.volumes.adapters.toolbox import SCRATCH, VOLUMES, AttachedTool, Tool, 
 from cube.volumes.adapters.toolbox_image import MIRROR_MODULE, PYTHON, PYTHON_MODULES
 from cube.volumes.adapters.transfer_link import Link
 from cube.volumes.core.tools import Purpose
+from cube.volumes.mirror.watcher import WATCH_LIMIT, WATCHES_MAX
 
 SILENCE_S_MAX = 1800.0  # the program is stuck if it does no work for this long
 REPLY_BYTES_MAX = 64 << 10
+MEMORY_PER_WATCH_BYTES = 10 << 10  # a watch takes 1 KiB, so they get a tenth of the memory at most
 _PIPES = "cat /tmp/out & exec cat >/tmp/in"
 
 
@@ -30,7 +34,7 @@ class _Reply(msgspec.Struct):
     detail: str = ""
 
 
-class Mirror:
+class MirrorProcess:
     """The running program. It is no longer usable once a call has failed or was cancelled."""
 
     def __init__(self, toolbox: Toolbox, tool: AttachedTool) -> None:
@@ -72,25 +76,34 @@ class Mirror:
 
 def open_sender(
     toolbox: Toolbox, purpose: Purpose, mounts: tuple[ToolMount, ...]
-) -> contextlib.AbstractAsyncContextManager[Mirror]:
+) -> contextlib.AbstractAsyncContextManager[MirrorProcess]:
+    _raise_watch_limit()
     tool = Tool(purpose=purpose, mounts=mounts, has_scratch=True, acts_as_owners=True)
     return _running(toolbox, tool, "Sending")
 
 
+def _raise_watch_limit() -> None:
+    """Allow more watches if the agent may. By default, a small host has only about 15,000."""
+    wanted = min(psutil.virtual_memory().total // MEMORY_PER_WATCH_BYTES, WATCHES_MAX)
+    with contextlib.suppress(OSError):
+        if int(Path(WATCH_LIMIT).read_text()) < wanted:
+            Path(WATCH_LIMIT).write_text(str(wanted))
+
+
 def open_receiver(
     toolbox: Toolbox, mounts: tuple[ToolMount, ...]
-) -> contextlib.AbstractAsyncContextManager[Mirror]:
+) -> contextlib.AbstractAsyncContextManager[MirrorProcess]:
     has_logs = any(mount.parent == SCRATCH for mount in mounts)
     tool = Tool(purpose=Purpose.RECEIVE, mounts=mounts, has_scratch=not has_logs)
     return _running(toolbox, tool, "Receiving")
 
 
 @contextlib.asynccontextmanager
-async def _running(toolbox: Toolbox, tool: Tool, role: str) -> AsyncIterator[Mirror]:
+async def _running(toolbox: Toolbox, tool: Tool, role: str) -> AsyncIterator[MirrorProcess]:
     argv = (PYTHON, "-S", "-X", "utf8", "-m", MIRROR_MODULE, role, "/")
     env = {"PYTHONHOME": "/", "PYTHONPATH": f"/{PYTHON_MODULES}", "SQLITE_TMPDIR": SCRATCH}
     async with toolbox.attach(dataclasses.replace(tool, argv=argv, env=env)) as attached:
-        yield Mirror(toolbox, attached)
+        yield MirrorProcess(toolbox, attached)
 
 
 def tool_mounts(

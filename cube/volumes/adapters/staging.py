@@ -20,7 +20,7 @@ from cube.ports.clock import Clock
 from cube.ports.volume_backups import StagedCopy
 from cube.ports.volumes import VolumeDisk
 from cube.volumes.adapters.freezer import Freeze, Freezer
-from cube.volumes.adapters.mirror import Mirror, open_sender, tool_mounts
+from cube.volumes.adapters.mirror import MirrorProcess, open_sender, tool_mounts
 from cube.volumes.adapters.toolbox import VOLUMES, Toolbox
 from cube.volumes.core.moves import space_needed_bytes
 from cube.volumes.core.standby_rounds import thawed_ms_min
@@ -74,7 +74,7 @@ class Instant(NamedTuple):
 class Stage:
     """The reading end of a copy that can be brought to a new instant repeatedly."""
 
-    def __init__(self, shared: _Shared, mirror: Mirror, volumes: Mapping[str, str]) -> None:
+    def __init__(self, shared: _Shared, mirror: MirrorProcess, volumes: Mapping[str, str]) -> None:
         self._shared = shared
         self._volumes = volumes
         self.mirror = mirror
@@ -106,7 +106,8 @@ class Stage:
                 rest_ms = thawed_ms_min(freezes_ms[-1]) if rests else 0
                 await asyncio.sleep(max(round_ * ROUND_PAUSE_S, rest_ms / 1000))
             instant = await self.capture_live()
-            if instant := instant or await self._freeze(tasks, pause_max_ms, freezes_ms):
+            instant = instant or await self._freeze(tasks, pause_max_ms, freezes_ms)
+            if instant and await self.mirror.call("confirm_capture"):
                 return instant._replace(freeze_ms=sum(freezes_ms))
             log.info("freeze_discarded volumes=%s", ",".join(self._volumes))
         raise VolumeFailed(FailureCode.UNSTEADY)
@@ -200,7 +201,7 @@ class EngineStaging:
             )
 
     @contextlib.asynccontextmanager
-    async def _reserving_space(self, mirror: Mirror) -> AsyncIterator[None]:
+    async def _reserving_space(self, mirror: MirrorProcess) -> AsyncIterator[None]:
         """Begin a local copy, unless it would leave too little space for the volumes to grow."""
         can_clone = await mirror.call("copy_locally")
         size_bytes = 0 if can_clone else sum((await mirror.call("measure", VOLUMES)).values())

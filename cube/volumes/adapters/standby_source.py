@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import re
 from collections.abc import Awaitable, Callable
 
 from cube.asyncutil.timeouts import within
@@ -18,10 +19,10 @@ from cube.drivers.docker.storage.copies import LABEL_SINGLE_FILE
 from cube.model.cluster import ClusterState
 from cube.model.errors import VolumeFailed
 from cube.model.job import MountSpec
-from cube.model.storage.operations import FailureCode, VolumeFailure, engine_name
+from cube.model.storage.operations import FailureCode, engine_name
 from cube.model.storage.standbys import Standby
 from cube.ports.standbys import SourceStatus
-from cube.volumes.adapters.mirror import Mirror
+from cube.volumes.adapters.mirror import MirrorProcess
 from cube.volumes.adapters.staging import EngineStaging, Stage
 from cube.volumes.adapters.toolbox import VOLUMES, Toolbox
 from cube.volumes.adapters.transfer_link import Link
@@ -33,6 +34,8 @@ from cube.volumes.core.standby_rounds import (
     is_last_round_due,
     unused_mounts,
 )
+
+_UNWRITABLE = re.compile("no space left on device|read-only file system")  # as Docker says it
 
 _log = logging.getLogger(__name__)
 
@@ -52,7 +55,7 @@ class StandbySession:
         states: States,
         toolbox: Toolbox,
         turns: Turns,
-        last_pass: Callable[[Mirror, str], Awaitable[int]],
+        last_pass: Callable[[MirrorProcess, str], Awaitable[int]],
     ) -> None:
         self._standby = standby
         self._link = link
@@ -60,7 +63,6 @@ class StandbySession:
         self._toolbox = toolbox
         self._turns = turns
         self._last_pass = last_pass
-        self._has_warned = False
 
     async def run(self, staging: EngineStaging, stack: contextlib.AsyncExitStack) -> None:
         """Answer requests until cancelled. `stack` removes the helper container."""
@@ -69,7 +71,13 @@ class StandbySession:
             await self._create_volume(mount)
         pairs = zip(standby.names, standby.source_copy_ids, strict=True)
         volumes = {name: engine_name(name, copy_id) for name, copy_id in pairs}
-        stage = await stack.enter_async_context(staging.open(volumes, {}))
+        try:
+            stage = await stack.enter_async_context(staging.open(volumes, {}))
+        except VolumeFailed as error:
+            if not _UNWRITABLE.search(str(error.__cause__)):
+                raise
+            source = self._states.state.name_of_node(standby.source)
+            raise VolumeFailed(FailureCode.SOURCE_FULL, source) from error
         await stage.mirror.attach_to(self._link)
         reply = t.Reply()
         while True:
@@ -87,20 +95,29 @@ class StandbySession:
                 reply = t.Reply(status=SourceStatus(*await mirror.call("poll")))
             case t.Measure():
                 reply = t.Reply(size_bytes=sum((await mirror.call("measure", VOLUMES)).values()))
-            case t.LastPass(move_id):
-                await self._last_pass(mirror, move_id)
-                reply = t.Reply(size_bytes=await stage.finish())
-            case t.Capture(may_freeze):
-                reply = await self._capture(stage, may_freeze=may_freeze)
+            case t.Capture() | t.LastPass():
+                reply = await self._round(stage, request)
                 await mirror.call("end_sequence")
                 await mirror.call("flush")
             case _:
                 raise VolumeFailed(FailureCode.TRANSFER, "invalid request for a standby")
         return reply
 
-    async def _capture(self, stage: Stage, *, may_freeze: bool) -> t.Reply:
+    async def _round(self, stage: Stage, request: t.Capture | t.LastPass) -> t.Reply:
+        """Send a round. A failure keeps the helper if possible, because a full disk allows no other."""
+        try:
+            if isinstance(request, t.Capture):
+                return await self._capture(stage, request)
+            await self._last_pass(stage.mirror, request.move_id)
+            return t.Reply(size_bytes=await stage.finish())
+        except VolumeFailed as error:
+            if not stage.mirror.is_usable:
+                raise
+            return t.Reply(failure=error.failure)
+
+    async def _capture(self, stage: Stage, request: t.Capture) -> t.Reply:
         asked_ms = stage.now().monotonic_ms
-        rest_s = stage.rest_s(self._frozen_percent_max) if may_freeze else 0
+        rest_s = stage.rest_s(self._frozen_percent_max) if request.may_freeze else 0
         await within(rest_s, until(self._states, self._is_last_round_due))
         async with self._turn():
             state = self._states.state
@@ -108,33 +125,19 @@ class StandbySession:
             tasks = [task.id for task in tasks_of_set(state, volume_set)]
             pause_max_ms = backup_options(state, volume_set).pause_max_ms
             await stage.mirror.call("limit_bandwidth", state.settings.volumes.bandwidth_bytes_per_s)
-            await self._audit(stage.mirror)
-            try:
-                instant = await (
-                    stage.capture(tasks, pause_max_ms, rests=True)
-                    if may_freeze
-                    else stage.capture_live()
-                )
-            except VolumeFailed as error:
-                if not stage.mirror.is_usable:
-                    raise
-                return t.Reply(failure=error.failure)
-            if instant is None:
-                return t.Reply(failure=VolumeFailure(FailureCode.UNSTEADY))
+            if missed := await stage.mirror.call("audit", request.audits_all):
+                names = ",".join(self._standby.names)
+                _log.warning("standby_changes_found_late volumes=%s count=%d", names, missed)
+            if request.may_freeze:
+                instant = await stage.capture(tasks, pause_max_ms, rests=True)
+            elif live := await stage.capture_live():
+                instant = live
+            else:
+                raise VolumeFailed(FailureCode.UNSTEADY)
             size_bytes = await stage.finish()
         delay_ms = instant.monotonic_ms - asked_ms
         delay_ms -= delay_ms * CLOCK_DRIFT_PER_MILLE // 1000
         return t.Reply(size_bytes=size_bytes, freeze_ms=instant.freeze_ms, delay_ms=delay_ms)
-
-    async def _audit(self, mirror: Mirror) -> None:
-        missed, unwatched = await mirror.call("audit")
-        names = ",".join(self._standby.names)
-        if missed:
-            _log.warning("standby_changes_found_late volumes=%s count=%d", names, missed)
-        if unwatched and not self._has_warned:
-            self._has_warned = True
-            fix = "each round scans them until you raise the sysctl fs.inotify.max_user_watches"
-            _log.warning("directories_unwatched volumes=%s count=%d fix=%r", names, unwatched, fix)
 
     def _turn(self) -> contextlib.AbstractAsyncContextManager[None]:
         return self._turns.take(standby_owner(self._states.state, self._standby))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from cube.cluster.state_feed import States
 from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import FailureCode
+from cube.model.storage.requests import StartMove
 from cube.model.storage.standbys import Standby
 from cube.ports.standbys import RoundResult, SourceStatus
 from cube.volumes.adapters.mirror import standby_mounts
@@ -26,6 +27,9 @@ class MirrorStandbyTransfer:
     ) -> None:
         hello = t.Hello(standby.id, standby.target)
         self._receiver = Receiver(hello, standby.source, states=states, toolbox=toolbox, tls=tls)
+        self._standby = standby
+        self._states = states
+        self._known_moves: set[str] = set()
         self._size_bytes = 0
 
     @property
@@ -49,7 +53,7 @@ class MirrorStandbyTransfer:
             return (await receiver.ask(t.Poll())).status
 
     async def fill(self, number: int, move_id: str = "", *, may_freeze: bool = True) -> RoundResult:
-        request = t.LastPass(move_id) if move_id else t.Capture(may_freeze)
+        request = t.LastPass(move_id) if move_id else t.Capture(may_freeze, self._has_new_move())
         spare_bytes = space_needed_bytes(self._size_bytes) - self._size_bytes
         async with self._receiver.connected() as receiver:
             before_bytes = receiver.received_bytes
@@ -64,6 +68,16 @@ class MirrorStandbyTransfer:
                     delay_ms=reply.delay_ms,
                 )
         raise VolumeFailed(reply.failure.code, reply.failure.detail)
+
+    def _has_new_move(self) -> bool:
+        """Return True once for each move to this node, after which a missed change would be lost."""
+        known = self._known_moves
+        self._known_moves = {
+            move.id
+            for move in self._states.state.storage.running(StartMove)
+            if move.target == self._standby.target and self._standby.names[0] in move.names
+        }
+        return not self._known_moves <= known
 
     async def apply(self, committed: int) -> None:
         async with self._receiver.connected() as receiver:

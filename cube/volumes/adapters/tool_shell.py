@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator
 from cube.drivers.docker.engine.frames import Frames
 from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import FailureCode
-from cube.model.units import whole_number
+from cube.model.units import SIZE_BYTES_MAX, whole_number
 from cube.volumes.adapters.toolbox import (
     STDERR_BYTES_MAX,
     STDOUT_BYTES_MAX,
@@ -25,9 +25,6 @@ from cube.volumes.adapters.toolbox import (
     ToolResult,
 )
 from cube.volumes.core.tools import Purpose
-
-# A task can give a sparse file any size, but the sum of a set's sizes must fit into the log.
-SIZE_BYTES_MAX = 1 << 53
 
 # Everything in the container is killed when the agent's connection closes or the shell dies.
 _SHELL = "{ cat; kill -KILL -1; } | { sh; kill -KILL -1; }"

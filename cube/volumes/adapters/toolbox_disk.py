@@ -8,13 +8,13 @@ from functools import partial
 
 import docker.errors
 
+from cube.drivers.docker.containers import still_runs
 from cube.drivers.docker.engine.engine import Client
 from cube.drivers.docker.labels import LABEL_APP, LABEL_CLUSTER, IsAdopted
 from cube.drivers.docker.storage.volumes import delete_volume, is_created_for
 from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import FailureCode, engine_name
 from cube.model.storage.standbys import log_id
-from cube.ports.volumes import VolumeUsage
 from cube.volumes.adapters.mirror import open_receiver, standby_mounts
 from cube.volumes.adapters.toolbox import SCRATCH, VOLUMES, Tool, Toolbox, ToolMount, is_tool
 from cube.volumes.core.tools import Purpose
@@ -22,10 +22,7 @@ from cube.volumes.core.tools import Purpose
 MEASURE_TIMEOUT_S = 600.0
 COPY_TIMEOUT_S = 12 * 3600.0
 REMOVE_TIMEOUT_MS = 600_000  # the engine responds after it has deleted every file
-# du prints a total even if it fails because a task deleted a file in the meantime.
-MEASURE = 'du -sx --block-size=1 "$0"; du -sx --inodes "$0"'
 COPY = 'cp -aT --reflink=auto "$0" "$1" && sync -f "$1"'
-_TWO_NUMBERS = re.compile(rb"(\d+)\D+(\d+)\D*")
 
 
 class EngineVolumeDisk:
@@ -41,19 +38,20 @@ class EngineVolumeDisk:
         # The list must be complete, because a standby's copy that is not in it counts as deleted.
         return sorted(str(volume["Name"]) for volume in found.get("Volumes") or ())
 
-    async def usage(self, name: str) -> VolumeUsage | None:
+    async def size_bytes(self, name: str) -> int | None:
         tool = Tool(
             purpose=Purpose.MEASURE_VOLUME,
-            argv=("sh", "-c", MEASURE, f"{VOLUMES}/data"),
+            argv=("du", "-sx", "--block-size=1", f"{VOLUMES}/data"),
             mounts=(ToolMount(name, "data"),),
         )
         try:
-            size_bytes, inodes = await self._two_numbers(tool)
+            # du prints a total even if it fails because a task deleted a file in the meantime.
+            [size_bytes] = await self._numbers(tool, 1)
         except VolumeFailed as error:
             if error.failure.code is FailureCode.NO_DATA:
                 return None
             raise
-        return VolumeUsage(size_bytes, inodes - 1)  # the volume's own directory does not count
+        return size_bytes
 
     async def free_bytes(self) -> int:
         tool = Tool(
@@ -61,7 +59,7 @@ class EngineVolumeDisk:
             argv=("stat", "-f", "-c", "%a %S", SCRATCH),
             has_scratch=True,
         )
-        blocks, block_bytes = await self._two_numbers(tool)
+        blocks, block_bytes = await self._numbers(tool, 2)
         return blocks * block_bytes
 
     async def create(self, name: str, app: str = "") -> None:
@@ -97,8 +95,11 @@ class EngineVolumeDisk:
                 await mirror.call("recover", logged, committed)
 
     async def is_in_use(self, name: str) -> bool:
-        users = await self._toolbox.call(lambda client: client.containers(filters={"volume": name}))
-        return not all(is_tool(user) for user in users)
+        def has_user(client: Client) -> bool:
+            users = client.containers(filters={"volume": name})
+            return any(still_runs(client, user["Id"]) for user in users if not is_tool(user))
+
+        return await self._toolbox.call(has_user)
 
     def _remove(self, name: str, app: str, client: Client) -> None:
         try:
@@ -111,8 +112,8 @@ class EngineVolumeDisk:
         except docker.errors.NotFound:
             return
 
-    async def _two_numbers(self, tool: Tool) -> tuple[int, int]:
+    async def _numbers(self, tool: Tool, count: int) -> list[int]:
         result = await self._toolbox.run(tool, timeout_s=MEASURE_TIMEOUT_S)
-        if (numbers := _TWO_NUMBERS.fullmatch(result.stdout)) is None:
+        if len(numbers := re.findall(rb"\d+", result.stdout)) != count:
             raise VolumeFailed(FailureCode.ENGINE, result.message)
-        return int(numbers[1]), int(numbers[2])
+        return list(map(int, numbers))

@@ -23,7 +23,7 @@ from cube.model.storage.requests import StartVolumeOperation
 from cube.model.storage.standbys import Standby
 from cube.model.units import format_duration
 from cube.ports.volumes import VolumeDisk
-from cube.volumes.adapters.mirror import Mirror, open_sender, tool_mounts
+from cube.volumes.adapters.mirror import MirrorProcess, open_sender, tool_mounts
 from cube.volumes.adapters.staging import EngineStaging
 from cube.volumes.adapters.standby_source import StandbySession
 from cube.volumes.adapters.tool_shell import open_shell
@@ -135,17 +135,18 @@ class TransferSource:
                     reply = t.Reply(
                         changed_bytes=await self._last_pass(move.target, mirror, move.id)
                     )
+            if isinstance(request, t.Pass | t.LastPass):
+                await mirror.call("end_sequence")
 
-    async def _pass(self, mirror: Mirror) -> int:
+    async def _pass(self, mirror: MirrorProcess) -> int:
         await mirror.call(
             "limit_bandwidth", self.states.state.settings.volumes.bandwidth_bytes_per_s
         )
         await mirror.call("audit")
         changed_bytes: int = await mirror.call("live_pass")
-        await mirror.call("end_sequence")
         return changed_bytes
 
-    async def _last_pass(self, caller: NodeId, mirror: Mirror, move_id: str) -> int:
+    async def _last_pass(self, caller: NodeId, mirror: MirrorProcess, move_id: str) -> int:
         """Run a pass during which nothing uses the move's volumes. It writes nothing to this disk."""
         await within(
             HELLO_TIMEOUT_S,

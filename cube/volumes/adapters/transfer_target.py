@@ -13,7 +13,7 @@ from cube.model.ids import NodeId
 from cube.model.storage.operations import FailureCode, engine_name
 from cube.model.storage.requests import StartVolumeOperation
 from cube.ports.volumes import CopyProgress, OnProgress
-from cube.volumes.adapters.mirror import Mirror, open_receiver, tool_mounts
+from cube.volumes.adapters.mirror import MirrorProcess, open_receiver, tool_mounts
 from cube.volumes.adapters.tool_shell import ToolShell
 from cube.volumes.adapters.toolbox import Toolbox, ToolMount
 from cube.volumes.adapters.transfer_link import Link
@@ -50,7 +50,7 @@ class Receiver:
         self._stack = contextlib.AsyncExitStack()
         self._busy = asyncio.Lock()
         self._link: Link | None = None
-        self.mirror: Mirror | None = None
+        self.mirror: MirrorProcess | None = None
 
     @property
     def is_broken(self) -> bool:

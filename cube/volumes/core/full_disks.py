@@ -26,19 +26,17 @@ class FullDisk:
     """The readings of a disk's room, which is 0 if it is read-only. Times are monotonic."""
 
     def __init__(self) -> None:
-        self._first_ms = 0
-        self._last_ms: int | None = None
+        self._first_ms: int | None = None
+        self._last_ms = 0
 
     def has_lasted(self, room_bytes: int, now_ms: int) -> bool:
-        """Add a reading. Return True if the disk is full, and has been for FULL_FOR_MS."""
-        if room_bytes >= AMPLE_BYTES:
-            self._last_ms = None
-        if room_bytes >= FULL_BYTES:
-            return False
-        if self._last_ms is None or now_ms - self._last_ms > RELAPSE_MS:
-            self._first_ms = now_ms
-        self._last_ms = now_ms
-        return now_ms - self._first_ms >= FULL_FOR_MS
+        """Add a reading. Return True if the disk has been full for FULL_FOR_MS, but for brief moments."""
+        if room_bytes >= AMPLE_BYTES or now_ms - self._last_ms > RELAPSE_MS:
+            self._first_ms = None
+        if room_bytes < FULL_BYTES:
+            self._first_ms = now_ms if self._first_ms is None else self._first_ms
+            self._last_ms = now_ms
+        return self._first_ms is not None and self._last_ms - self._first_ms >= FULL_FOR_MS
 
 
 def escape(state: ClusterState, standby: Standby, now_ms: int, seed: str) -> StartMove | None:

@@ -111,7 +111,10 @@ def round_gap_ms(state: ClusterState, volume_set: VolumeSet, standby: Standby, t
 
 
 def may_run_early(state: ClusterState, standby: Standby) -> bool:
-    """Return True if a change should start a round without a freeze, which is likely to succeed."""
+    """Return True if a changed file should start a round before it is due.
+
+    Such a round never freezes the tasks, so it is pointless for a set that usually needs a freeze.
+    """
     volume_set = copied_set(state, standby)
     if volume_set is None or standby.failure or usual_freeze_ms(standby.freezes):
         return False

@@ -64,6 +64,7 @@ class Capture(msgspec.Struct, frozen=True, tag="capture"):
     """A request to send the remaining changes as of one instant."""
 
     may_freeze: bool
+    audits_all: bool = False  # check every file for missed changes first
 
 
 class ListFiles(msgspec.Struct, frozen=True, tag="list"):
@@ -87,7 +88,7 @@ class Reply(msgspec.Struct, frozen=True, kw_only=True):
     size_bytes: int = 0  # of all volumes
     freeze_ms: int = 0
     delay_ms: int = 0  # the copy's instant is at least this long after the request
-    failure: VolumeFailure | None = None  # of a Capture, if the connection remains usable
+    failure: VolumeFailure | None = None  # of a standby's round, if the connection remains usable
     wall_ms: int = 0  # in a salvage, the time on the clock that stamps the source's files
 
 

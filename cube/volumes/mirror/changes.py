@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import itertools
 import os
 import stat
 import time
@@ -29,6 +30,8 @@ from cube.volumes.mirror.watcher import Hints, Watcher
 
 SECOND_NS = 1_000_000_000
 TICK_NS = 20_000_000  # two changes that are this close can have the same ctime
+SUSPECTS_MAX = 50_000  # with more, a scan replaces the audit
+PROBED_MAX = 200  # files at a time, which makes a scan twice as fast as probing each alone
 DEFERRED_MAX = 50_000  # hard links and deleted directories that wait for the end of a pass
 
 # These errors only mean that a task has changed the entry meanwhile, or has a lease on it.
@@ -60,6 +63,13 @@ def differs(found: Compared) -> bool:
         return status is not None or row is not None
     version = inode_of(status), status.st_ctime_ns, status.st_size
     return version != (row.inode, row.stamp, row.size_bytes)
+
+
+def _is_suspect(found: Compared) -> bool:
+    # A directory's ctime changes with its children, which are compared themselves.
+    return differs(found) and not (
+        is_directory(found.status) and found.row and found.row.is_directory
+    )
 
 
 def changed_at_ns(status: os.stat_result) -> int:
@@ -102,16 +112,14 @@ class Source:
         hints.trees.add(path)
         self.watcher.give_back(hints)
 
-    def audit(self) -> int:
+    def audit(self, *, is_complete: bool = False) -> int:
         """Take a step of the audit. Return how many changes the watcher has missed."""
         self.tree.close()
-        # A directory's ctime changes with its children, which are compared themselves.
-        suspects = [
-            found.path
-            for found in self._audit.step()
-            if differs(found)
-            if not (is_directory(found.status) and found.row and found.row.is_directory)
-        ]
+        step = self._audit.step(_is_suspect, is_complete=is_complete)
+        suspects = list(itertools.islice(step, SUSPECTS_MAX))
+        if len(suspects) == SUSPECTS_MAX:
+            for volume in self.volumes:
+                self.scan_again(volume)
         hints = self.watcher.take()
         known = hints.trees | hints.changed | hints.opened | self.writers | self.unwatched
         missed = [path for path in suspects if known.isdisjoint((path, *ancestors(path)))]
@@ -136,7 +144,7 @@ class Source:
 
     def _differences(self, hints: Hints, work_max: int | None) -> Iterator[Compared]:
         links: set[bytes] = set()
-        for found in self._candidates(hints):
+        for found in self._probing(self._candidates(hints)):
             if work_max is not None and self.work > work_max:
                 raise TooMuchWork
             if differs(found) or (found.status and found.path in hints.changed):
@@ -152,6 +160,8 @@ class Source:
         return self.index.other_paths(found.path, row.inode) if row and not row.is_directory else []
 
     def _candidates(self, hints: Hints) -> Iterator[Compared]:
+        if self.unwatched:
+            self.watcher.read_limit()
         trees = hints.trees | self.unwatched
         paths = (hints.changed | hints.opened | self.writers) - trees
         tops = sorted(path for path in trees if trees.isdisjoint(ancestors(path)))
@@ -163,12 +173,10 @@ class Source:
                 self._watch(found.path, hints)
             elif files.parent_of(found.path) not in self.unwatched:
                 self.work += 1
-                yield self._probed(found)
-                continue
             yield found
         for path in sorted(paths):
             if trees.isdisjoint(ancestors(path)):
-                yield self._probed(compare(self.tree, self.index, path))
+                yield compare(self.tree, self.index, path)
 
     def _watch(self, path: bytes, hints: Hints) -> None:
         self.listed.append(path)
@@ -176,29 +184,52 @@ class Source:
             self.work += 1
             if path in self.unwatched:
                 self.unwatched.remove(path)
-                hints.trees.add(path)  # likewise
+                hints.trees.add(path)  # in case the pass is given up
         else:
             self.unwatched.add(path)
 
-    def _probed(self, found: Compared) -> Compared:
-        """Find out whether a file that seems unchanged has a writer, and then compare it again."""
-        if not is_regular(found.status):
-            self.writers.discard(found.path)
-        elif not differs(found):
-            with (
-                self._tolerating_races(Change([found.path], found.status)),
-                files.closing(self._open(found.path)) as file,
-            ):
-                return Compared(found.path, os.fstat(file), found.row)
-        return found
+    def _probing(self, candidates: Iterator[Compared]) -> Iterator[Compared]:
+        """Yield the candidates. Files that seem unchanged are probed, and then compared again."""
+        unchanged: list[Compared] = []
+        for found in candidates:
+            if not is_regular(found.status):
+                self.writers.discard(found.path)
+                yield found
+            elif differs(found) or files.parent_of(found.path) in self.unwatched:
+                yield found
+            else:
+                unchanged.append(found)
+            if len(unchanged) == PROBED_MAX:
+                yield from self._probed(unchanged)
+                unchanged.clear()
+        yield from self._probed(unchanged)
+
+    def _probed(self, batch: list[Compared]) -> list[Compared]:
+        opened: dict[bytes, int] = {}
+        try:
+            for path, status, _ in batch:
+                try:
+                    opened[path] = self._open(path)
+                except OSError as error:
+                    self._tolerate_race(error, Change([path], status))
+            self._probe(opened)
+            now = {path: os.fstat(file) for path, file in opened.items()}
+            return [Compared(path, now.get(path, status), row) for path, status, row in batch]
+        finally:
+            for file in opened.values():
+                os.close(file)
 
     def _open(self, path: bytes) -> int:
-        file = os.open(self.tree.locate(path), files.READING)
-        if self.watcher.probe(path, file):
-            self.writers.add(path)
-        else:
-            self.writers.discard(path)
-        return file
+        return os.open(self.tree.locate(path), files.READING)
+
+    def _probe(self, opened: dict[bytes, int]) -> None:
+        """Update `writers` for these open files. A later writer will cause a hint."""
+        self.watcher.forget_opens(opened)
+        for path, file in opened.items():
+            if files.may_have_writer(file):
+                self.writers.add(path)
+            else:
+                self.writers.discard(path)
 
     def _grouped(self, differences: Iterator[Compared]) -> Iterator[Change]:
         """Join hard links. Put deleted directories last, because they may turn up elsewhere."""
@@ -225,16 +256,12 @@ class Source:
                 paths.add(path)
         return Change(sorted(paths), change.status)
 
-    @contextlib.contextmanager
-    def _tolerating_races(self, change: Change) -> Iterator[None]:
-        try:
-            yield
-        except OSError as error:
-            if error.errno not in _RACES:
-                raise
-            self.look_again(change.paths)
-            if is_directory(change.status):
-                self.scan_again(change.paths[0])  # its children cannot be copied without it
+    def _tolerate_race(self, error: OSError, change: Change) -> None:
+        if error.errno not in _RACES:
+            raise error
+        self.look_again(change.paths)
+        if is_directory(change.status):
+            self.scan_again(change.paths[0])  # its children cannot be copied without it
 
     @contextlib.contextmanager
     def read(self, change: Change, *, may_flush: bool) -> Iterator[tuple[Entry | None, int]]:
@@ -244,10 +271,13 @@ class Source:
         """
         entry, file = None, -1
         with contextlib.ExitStack() as stack:
-            with self._tolerating_races(change):
+            try:
                 if is_regular(change.status):
                     file = stack.enter_context(files.closing(self._open(change.paths[0])))
+                    self._probe({change.paths[0]: file})
                 entry = self._entry(change, file, may_flush=may_flush)
+            except OSError as error:
+                self._tolerate_race(error, change)
             yield entry, file
 
     def _entry(self, change: Change, file: int, *, may_flush: bool) -> Entry:

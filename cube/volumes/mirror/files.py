@@ -23,7 +23,7 @@ _LIBC = ctypes.CDLL(None, use_errno=True)
 
 
 class Entry(NamedTuple):
-    """A file of any type, with the paths of all its hard links. For `stamp`, see index.Row."""
+    """A file of any type, with the paths of all its hard links. See also index.Row."""
 
     paths: list[bytes]
     inode: int
@@ -36,6 +36,7 @@ class Entry(NamedTuple):
     device: int
     link_target: bytes
     attributes: dict[str, bytes]
+    digest: int = 0
 
 
 class Tree:
@@ -48,7 +49,10 @@ class Tree:
     def locate(self, path: bytes, *, makes_parents: bool = False) -> bytes:
         """Return a name for the entry that is valid until the next call. May raise GONE."""
         if len(path) > PATH_BYTES_MAX:
-            raise OSError(errno.ENAMETOOLONG, "a path in the volume is too long")
+            raise OSError(
+                errno.ENAMETOOLONG,
+                f"a path has over {PATH_BYTES_MAX} bytes, and must be shortened or deleted",
+            )
         parent, _, name = path.rpartition(b"/")
         if self._parent is None or self._parent[0] != parent:
             self.close()
@@ -236,14 +240,28 @@ def copy_contents(source: int, target: int, spare_bytes: int) -> None:
     """Clone or copy a file into an empty one, keeping its holes and `spare_bytes` of free space."""
     if try_to_clone(source, target):
         return
+    require_space(target, os.fstat(source).st_blocks * 512 + spare_bytes)
+    copy_from(source, target, 0)
+
+
+def copy_from(source: int, target: int, offset: int) -> None:
+    """Copy a file's data from `offset` on to the same place in another file."""
     status = os.fstat(source)
-    require_space(target, status.st_blocks * 512 + spare_bytes)
-    offset = 0
+    while (start := next_data(source, offset)) is not None and start < status.st_size:
+        end = _seek(source, start, os.SEEK_HOLE) or start
+        os.lseek(target, start, os.SEEK_SET)
+        offset = start + os.sendfile(target, source, start, end - start)
+
+
+def next_data(file: int, offset: int) -> int | None:
+    """Return the first offset from this one on that is not in a hole, if there is any."""
+    return _seek(file, offset, os.SEEK_DATA)
+
+
+def _seek(file: int, offset: int, whence: int) -> int | None:
     try:
-        while (offset := os.lseek(source, offset, os.SEEK_DATA)) < status.st_size:
-            end = os.lseek(source, offset, os.SEEK_HOLE)
-            os.lseek(target, offset, os.SEEK_SET)
-            offset += os.sendfile(target, source, offset, end - offset)
+        return os.lseek(file, offset, whence)
     except OSError as error:
-        if error.errno != errno.ENXIO:  # there is no more data
+        if error.errno != errno.ENXIO:
             raise
+        return None

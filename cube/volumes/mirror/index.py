@@ -6,7 +6,7 @@ import os
 import sqlite3
 import stat
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -15,8 +15,10 @@ from cube.volumes.mirror.files import Entry, Tree, is_directory, volume_of
 PAGE_ROWS = 1_000
 SEEN_MAX = 50_000  # names of one directory that a walk keeps in memory
 LOCK_WAIT_S = 60.0
+CACHE_KIB = 16 << 10  # of the sender's index
+CACHE_KIB_MAX = 512 << 10
 # The share of the time that is spent on comparing a tree with its index, and each step's limits.
-AUDIT_SHARE = 0.002
+AUDIT_SHARE = 0.001
 AUDIT_S_MIN = 0.01
 AUDIT_S_MAX = 30.0
 
@@ -28,7 +30,8 @@ PRAGMA wal_autocheckpoint = 100;
 PRAGMA synchronous = FULL;
 PRAGMA cache_size = -{cache_kib};
 CREATE TABLE IF NOT EXISTS entries (
-    parent, name, inode, stamp, size, used, is_directory, fingerprint, PRIMARY KEY (parent, name)
+    parent, name, inode, stamp, size, used, is_directory, digest, fingerprint,
+    PRIMARY KEY (parent, name)
 ) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS position AS SELECT 0 AS round, 0 AS offset;
 """
@@ -40,7 +43,8 @@ class Row(NamedTuple):
     """A version of an entry. Equal rows mean equal contents.
 
     `stamp` is the original's ctime, which no task can set. It is random and negative if the entry
-    could have changed again without a new ctime. Only the receiver sets `fingerprint`.
+    could have changed again without a new ctime. `digest` identifies the contents of a small
+    file, and is otherwise 0. Only the receiver sets `fingerprint`.
     """
 
     inode: int
@@ -48,11 +52,12 @@ class Row(NamedTuple):
     size_bytes: int
     used_bytes: int
     is_directory: bool
+    digest: int = 0
     fingerprint: int = 0
 
 
 class Compared(NamedTuple):
-    """What a tree and its index have at a path."""
+    """A path, with its status in the tree and its row in the index. Either may be missing."""
 
     path: bytes
     status: os.stat_result | None
@@ -61,7 +66,14 @@ class Compared(NamedTuple):
 
 def row_of(entry: Entry) -> Row:
     used_bytes = entry.used_bytes // len(entry.paths)
-    return Row(entry.inode, entry.stamp, entry.size_bytes, used_bytes, stat.S_ISDIR(entry.mode))
+    return Row(
+        entry.inode,
+        entry.stamp,
+        entry.size_bytes,
+        used_bytes,
+        stat.S_ISDIR(entry.mode),
+        entry.digest,
+    )
 
 
 def inode_of(status: os.stat_result) -> int:
@@ -83,15 +95,21 @@ class Index:
         if file:
             self._db.executescript(_SCHEMA.format(journal="WAL", cache_kib=2 << 10))
         else:
-            self._db.executescript(_SCHEMA.format(journal="OFF", cache_kib=48 << 10))
+            self._db.executescript(_SCHEMA.format(journal="OFF", cache_kib=CACHE_KIB))
             self._db.execute("CREATE INDEX inodes ON entries (inode)")
+
+    def stay_in_memory(self) -> None:
+        """Let the cache grow instead of writing to the disk."""
+        self._db.execute(f"PRAGMA cache_size = -{CACHE_KIB_MAX}")
 
     def get(self, path: bytes) -> Row | None:
         found = self._db.execute(f"SELECT * FROM entries WHERE {_AT}", _key(path)).fetchone()
         return Row(*found[2:]) if found else None
 
     def put(self, path: bytes, row: Row) -> None:
-        self._db.execute("REPLACE INTO entries VALUES (?, ?, ?, ?, ?, ?, ?, ?)", _key(path) + row)
+        self._db.execute(
+            "REPLACE INTO entries VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", _key(path) + row
+        )
 
     def remove(self, path: bytes) -> None:
         self._db.execute(f"DELETE FROM entries WHERE {_AT}", _key(path))
@@ -177,13 +195,21 @@ class Audit:
         self._walk = self._begin()
         self._stepped_at_s = time.monotonic()
 
-    def step(self) -> Iterator[Compared]:
-        """Continue the walk until it ends, or has used its share of the time."""
+    def step(
+        self, is_suspect: Callable[[Compared], bool], *, is_complete: bool = False
+    ) -> Iterator[bytes]:
+        """Yield suspect paths until the walk ends, or has used its share of the time.
+
+        A step that `is_complete` covers the whole tree, however long that takes.
+        """
         now_s = time.monotonic()
-        budget_s = min(AUDIT_S_MIN + (now_s - self._stepped_at_s) * AUDIT_SHARE, AUDIT_S_MAX)
+        share_s = (now_s - self._stepped_at_s) * AUDIT_SHARE
+        deadline_s = now_s + min(max(AUDIT_S_MIN, share_s), AUDIT_S_MAX)
         self._stepped_at_s = now_s
-        for found in self._walk:
-            yield self._compare(found.path)  # the walk may have read its row rounds ago
-            if time.monotonic() > now_s + budget_s:
+        for found in self._begin() if is_complete else self._walk:
+            # The walk may have read the row several rounds ago.
+            if is_suspect(found) and is_suspect(self._compare(found.path)):
+                yield found.path
+            if not is_complete and time.monotonic() > deadline_s:
                 return
         self._walk = self._begin()

@@ -32,6 +32,7 @@ CUT_SHORT = "the stream of changes was cut short"
 HEARTBEAT_S = 10.0
 BUFFER_BYTES = 64 << 10
 EARLY_ROUNDS_CPU_SHARE = 0.05
+INDEX_ROOM_BYTES_MIN = 512 << 20
 
 
 class VolumeDeleted(Exception):
@@ -80,6 +81,7 @@ class Sending(_End):
         self._source = Source(f"{root}/volumes", list(map(os.fsencode, self._names)))
         self._cpu_s = 0.0
         self._rest_until_s = 0.0
+        self._spare_full_disk()
 
     def connect(self) -> None:
         """Learn what the receiver has."""
@@ -105,6 +107,7 @@ class Sending(_End):
         self._sender = Sender(self._source, sink, memory=f"{root}/tmp", scratch=f"{root}/scratch")
         self.catch_up = self._sender.catch_up
         self.prepare_freeze = self._sender.prepare_freeze
+        self.confirm_capture = self._sender.confirm_capture
 
     def capture(self, is_frozen: bool) -> bool | None:
         """Return True if the remaining changes are staged, or None if there is no room for them."""
@@ -119,20 +122,29 @@ class Sending(_End):
     def limit_bandwidth(self, bytes_per_s: int) -> None:
         self._remote.limit_bytes_per_s = bytes_per_s
 
-    def poll(self) -> tuple[bool, int]:
-        """Return whether an early round is worth its cost, and the room for the tasks' writes."""
+    def poll(self) -> tuple[bool, int, bool]:
+        """Return the fields of cube.ports.standbys.SourceStatus."""
         is_due = self._source.watcher.has_changes() and time.monotonic() > self._rest_until_s
+        return is_due, self._room_bytes(), bool(self._source.unwatched)
+
+    def _room_bytes(self) -> int:
         try:  # this fails on a read-only disk, or on one without a free inode
             os.close(os.open(f"{self._root}/scratch", os.O_TMPFILE | os.O_WRONLY))
         except OSError as error:
             if error.errno in (errno.ENOSPC, errno.EROFS, errno.EIO):
-                return is_due, 0
-        return is_due, self.free_bytes()
+                return 0
+        return self.free_bytes()
 
-    def audit(self) -> tuple[int, int]:
-        """Return the numbers of changes that the watcher has missed, and of unwatched directories."""
+    def _spare_full_disk(self) -> None:
+        if self._room_bytes() < INDEX_ROOM_BYTES_MIN:
+            self._source.index.stay_in_memory()
+
+    def audit(self, is_complete: bool = False) -> int:
+        """Begin a round. Return the number of changes that the watcher turns out to have missed."""
+        self._spare_full_disk()
+        missed = self._source.audit(is_complete=is_complete)
         self._cpu_s = time.thread_time()
-        return self._source.audit(), len(self._source.unwatched)
+        return missed
 
     def live_pass(self) -> int:
         """Send all changes, including busy files, and return their size in bytes."""

@@ -31,6 +31,7 @@ from cube.volumes.mirror.index import (
 CHECKPOINT_S = 30.0  # an interrupted first copy loses this much work
 SPACE_CHECK_BYTES = 4 << 20
 ENTRY_BYTES = 4096  # the disk space that an entry may need besides its data
+RECORD_BYTES = 256  # the same for a record that creates no entry
 ORDINARY_BYTES_MAX = 1 << 40
 
 
@@ -54,7 +55,9 @@ def _is_intact(found: Compared) -> bool:
     _, status, row = found
     if status is None or row is None:
         return status is None and row is None
-    return any(row.fingerprint == _fingerprint(status, is_linked=was) for was in (False, True))
+    if row.fingerprint == _fingerprint(status):
+        return True
+    return row.fingerprint == _fingerprint(status, is_linked=True)
 
 
 class Replica:
@@ -109,7 +112,7 @@ class Replica:
 
     def audit(self) -> None:
         self._tree.close()
-        if not all(map(_is_intact, self._audit.step())):
+        if any(self._audit.step(lambda found: not _is_intact(found))):
             raise CopyDamaged
 
     def digests(self, path: bytes, wanted: Row) -> bytes | None:
@@ -123,6 +126,8 @@ class Replica:
     def receive(self, record: tuple[Any, ...], incoming: IO[bytes]) -> None:
         """Add a record to the round, with the blocks that follow it."""
         blocks = self._within_space(stream.read_sequence(incoming))
+        needs_inode = record[0] == stream.PUT and not record[3]
+        self._claim(ENTRY_BYTES if needs_inode else RECORD_BYTES)
         if self._is_new:
             self._apply(record, blocks)
             if time.monotonic() > self._checkpoint_at_s:
@@ -130,8 +135,8 @@ class Replica:
             return
         self._round = self._round or open(f"{self._directory}/arriving", "wb")  # noqa: SIM115
         stream.write(self._round, record)
+        self._unapplied_entries += needs_inode
         if record[0] == stream.PUT:
-            self._unapplied_entries += 1
             self._check(Entry(*record[2]), in_place=record[3])
             for block in blocks:
                 stream.write(self._round, block)
@@ -148,7 +153,6 @@ class Replica:
                 trial.remove(b"trial")
 
     def _within_space(self, blocks: Iterable[tuple[int, bytes]]) -> Iterator[tuple[int, bytes]]:
-        self._claim(ENTRY_BYTES)
         for offset, data in blocks:
             self._claim(len(data))
             yield offset, data

@@ -6,6 +6,7 @@ import contextlib
 import os
 import stat
 import time
+from collections import deque
 from collections.abc import Iterator
 from typing import NamedTuple, Protocol
 
@@ -22,10 +23,11 @@ from cube.volumes.mirror.changes import (
     try_to_flush,
 )
 from cube.volumes.mirror.files import Entry, ancestors, is_directory
+from cube.volumes.mirror.growing import EarlyCopy
 from cube.volumes.mirror.index import Row, compare, row_of
+from cube.volumes.mirror.stream import LARGE_BYTES
 from cube.volumes.mirror.watcher import Hints
 
-LARGE_BYTES = 128 << 10  # a larger file is sent as differences, and is not sent while it is busy
 RENAMED_BYTES_MIN = 256 << 10  # sending less again is quicker than the flushes around a rename
 PASSES_MAX = 100
 SHORT_PASS_S = 0.1
@@ -34,6 +36,8 @@ CAPTURES_MAX = 5  # without a freeze
 STAGED_IN_MEMORY_BYTES_MAX = 32 << 20
 CACHED_BYTES_MAX = 512 << 20  # half of a helper container's memory
 FLUSHED_FILES_MAX = 64  # with more files than this, it is faster to flush the whole file system
+EARLY_COPIES_MAX = 32
+REWRITTEN_MAX = 1_000
 SPARE_BYTES = 64 << 20
 
 _CLOCK_REALTIME_COARSE = 5  # the clock that stamps files
@@ -42,8 +46,11 @@ _CLOCK_REALTIME_COARSE = 5  # the clock that stamps files
 class Sink(Protocol):
     """The copy, on this host or another."""
 
-    def put(self, entry: Entry, file: int, base: Row | None) -> None:
-        """Write an entry. `base` is the version at its path, if that may be changed in place."""
+    def put(self, entry: Entry, file: int, base: Row | None) -> int:
+        """Write an entry, and return its Row.digest.
+
+        `base` is the version at its path, if that may be changed in place.
+        """
 
     def remove(self, path: bytes) -> None: ...
 
@@ -53,8 +60,9 @@ class Sink(Protocol):
 class LocalCopy(files.Tree):
     """The Sink for a staging copy."""
 
-    def put(self, entry: Entry, file: int, base: Row | None) -> None:
+    def put(self, entry: Entry, file: int, base: Row | None) -> int:
         self.write(entry, lambda copy: files.copy_contents(file, copy, SPARE_BYTES))
+        return 0
 
 
 class _Staged(NamedTuple):
@@ -80,6 +88,8 @@ class Sender:
         self._in_memory_bytes = 0
         self._has_renamed = False
         self._busy: list[bytes] = []
+        self._early: dict[bytes, EarlyCopy] = {}
+        self._rewritten: deque[bytes] = deque(maxlen=REWRITTEN_MAX)  # these do not only grow
         self._unflushed: set[bytes] = set()
         self.used_bytes = sum(map(self._index.used_bytes_below, source.volumes))
         self.changed_bytes = 0
@@ -146,11 +156,31 @@ class Sender:
     def prepare_freeze(self) -> None:
         """Flush the busy files, as cloning would, and cache them, which direct I/O does not."""
         with files.closing(os.open(os.devnull, os.O_WRONLY)) as nowhere:
-            for _, file in self._open_all(self._busy):
+            for path, file in self._open_all(self._busy):
                 try_to_flush(file)
+                self._copy_early(path, file)
                 if os.fstat(file).st_size < CACHED_BYTES_MAX:
                     with contextlib.suppress(OSError):
                         os.sendfile(nowhere, file, 0, CACHED_BYTES_MAX)
+
+    def _copy_early(self, path: bytes, file: int) -> None:
+        row = self._index.get(path)
+        sent_bytes = row.size_bytes if row else 0
+        has_grown = os.fstat(file).st_size > max(STAGED_IN_MEMORY_BYTES_MAX, sent_bytes)
+        if has_grown and path not in self._rewritten and len(self._early) < EARLY_COPIES_MAX:
+            with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+                early = EarlyCopy(file, f"{self._scratch}/early-{len(self._early)}")
+                stack.callback(early.close)
+                if path not in self._early and early.fill(SPARE_BYTES):
+                    self._early[path] = early
+                    stack.pop_all()
+
+    def confirm_capture(self) -> bool:
+        """Check the early copies after a freeze. If one is wrong, discard the capture."""
+        if wrong := [path for path, early in self._early.items() if early.is_wrong()]:
+            self._rewritten += wrong
+            self.discard_capture()
+        return not wrong
 
     def capture_frozen(self) -> bool:
         """Stage the remaining changes. Return False if they are too many, or something writes."""
@@ -194,6 +224,11 @@ class Sender:
             fits = self._in_memory_bytes + entry.size_bytes <= STAGED_IN_MEMORY_BYTES_MAX
             self._in_memory_bytes += entry.size_bytes if fits else 0
             contents = f"{self._memory if fits else self._scratch}/staged-{len(self._staged)}"
+            if not fits and (early := self._early.get(change.paths[0])):
+                if early.complete(os.fstat(file), contents):
+                    self._staged.append(_Staged(change, entry, contents))
+                    return True
+                self._rewritten.append(change.paths[0])
             with files.closing(os.open(contents, os.O_WRONLY | os.O_CREAT | os.O_EXCL)) as copy:
                 self._staged.append(_Staged(change, entry, contents))
                 files.copy_contents(file, copy, 0 if fits else SPARE_BYTES)
@@ -232,6 +267,8 @@ class Sender:
         for staged in self._staged:
             if staged.contents:
                 os.unlink(staged.contents)
+        while self._early:
+            self._early.popitem()[1].close()
         self._staged = []
         self._in_memory_bytes = 0
 
@@ -279,8 +316,9 @@ class Sender:
                 old = None
             if path not in self._source.volumes:
                 self.used_bytes += row.used_bytes - (old.used_bytes if old else 0)
+        row = row._replace(digest=self._sink.put(entry, file, base))
+        for path in paths:
             self._index.put(path, row)
-        self._sink.put(entry, file, base)
         self.changed_bytes += entry.size_bytes if stat.S_ISREG(entry.mode) else 0
         if len(self._unflushed) <= FLUSHED_FILES_MAX:
             self._unflushed.add(paths[0])
@@ -288,12 +326,12 @@ class Sender:
             self._source.look_again(paths)
 
     def _base_for(self, entry: Entry) -> Row | None:
-        """Return the row of the copy's file, if that is large and no other path shares it."""
+        """Return the row of the copy's file, unless another path shares that file."""
         path, *links = entry.paths
-        if links or entry.size_bytes < LARGE_BYTES or not stat.S_ISREG(entry.mode):
+        if links or not stat.S_ISREG(entry.mode):
             return None
         row = self._index.get(path)
-        if row is None or row.is_directory or row.size_bytes < LARGE_BYTES:
+        if row is None or row.is_directory:
             return None
         return None if self._index.other_paths(path, row.inode) else row
 

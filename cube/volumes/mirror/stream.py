@@ -13,7 +13,7 @@ import time
 from collections.abc import Iterator
 from typing import IO, Any
 
-from cube.volumes.mirror.files import Entry
+from cube.volumes.mirror.files import Entry, next_data
 from cube.volumes.mirror.index import Row, row_of
 
 PUT = "put"  # an Entry, and whether it is changed in place; a sequence of (offset, data) follows
@@ -21,6 +21,7 @@ REMOVE = "remove"
 RENAME = "rename"  # the new path
 ASK = "ask"  # a Row; the receiver replies with the digests of that version's blocks, or None
 
+LARGE_BYTES = 128 << 10  # a larger file is sent as differences, and is not sent while it is busy
 BLOCK_BYTES_MIN = 8192  # a database's page
 BLOCKS_MAX = 1 << 20  # a huge file has larger blocks, so that its digests fit into memory
 DIGEST_BYTES = 16
@@ -49,15 +50,26 @@ def block_bytes(size_bytes: int) -> int:
 
 
 def blocks_of(file: int, size_bytes: int) -> Iterator[bytes]:
-    """Yield the blocks of a file's first `size_bytes`, padded with zeros if it is shorter by now."""
+    """Yield the blocks of a file's first `size_bytes`.
+
+    Missing bytes stand for zeros, so a hole is an empty block.
+    """
     step = block_bytes(size_bytes)
+    data_offset = 0
     for offset in range(0, size_bytes, step):
-        length = min(step, size_bytes - offset)
-        yield os.pread(file, length, offset).ljust(length, b"\0")
+        if offset + step <= data_offset:
+            yield b""
+            continue
+        block = os.pread(file, min(step, size_bytes - offset), offset)
+        if block == bytes(len(block)):
+            block = b""
+            found = next_data(file, offset + step)
+            data_offset = size_bytes if found is None else found
+        yield block
 
 
 def digest_of(block: bytes) -> bytes:
-    return hashlib.sha256(block).digest()[:DIGEST_BYTES]
+    return hashlib.sha256(block).digest()[:DIGEST_BYTES] if block else bytes(DIGEST_BYTES)
 
 
 class RemoteCopy:
@@ -70,8 +82,23 @@ class RemoteCopy:
         self._may_send_at_s = 0.0
         self.limit_bytes_per_s = 0
 
-    def put(self, entry: Entry, file: int, base: Row | None) -> None:
-        """Send an entry, without the blocks that the copy has, or that can be holes."""
+    def put(self, entry: Entry, file: int, base: Row | None) -> int:
+        is_regular = stat.S_ISREG(entry.mode)
+        if is_regular and entry.size_bytes >= LARGE_BYTES:
+            self._put_large(entry, file, base if base and base.size_bytes >= LARGE_BYTES else None)
+            return 0
+        data = os.pread(file, entry.size_bytes, 0) if is_regular else b""
+        digest = int.from_bytes(digest_of(data)[:8], signed=True)
+        # Many images run `chown -R` whenever they start, which must not send everything again.
+        is_present = bool(digest and base and base.digest == digest)
+        self._send((PUT, entry.paths[0], tuple(entry._replace(digest=digest)), is_present))
+        if not is_present and data != bytes(len(data)):
+            self._send((0, data))
+        self._send(None)
+        return digest
+
+    def _put_large(self, entry: Entry, file: int, base: Row | None) -> None:
+        """Send a file, without the blocks that the copy has, or that can be holes."""
         path = entry.paths[0]
         step = block_bytes(entry.size_bytes)
         old = (
@@ -79,16 +106,15 @@ class RemoteCopy:
         )
         self._send((PUT, path, tuple(entry), old is not None))
         new = bytearray()
-        blocks = blocks_of(file, entry.size_bytes) if stat.S_ISREG(entry.mode) else ()
-        for number, block in enumerate(blocks):
+        for number, block in enumerate(blocks_of(file, entry.size_bytes)):
             at = len(new)
             new += digest_of(block) if base else b""
-            if old and at < len(old):
-                is_present = old[at : at + DIGEST_BYTES] == new[at:]
-            else:
-                is_present = block == bytes(len(block))
+            is_present = (
+                old[at : at + DIGEST_BYTES] == new[at:] if old and at < len(old) else not block
+            )
             if not is_present:
-                self._send((number * step, block))
+                offset = number * step
+                self._send((offset, block.ljust(min(step, entry.size_bytes - offset), b"\0")))
         self._send(None)
         if base:
             self._remember(path, row_of(entry), bytes(new))

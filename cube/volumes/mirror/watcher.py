@@ -11,14 +11,13 @@ import os
 import select
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from inotify_simple import INotify, flags
 
-from cube.volumes.mirror.files import may_have_writer
-
 HINT_BYTES_MAX = 24 << 20  # beyond this, one scan replaces the hints
 HINT_OVERHEAD_BYTES = 100
+WATCH_LIMIT = "/proc/sys/fs/inotify/max_user_watches"
 WATCHES_PERCENT_MAX = 75  # of the kernel's limit, which the host's other programs share
 WATCHES_MAX = 1_000_000
 BATCH_S = 0.02
@@ -47,11 +46,18 @@ class Watcher:
         self._inotify: INotify | None = None
         self._hints = Hints()
         self._start_over()
-        with contextlib.suppress(OSError):  # every directory is then scanned
-            with open("/proc/sys/fs/inotify/max_user_watches", "rb") as limit:
-                self._watches_max = min(int(limit.read()) * WATCHES_PERCENT_MAX // 100, WATCHES_MAX)
-            self._inotify = INotify()
-            threading.Thread(target=self._keep_reading, args=[self._inotify], daemon=True).start()
+        self._watches_max = 0
+        self.read_limit()
+
+    def read_limit(self) -> None:
+        """Use as many watches as the kernel allows now. Without any, every directory is scanned."""
+        with contextlib.suppress(OSError), open(WATCH_LIMIT, "rb") as limit:
+            self._watches_max = min(int(limit.read()) * WATCHES_PERCENT_MAX // 100, WATCHES_MAX)
+            if self._inotify is None:
+                self._inotify = INotify()
+                threading.Thread(
+                    target=self._keep_reading, args=[self._inotify], daemon=True
+                ).start()
 
     def watch(self, path: bytes, location: bytes) -> bool:
         """Watch a directory, or note its new path. Return False if that is impossible."""
@@ -82,14 +88,13 @@ class Watcher:
     def has_changes(self) -> bool:
         return bool(self._hints.trees or self._hints.changed)
 
-    def probe(self, path: bytes, file: int) -> bool:
-        """Return True if the open file may have a writer. A later writer will cause a hint."""
+    def forget_opens(self, paths: Iterable[bytes]) -> None:
+        """Drop the hints that the caller has caused by opening these files. It must probe them next."""
         with self._lock:
             self._read()
-            if path in self._hints.opened:  # the caller's own open() must not count
+            for path in self._hints.opened.intersection(paths):
                 self._hints.opened.remove(path)
                 self._hint_bytes -= len(path) + HINT_OVERHEAD_BYTES
-            return may_have_writer(file)
 
     def _keep_reading(self, inotify: INotify) -> None:
         while select.select([inotify], [], []):

@@ -244,7 +244,7 @@ async def test_run_names_what_is_missing_and_creates_nothing(
 async def test_disk_raises_volume_failed_when_engine_is_down(rig: DockerRig) -> None:
     engine = Engine(DockerSettings(host="unix:///nonexistent.sock"))
     with pytest.raises(VolumeFailed, match=r"^engine: .*socket not found"):
-        await EngineVolumeDisk(Toolbox(engine, rig.cluster_id, NodeId("n"))).usage("db")
+        await EngineVolumeDisk(Toolbox(engine, rig.cluster_id, NodeId("n"))).size_bytes("db")
     await engine.close()
 
 
@@ -275,16 +275,16 @@ async def test_disk_creates_measures_and_removes_a_volume(rig: DockerRig, toolbo
     (directory / "link").symlink_to("/lib")
     os.mkfifo(directory / "fifo")
     await disk.create(name)  # changes nothing
-    usage = await disk.usage(name)
-    assert usage is not None
-    assert (usage.size_bytes >> 20, usage.files) == (1, 3)
+    size_bytes = await disk.size_bytes(name)
+    assert size_bytes is not None
+    assert size_bytes >> 20 == 1
     volumes = rig.client.volumes()["Volumes"]
     assert 0 < await disk.free_bytes() <= shutil.disk_usage(directory).total
     assert len(rig.client.volumes()["Volumes"]) == len(volumes)
     assert await disk.names() == [name]
     await disk.remove(name)
     await disk.remove(name)
-    assert (await disk.names(), await disk.usage(name)) == ([], None)
+    assert (await disk.names(), await disk.size_bytes(name)) == ([], None)
 
 
 async def test_disk_copies_a_volume_with_its_owners_links_and_attributes(

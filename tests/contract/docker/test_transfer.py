@@ -31,7 +31,7 @@ from cube.model.storage.operations import (
 )
 from cube.ports.volumes import CopyProgress
 from cube.volumes.adapters import transfer_link
-from cube.volumes.adapters.mirror import Mirror
+from cube.volumes.adapters.mirror import MirrorProcess
 from cube.volumes.core import transfer
 from tests.contract.docker.transfer_rig import OTHER, TARGET, Move, started_move
 from tests.contract.docker_rig import IMAGE, DockerRig
@@ -253,14 +253,14 @@ async def test_final_pass_fails_without_copying_when_volume_may_be_in_use(
 async def test_final_pass_fails_when_container_starts_during_it(
     move: Move, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    call = Mirror.call
+    call = MirrorProcess.call
 
-    async def start_and_call(mirror: Mirror, *command: object, **options: Any) -> Any:
+    async def start_and_call(mirror: MirrorProcess, *command: object, **options: Any) -> Any:
         if command == ("live_pass",):
             start_writer(move)
         return await call(mirror, *command, **options)
 
-    monkeypatch.setattr(Mirror, "call", start_and_call)
+    monkeypatch.setattr(MirrorProcess, "call", start_and_call)
     with pytest.raises(VolumeFailed, match="in use during the final pass"):
         await move.finish()
 

@@ -14,7 +14,7 @@ import pytest
 from cube.drivers.docker.engine.engine import Engine
 from cube.host.system_clock import SystemClock
 from cube.volumes.adapters.freezer import Freezer
-from cube.volumes.adapters.mirror import Mirror
+from cube.volumes.adapters.mirror import MirrorProcess
 from cube.volumes.adapters.staging import EngineStaging
 from cube.volumes.adapters.toolbox import Toolbox
 from cube.volumes.adapters.toolbox_disk import EngineVolumeDisk
@@ -110,13 +110,13 @@ def force_freezes(
     monkeypatch: pytest.MonkeyPatch, while_frozen: Callable[[], Awaitable[object]]
 ) -> None:
     """Make every capture need a freeze, as a busy database does."""
-    call = Mirror.call
+    call = MirrorProcess.call
 
-    async def hooked(mirror: Mirror, *command: object, **options: Any) -> Any:
+    async def hooked(mirror: MirrorProcess, *command: object, **options: Any) -> Any:
         if command == ("capture", False):
             return False
         if command == ("capture", True):
             await while_frozen()
         return await call(mirror, *command, **options)
 
-    monkeypatch.setattr(Mirror, "call", hooked)
+    monkeypatch.setattr(MirrorProcess, "call", hooked)

@@ -10,10 +10,14 @@ import signal
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock, patch
 
+import psutil
 import pytest
 
-from cube.volumes.mirror import changes, index, sender
+from cube.volumes.adapters import mirror
+from cube.volumes.core.tools import Purpose
+from cube.volumes.mirror import changes, files, index, sender, watcher
 from cube.volumes.mirror.files import Tree
 from cube.volumes.mirror.watcher import Hints
 from tests.contract.volumes.backup_rig import describe
@@ -131,8 +135,8 @@ def test_capture_without_a_freeze_shows_its_instant_or_fails(
             task.has_linked = False
             source.audit()
         instant = without_directory_times(volume)
-        with monkeypatch.context() as patch:
-            patch.setattr(source.watcher, "take", take_and_change)
+        with monkeypatch.context() as context:
+            context.setattr(source.watcher, "take", take_and_change)
             results.add(is_captured := passes.capture_live())
         if is_captured:
             passes.send_capture()
@@ -188,17 +192,38 @@ def test_freeze_gives_up_if_too_much_is_left(ends: Ends) -> None:
     assert describe(ends.copy) == describe(ends.volume)
 
 
-def test_audit_reports_and_repairs_a_write_through_a_short_lived_link(ends: Ends) -> None:
-    (ends.volume / "file").write_text("old")
+@pytest.mark.parametrize("is_complete", [False, True])
+def test_audit_reports_and_repairs_a_write_through_a_short_lived_link(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_complete: bool
+) -> None:
+    monkeypatch.setattr(index, "AUDIT_S_MAX", 0)  # an ordinary step then covers one entry
+    source, passes = local_copy(tmp_path)
+    file, link = tmp_path / "volumes/db/file", tmp_path / "volumes/db/link"
+    file.write_text("old")
     let_ctimes_age()
-    ends.round()
-    assert ends.sender.call("audit") == [0, 0]
-    os.link(ends.volume / "file", ends.volume / "link")
-    (ends.volume / "link").write_text("new")
-    (ends.volume / "link").unlink()
-    assert ends.sender.call("audit") == [1, 0]
-    ends.round()
-    assert (ends.copy / "file").read_text() == "new"
+    passes.catch_up()
+    assert source.audit(is_complete=True) == 0
+    os.link(file, link)
+    link.write_text("new")
+    link.unlink()
+    assert sum(source.audit(is_complete=is_complete) for _ in range(1 if is_complete else 2)) == 1
+    passes.catch_up()
+    assert (tmp_path / "staging/db/file").read_text() == "new"
+
+
+def test_directories_are_watched_once_the_kernels_limit_is_raised(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    limit = tmp_path / "limit"
+    limit.write_text("0")
+    for module in watcher, mirror:
+        monkeypatch.setattr(module, "WATCH_LIMIT", str(limit))
+    source, passes = local_copy(tmp_path)
+    passes.catch_up()
+    assert source.unwatched == {b"db"}
+    mirror.open_sender(Mock(), Purpose.SEND, ())
+    passes.catch_up()
+    assert not source.unwatched
 
 
 @pytest.mark.parametrize("damage", ["deleted", "changed", "added", "index"])
@@ -269,3 +294,58 @@ def test_new_directory_keeps_its_files_if_it_changes_while_it_is_read(
     for _ in range(2):
         passes.live_pass(skips_busy=False)
     assert (tmp_path / "staging/db/new/file").exists()
+
+
+def test_holes_of_a_huge_file_are_not_read(ends: Ends) -> None:
+    size_bytes = 1 << 36
+    with (ends.volume / "map").open("wb") as file:
+        file.truncate(size_bytes)
+        for offset in size_bytes // 3, size_bytes - 4:
+            os.pwrite(file.fileno(), b"page", offset)
+            ends.round()
+            with (ends.copy / "map").open("rb") as copy:
+                assert os.pread(copy.fileno(), 4, offset) == b"page"
+    for end in ends.sender, ends.receiver:
+        assert psutil.Process(end.process.pid).io_counters().read_chars < size_bytes // 100
+
+
+def test_new_permissions_do_not_send_the_contents_again(ends: Ends) -> None:
+    for size_bytes in 50_000, LARGE_BYTES:
+        (ends.volume / str(size_bytes)).write_bytes(os.urandom(size_bytes))
+    ends.round()
+    for mode in 0o600, 0o640:
+        for file in ends.volume.iterdir():
+            file.chmod(mode)
+        assert ends.round() < 2_000
+        assert describe(ends.copy) == describe(ends.volume)
+        ends.recover()
+        ends.connect()
+
+
+@pytest.mark.parametrize("only_grows", [True, False])
+def test_freeze_copies_only_the_end_of_a_growing_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, only_grows: bool
+) -> None:
+    monkeypatch.setattr(sender, "STAGED_IN_MEMORY_BYTES_MAX", 0)
+    monkeypatch.setattr(sender, "_is_busy", files.is_regular)
+    monkeypatch.setattr(files, "try_to_clone", lambda *_: False)
+    _, passes = local_copy(tmp_path)
+    upload = tmp_path / "volumes/db/upload"
+    instant = b""
+    with upload.open("wb", 0) as file:
+        file.write(os.urandom(LARGE_BYTES))
+        for is_retry in [False] if only_grows else [False, True]:
+            passes.catch_up()
+            passes.prepare_freeze()
+            file.write(b"before")
+            if not only_grows:
+                os.pwrite(file.fileno(), os.urandom(8), 0)
+            with patch("os.sendfile", wraps=os.sendfile) as sendfile:
+                assert passes.capture_frozen()
+            assert sendfile.call_args.args[3] == (file.tell() if is_retry else len("before"))
+            instant = upload.read_bytes()
+            file.write(b"after")
+            assert passes.confirm_capture() == (only_grows or is_retry)
+    passes.send_capture()
+    assert (tmp_path / "staging/db/upload").read_bytes() == instant
+    assert not any(map(Path.is_file, tmp_path.iterdir()))

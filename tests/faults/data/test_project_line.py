@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from cube.model.storage.standbys import standby_copy_id
 from tests.application.base_images import POSTGRES
 from tests.e2e.harness import Json
 from tests.faults.data.postgres import new_bank
@@ -147,3 +148,29 @@ def test_database_with_further_volumes_outlives_its_agent_and_loses_no_commit(
         starts = "exec", "bank/db", "--", "cat", "/import/starts"
         bank.wait("web adds to its old file", lambda: team.cube(*starts).count("started") == 2)
         assert "no commit in bank_db was lost" in " ".join(team.cube("status").split())
+
+
+@pytest.mark.variation
+def test_database_with_further_volumes_moves_with_all_its_data(tmp_path: Path) -> None:
+    with new_bank(tmp_path) as bank:
+        team = bank.team
+        (tmp_path / "compose.yaml").write_text(SEVERAL_VOLUMES)
+        (tmp_path / "pg.conf").write_text("listen_addresses = '*'\n")
+        team.cube("run", "compose.yaml")
+
+        def switches_over() -> bool:
+            _, target, _ = bank.wait_until_in_sync()
+            move = "volume", "move", "bank_db", target.name
+            bank.wait("the files are copied", lambda: "takes over" in team.cube(*move, "--dry-run"))
+            team.cube(*move)
+            bank.wait_for_commit()
+            return str(bank.volume()["engine_name"]).endswith(standby_copy_id(""))
+
+        with bank.writing():
+            assert switches_over()
+            bank.sql("create unlogged table drafts as select 7")
+            assert not switches_over()
+        bank.check_ledger()
+        assert bank.sql("table drafts") == "7"
+        starts = "exec", "bank/db", "--", "cat", "/import/starts"
+        bank.wait("web adds to its old file", lambda: team.cube(*starts).count("started") == 3)

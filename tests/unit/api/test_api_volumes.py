@@ -44,7 +44,8 @@ async def test_volumes_are_listed_with_the_replica_that_owns_them_and_the_tasks_
         assert volume == {
             "name": "data", "node_id": api.cluster.id, "node_name": "n1", "node_status": "ready",
             "job": "shop", "group": "db", "slot": 0, "tasks": ["shop.db.0"], "lost": False,
-            "backup": None, "backup_failure": None, "backup_interval": 0, "operation": None,
+            "backup": None, "backup_failure": None, "backup_interval": 0, "backup_late": False,
+            "operation": None,
             "engine_name": "data",
             "standby": None,
             "failover": None, "target": "", "missing": False, "unchanged": False,

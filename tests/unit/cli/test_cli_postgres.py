@@ -27,10 +27,7 @@ from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done
 from cube.model.resources import Resources
 from cube.model.storage.operations import FailureCode, VolumeFailure
-from cube.model.storage.streams import (
-    ReleaseCommits,
-    StreamStep,
-)
+from cube.model.storage.streams import ReleaseCommits, StreamStep
 from cube.model.units import format_time
 from cube.model.views.forecast import GroupForecastView
 from cube.model.views.volumes import VolumeSpace
@@ -213,7 +210,7 @@ async def test_move_and_failover_to_a_standby_in_sync_announce_no_copying_and_no
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def full(_call: object, node: Node, _names: object) -> VolumeSpace:
-        return VolumeSpace(node=node.name, sizes={"data": 1 << 30}, files={}, free_bytes=0)
+        return VolumeSpace(node=node.name, sizes={"data": 1 << 30}, free_bytes=0)
 
     monkeypatch.setattr(plans, "space_of", full)
     async with served(world := new_database()) as api:

@@ -51,6 +51,7 @@ def question(
         ({"db": POSTGRES | {"command": "-c fsync=off"}}, LINE, ["instead of none", "fsync=off"]),
         ({"db": POSTGRES | {"volumes": [*POSTGRES["volumes"], "./app.conf:/c"]}}, LINE, [":ro"]),
         ({}, {"x-cube": {"max_loss": "1m", "failover": "manual"}}, ["remove x-cube.failover"]),
+        ({}, LINE | {"volumes": {"uploads": {"x-cube": {"before": ["sync"]}}}}, ["hourly"]),
         ({"queue": service("redis")}, LINE, ["appendonly"]),
         ({"proxy": service("nginx") | PINNED}, LINE, ["proxy", "fewer than two hosts"]),
     ],

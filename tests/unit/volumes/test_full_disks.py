@@ -14,6 +14,8 @@ from cube.model.errors import VolumeFailed
 from cube.model.outcome import Done
 from cube.model.storage.operations import FailureCode
 from cube.model.storage.requests import StartMove
+from cube.model.storage.standbys import RecordStandbyRound
+from cube.scheduler.why.standbys import standby_warnings
 from cube.volumes.core.full_disks import FullDisk, escape
 from cube.volumes.core.leftovers import unapplied_logs
 from cube.volumes.moves import MoveRunner
@@ -49,13 +51,30 @@ def next_escape(cluster: StandbyCluster) -> StartMove | None:
     return escape(cluster.state, cluster.standby, cluster.now_ms, str(cluster.state.index))
 
 
+def report(cluster: StandbyCluster, **findings: bool) -> str:
+    """Record what the standby's node has found, and return the warnings of `cube status`."""
+    record = RecordStandbyRound(id=cluster.standby.id, round=cluster.standby.round + 1)
+    assert cluster.do(replace(record, **findings)) == Done()
+    return " ".join(standby_warnings(cluster.state, cluster.now_ms))
+
+
+@pytest.mark.parametrize(
+    ("finding", "advice"),
+    [("is_source_full", "cube volume move data b"), ("lacks_watches", "sysctl fs.inotify")],
+)
+def test_trouble_on_the_source_is_reported_while_it_lasts(finding: str, advice: str) -> None:
+    cluster = StandbyCluster()
+    assert advice in report(cluster, **{finding: True})
+    assert not report(cluster)
+
+
 async def leave(cluster: StandbyCluster, *, has_last_round: bool) -> None:
+    report(cluster, is_source_full=True)
     move = next_escape(cluster)
     assert move is not None and cluster.do(replace(move, id="first1")) == Done()
 
     async def refresh(_id: str) -> bool:
-        assert cluster.result == "holding"
-        return has_last_round
+        return has_last_round and cluster.result == "holding"  # other rounds have no room
 
     runner = MoveRunner(
         disk=Mock(), transfer=Mock(), pull_image=AsyncMock(), clock=VirtualClock(), refresh=refresh

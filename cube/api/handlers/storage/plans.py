@@ -113,20 +113,28 @@ async def plan_move(
     check_start(state, request)
     check_fit(state, volume_set, target, f"cube volume move {reference}")
     copy = usable_copy(state, volume_set)
-    is_in_sync = copy is not None and copy.in_sync and copy.node_id == target.id
-    is_switchover = is_in_sync and len(names) == 1
+    is_switchover = can_switch_over(state, volume_set, target.id)
     fault = describe_fault(state, state.storage.standby_of(source.id, data.name))
     if fault and copy is not None and copy.in_sync and not is_switchover:
         hint = f"cube volume failover {reference}    (uses its standby; then move it)"
         raise Problem("refused", fault, hint=hint)
-    copies = {state.storage.data_of(source.id, name).engine_name: name for name in names}
-    used, space = await asyncio.gather(
-        space_of(call, source, list(copies)), space_of(call, target, [])
-    )
-    size_bytes = sum(used.sizes.values())
-    if not can_switch_over(state, volume_set, target.id):
-        check_free_space(space, size_bytes)
-    last_pass_s = size_bytes * LAST_PASS_S_PER_BYTE
+    interruption_s = None
+    if is_switchover and copy and not copy.in_sync:  # a full disk could not even be measured
+        standbys = state.storage.standbys_of(source.id, names)
+        size_bytes: int | None = sum(
+            standby.copy.size_bytes for standby in standbys if standby.copy
+        )
+        space = await space_of(call, target, [])
+    else:
+        copies = [state.storage.data_of(source.id, name).engine_name for name in names]
+        used, space = await asyncio.gather(
+            space_of(call, source, copies), space_of(call, target, [])
+        )
+        size_bytes = None if used.unmeasured else sum(used.sizes.values())
+        if not is_switchover:
+            check_free_space(space, sum(used.sizes.values()))
+    if size_bytes is not None and not is_switchover:
+        interruption_s = round(max(LAST_PASS_S, size_bytes * LAST_PASS_S_PER_BYTE), 1)
     warnings = bind_mount_warnings(state, volume_set, target)
     if (task := running_batch_task(state, volume_set)) is not None:
         is_awaited = state.jobs[task.job_id].scheduled_group
@@ -144,11 +152,9 @@ async def plan_move(
         source=source.name,
         target=target.name,
         tasks=service_tasks(state, volume_set, with_ended=False),
-        size_bytes=None if used.unmeasured else size_bytes,
+        size_bytes=size_bytes,
         free_bytes=space.free_bytes,
-        interruption_max=None
-        if used.unmeasured or is_switchover
-        else round(max(LAST_PASS_S, last_pass_s), 1),
+        interruption_max=interruption_s,
         warnings=warnings,
         costs_majority=risk is not None,
         switchover=is_switchover,

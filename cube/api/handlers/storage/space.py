@@ -16,7 +16,7 @@ from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import FailureCode
 from cube.model.storage.requests import OperationKind
 from cube.model.views.volumes import VolumeSpace
-from cube.ports.volumes import LocalVolumes, VolumeUsage
+from cube.ports.volumes import LocalVolumes
 
 MEASURE_TIMEOUT_S = 6.0  # volumes that take longer are reported as unmeasured
 FORWARDING_S = 2.0  # the extra time allowed for asking another node
@@ -67,14 +67,14 @@ async def _measure(
     call: Call, volumes: LocalVolumes, node: Node, names: Sequence[str]
 ) -> VolumeSpace:
     free_bytes: int | None = None
-    usages: dict[str, VolumeUsage | None] = {}
+    sizes: dict[str, int | None] = {}
 
     async def measure() -> None:
         nonlocal free_bytes
         free_bytes = await volumes.free_bytes()
         for name in names:
             try:
-                usages[name] = await volumes.usage(name)
+                sizes[name] = await volumes.size_bytes(name)
             except VolumeFailed as error:  # somebody else's volume stays unmeasured
                 if error.failure.code not in (FailureCode.FOREIGN, FailureCode.NOT_ASSIGNED):
                     raise
@@ -84,7 +84,6 @@ async def _measure(
     return VolumeSpace(
         node=node.name,
         free_bytes=free_bytes,
-        sizes={name: usage.size_bytes for name, usage in usages.items() if usage is not None},
-        files={name: usage.files for name, usage in usages.items() if usage is not None},
-        unmeasured=tuple(name for name in names if name not in usages),
+        sizes={name: size for name, size in sizes.items() if size is not None},
+        unmeasured=tuple(name for name in names if name not in sizes),
     )

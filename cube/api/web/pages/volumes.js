@@ -1,6 +1,6 @@
 // The volumes page: where each volume is, how old its standby and backup are, and the actions that move, back up, restore and fail it over.
 import { api } from "../lib/api.js";
-import { now, second } from "../lib/clock.js";
+import { second } from "../lib/clock.js";
 import { useAsked } from "../lib/fetching.js";
 import { filter, matches } from "../lib/filter.js";
 import { html, useEffect, useState } from "../lib/html.js";
@@ -11,7 +11,6 @@ import { act, ask } from "../parts/confirm.js";
 import { useForecast, Verdicts } from "../parts/forecast.js";
 import { Ago, Command, NodeLink, Panel, Progress, State } from "../parts/widgets.js";
 
-const LATE_INTERVALS = 2; // as in cube/data/explain/backups.py
 const FINISHED_SHOWN = 5;
 const KINDS = { move: "Move", backup: "Backup", restore: "Restore", failover: "Failover", import: "Import", undo: "Undo" };
 const STEPS = { "move holding": "last pass; tasks are stopped", "failover copying": "waiting for the old tasks' leases to expire", "failover holding": "switching to the copy" };
@@ -38,7 +37,7 @@ async function confirmMove(volume, node) {
   const delay = plan.interruption_max == null ? "" : ` Copying should add at most ${duration(Math.max(1, plan.interruption_max))} to that.`;
   ask({
     title: `Move ${volume.name} to ${plan.target}`, button: "Move", danger: true, done: `${volume.name} is being moved.`, command: `cube volume move ${volume.reference} ${plan.target}`,
-    text: html`<div class="bones"><p><b>${plan.label || list(plan.volumes)}</b>${plan.size_bytes != null && ` (${size(plan.size_bytes)})`} will ${plan.switchover ? "move" : "be copied"} from ${plan.source} to ${plan.target}.${plan.switchover && " The standby takes over, so nothing is copied unless the database has unlogged tables."}</p>
+    text: html`<div class="bones"><p><b>${plan.label || list(plan.volumes)}</b>${plan.size_bytes != null && ` (${size(plan.size_bytes)})`} will ${plan.switchover ? "move" : "be copied"} from ${plan.source} to ${plan.target}.${plan.switchover && " The standby takes over, so nothing is copied unless a database has unlogged tables."}</p>
       ${plan.tasks.length > 0 && html`<p><b>${list(plan.tasks)}</b> will restart there.${delay}</p>`}<${Warnings} plan=${plan} /></div>`,
     run: () => api.post(pathOf(volume, "move"), { node }),
   });
@@ -106,8 +105,7 @@ function Backup({ volume }) {
   const last = backup && html`<${Ago} at=${backup.at} />`;
   if (failure) return html`<${State} look="bad" word="failing" /> <span class="soft">${failure.why}; ${backup ? html`last backup ${last}` : "no backup"}</span>`;
   if (!backup) return interval ? html`<${State} look="warn" word="none yet" />` : html`<span class="soft">off</span>`;
-  const isLate = interval > 0 && now() - Date.parse(backup.at) > LATE_INTERVALS * interval * 1000;
-  return html`${isLate && html`<${State} look="warn" word="late" /> `}${last}<span class="soft">${interval ? `, every ${duration(interval)}` : ", now off"}</span>`;
+  return html`${volume.backup_late && html`<${State} look="warn" word="late" /> `}${last}<span class="soft">${interval ? `, every ${duration(interval)}` : ", now off"}</span>`;
 }
 
 function Standby({ volume: { standby } }) {

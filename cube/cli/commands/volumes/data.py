@@ -32,7 +32,7 @@ from cube.model.views.volumes import (
 volume_argument = click.argument("name", metavar="VOLUME")
 data_argument = click.argument("name", metavar="PROJECT|VOLUME")
 
-_SWITCHOVER = "the standby takes over, so nothing is copied unless the database has unlogged tables"
+_SWITCHOVER = "the standby takes over, so nothing is copied unless a database has unlogged tables"
 
 
 @contextlib.contextmanager
