@@ -10,10 +10,10 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from cube.api.shortfalls import JobGaps, shortfall, trimmed
+from cube.api.recoveries import failover_at_ms, has_failed, is_short_of_hosts, job_down
+from cube.api.shortfalls import Gap, JobGaps, shortfall, trimmed
 from cube.api.slots import JobStatus, SlotsOfJobs, count_everywhere
 from cube.data.abandoned_copies import AbandonedCopy, abandoned_copies
-from cube.data.data_names import data_label
 from cube.data.explain.backups import (
     BackupStatus,
     describe_backup_failure,
@@ -21,16 +21,21 @@ from cube.data.explain.backups import (
     watched_volumes,
 )
 from cube.data.explain.standbys import (
+    StandbyStatus,
+    WatchedSet,
+    describe_data,
     describe_exposure,
     describe_long_freezes,
     describe_loss,
     describe_return,
+    failovers_of,
     freeze_hint,
     present_primary,
     remaining_names,
     watched_sets,
 )
-from cube.data.project_files import main_volume
+from cube.data.failovers import is_gone
+from cube.data.project_files import FILE_VOLUME_SUFFIX, main_volume
 from cube.data.volume_claims import records_named, volume_reference
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.cluster_warnings import Topic, WarningText
@@ -39,7 +44,7 @@ from cube.model.deployment import DeploymentStatus
 from cube.model.diagnostics.explain import Explanation
 from cube.model.diagnostics.memory import describe_oom_kills
 from cube.model.diagnostics.site_names import site_findings
-from cube.model.finding_records import FindingCode
+from cube.model.finding_records import URGENCY
 from cube.model.findings import (
     AwaitsPromotion,
     BackupFailed,
@@ -66,8 +71,10 @@ from cube.model.findings import (
     RunBlocked,
     RunFailed,
     RunStuck,
+    Shortfall,
     SiteOnOneNode,
     StandbyBehind,
+    TasksFailing,
     TokenExpiring,
     TooFewAddressHolders,
     Unprotected,
@@ -78,9 +85,11 @@ from cube.model.job import DriverName, JobType, Overlap
 from cube.model.launch import DriverInfo
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.reasons import NodeReason
-from cube.model.storage.operations import FailureCode
+from cube.model.storage.operations import Abandonment, FailureCode
+from cube.model.storage.standbys import Failover
 from cube.model.task import Task
 from cube.model.units import format_duration, format_time, listed
+from cube.model.views.volumes import FailureView
 from cube.notify.core.quorum import is_restarting
 from cube.scheduler.failures import FLAP_WINDOW_MS
 from cube.scheduler.group_runs import node_for_run
@@ -97,6 +106,7 @@ EXPLAINED_JOBS_MAX = 10
 NAMED_JOBS_MAX = 10  # jobs that a finding about a node names
 SHOWN_CHARS_MAX = 2_000
 PROBING_MS = 3_000  # how long it may take to learn that a silent node's tasks still answer
+COUNTING_MS = 120_000  # how long a node that is back may take to count its abandoned files
 ANNOUNCE_FAILOVER_MS = 900_000  # how long an acknowledged failover may wait for its message
 # A run is stuck if it is still active when another is due, has taken this many times as long as any
 # that completed, and has taken at least STUCK_MS_MIN.
@@ -111,11 +121,21 @@ EXPECTED_TOPICS = frozenset(
     {Topic.VOTERS, Topic.RESTARTS, Topic.CA_ROTATION, Topic.RELEASES, Topic.JOIN_TOKENS}
     | {Topic.EMPTIED_VOLUMES}
 )
+_REPOSITORY = "repository"  # a cause that has no finding of its own
+# These failures affect the backups of all volumes alike.
+_REPOSITORY_FAILURES = (
+    FailureCode.WRONG_PASSWORD,
+    FailureCode.NO_PASSWORD,
+    FailureCode.UNREACHABLE,
+    FailureCode.REPOSITORY_FULL,
+    FailureCode.WRITE_REFUSED,
+    FailureCode.REPOSITORY_GONE,
+    FailureCode.REPOSITORY,
+)
 
 Explain = Callable[[ClusterState, str], list[Explanation]]
 Warnings = Mapping[Topic, Sequence[WarningText]]
 
-_URGENCY = {code: rank for rank, code in enumerate(FindingCode)}
 # These are shown even if they are expected.
 _NOTES = (ClusterWarning, DnsForeign, StandbyBehind, FailedOver, TokenExpiring)
 
@@ -134,12 +154,14 @@ def findings(
     see, `whole` is the real state.
     """
     bereft: dict[NodeId, set[str]] = {}
+    failing_sites = list(failing_site_findings(state))
     problems = [
-        *_of_jobs(state, now_ms, slots, explain, bereft),
+        *_with_job_causes(
+            state, list(_of_jobs(state, now_ms, slots, explain, bereft)), failing_sites
+        ),
         *_of_nodes(state, now_ms, bereft),
         *_of_certificates(state, now_ms),
         *site_findings(state),
-        *failing_site_findings(state),
         *record_findings(state),
         *address_findings(state),
         *_of_projects(state, whole or state),
@@ -152,12 +174,18 @@ def findings(
         # Each volume gets a finding of its own instead of a warning.
         problems += _of_backups(state, now_ms)
         warnings = {**warnings, Topic.VOLUME_BACKUPS: repository_warnings(state)}
+    absent = (item for item in problems if isinstance(item, NodeDown | NodeSilent))
+    first_absent = min((item.problem for item in absent), default="")
+    causes = {Topic.VOTERS: first_absent, Topic.MASS_FAILURE: first_absent}
+    if warnings.get(Topic.CLUSTER_BACKUPS) and _is_repository_failing(state):
+        causes[Topic.CLUSTER_BACKUPS] = _REPOSITORY
     problems += [
         ClusterWarning(
             topic.value,
             headline=text.summary,
             count=len(texts),
             detail=text.detail,
+            cause=causes.get(topic, ""),
             is_implied=topic is Topic.MASS_FAILURE,
             is_expected=topic in EXPECTED_TOPICS,
             is_outage=topic is Topic.NETWORK,
@@ -173,13 +201,19 @@ def findings(
 
 
 def _rank(finding: Finding) -> tuple[bool, bool, int, str]:
-    return finding.is_hidden, finding.is_expected, _URGENCY[finding.code], finding.subject
+    return finding.is_hidden, finding.is_expected, URGENCY[finding.code], finding.subject
 
 
 def shown(problems: Sequence[Finding], lost_quorum: Finding | None) -> list[Finding]:
     """Return the findings for people to read, which leave out tasks that are merely starting."""
     if lost_quorum is not None:
-        return [lost_quorum, *shown([finding.without_quorum() for finding in problems], None)]
+        others = [
+            replace(item, cause=lost_quorum.problem)
+            if isinstance(item, NodeDown | NodeSilent)
+            else item
+            for item in problems
+        ]
+        return [lost_quorum, *shown([finding.without_quorum() for finding in others], None)]
     return [
         # This may be a choice, so it is announced once but shown only as a note.
         replace(finding, is_expected=True) if isinstance(finding, SiteOnOneNode) else finding
@@ -220,6 +254,48 @@ def _is_absent(state: ClusterState, node_id: NodeId) -> bool:
     return node is not None and node.status is not NodeStatus.READY
 
 
+def _failure_of(state: ClusterState, node_id: NodeId | None) -> str:
+    """Return the `problem` of a node that is absent or cannot run tasks, and otherwise ""."""
+    if node_id is None or (node := state.nodes.get(node_id)) is None:
+        return ""
+    if node.status is not NodeStatus.READY:
+        return NodeDown(node.name).problem
+    return EngineDown(node.name).problem if _dead_drivers(state, node) else ""
+
+
+def _is_in_version(state: ClusterState, shortfall: Shortfall, version: int) -> bool:
+    """Return True if the job is still at this version, which changed all groups that lack tasks."""
+    job = state.job_named(shortfall.job)
+    if job is None or job.deployment is None or job.version != version:
+        return False
+    before = job.deployment.from_version
+    return not before or not any(
+        job.same_container(name, before, version) for name in shortfall.groups
+    )
+
+
+def _with_job_causes(
+    state: ClusterState, findings: Sequence[Finding], sites: Sequence[Finding]
+) -> Iterator[Finding]:
+    """Yield the findings about jobs and their failing sites, linked to those that explain them."""
+    rollouts = {item.job: item for item in findings if isinstance(item, RolloutFailed)}
+    starved = {item.job: item for item in findings if isinstance(item, OutOfMemory)}
+    outages = {item.subject: item for item in findings if item.is_outage and not item.is_expected}
+    for finding in findings:
+        cause = finding.cause
+        if isinstance(finding, Shortfall) and not cause:
+            rollout = rollouts.get(finding.job)
+            memory = starved.get(finding.job)
+            if rollout and _is_in_version(state, finding, rollout.version):
+                cause = rollout.problem
+            elif memory and isinstance(finding, TasksFailing) and finding.task == memory.task:
+                cause = memory.problem
+        yield replace(finding, cause=cause)
+    for site in sites:
+        outage = outages.get(site.subject)
+        yield replace(site, cause=outage.cause or outage.problem) if outage else site
+
+
 def _dead_drivers(state: ClusterState, node: Node) -> dict[str, DriverInfo]:
     """Return the node's drivers that have worked and no longer do, by name.
 
@@ -236,12 +312,14 @@ def _dead_drivers(state: ClusterState, node: Node) -> dict[str, DriverInfo]:
 def _of_nodes(
     state: ClusterState, now_ms: int, bereft: Mapping[NodeId, set[str]]
 ) -> Iterator[Finding]:
+    is_short = is_short_of_hosts(state)
     for node in state.nodes.values():
         is_absent = node.status is not NodeStatus.READY
+        cause = NodeDown(node.name).problem if is_absent else ""
         jobs = bereft.get(node.id, set())
         if node.status in (NodeStatus.DOWN, NodeStatus.LEFT):
             why = describe_return(state, node.id, node.name) if node.is_left_behind else ""
-            yield NodeDown(node.name, listed(sorted(jobs), NAMED_JOBS_MAX), detail=why)
+            yield NodeDown(node.name, is_short, detail=why, since_ms=node.status_at_ms)
         elif node.status is NodeStatus.SUSPECT:
             why = node.display_reason if node.is_braked else ""
             is_new = not node.is_braked and now_ms - node.status_at_ms < PROBING_MS
@@ -260,10 +338,12 @@ def _of_nodes(
             names = listed(sorted(jobs), NAMED_JOBS_MAX)
             why = "; ".join(info.reason for info in dead.values())
             since_ms = node.engine_down_at_ms
-            yield EngineDown(node.name, names, detail=why, is_implied=is_absent, since_ms=since_ms)
+            yield EngineDown(
+                node.name, names, detail=why, cause=cause, is_implied=is_absent, since_ms=since_ms
+            )
         short = filter(None, map(node.low_disk, sorted(node.facts.drivers)))
         if why := next(short, node.facts.images_full):
-            yield DiskFull(node.name, detail=why, is_implied=is_absent)
+            yield DiskFull(node.name, detail=why, cause=cause, is_implied=is_absent)
 
 
 def _of_jobs(
@@ -315,8 +395,22 @@ def _of_jobs(
         for gap in gaps:
             if gap.is_outage and gap.cause_on is not None:
                 bereft.setdefault(gap.cause_on, set()).add(job.name)
-        if finding := shortfall(job, summary.status, gaps):
-            yield finding
+        yield from _of_gaps(state, job, summary.status, gaps, now_ms)
+
+
+def _of_gaps(
+    state: ClusterState, job: Job, status: JobStatus, gaps: Sequence[Gap], now_ms: int
+) -> Iterator[Finding]:
+    serving = {task.group for task in state.tasks_of_job(job.id) if task.serving}
+    if any(gap.group not in serving for gap in gaps):
+        yield job_down(state, job, [gap for gap in gaps if gap.is_outage], now_ms)
+    if any(not gap.is_expected and not gap.failed_node for gap in gaps):
+        # The job has a problem of its own, which must not be mixed up with a host's failure.
+        gaps = [gap for gap in gaps if not (gap.is_outage and has_failed(state, gap.failed_node))]
+    if finding := shortfall(job, status, gaps):
+        nodes = {gap.failed_node for gap in gaps if not gap.is_expected}
+        # A gap that no node explains gives "", which makes the finding a problem of its own.
+        yield replace(finding, cause=min((_failure_of(state, id_) for id_ in nodes), default=""))
 
 
 def _of_memory(state: ClusterState, job: Job, now_ms: int) -> Iterator[Finding]:
@@ -376,11 +470,16 @@ def _of_rollout(state: ClusterState, job: Job) -> Iterator[Finding]:
     if newest is None:
         return
     for deployment in job.deployments:
-        has_failed = deployment.status in (DeploymentStatus.FAILED, DeploymentStatus.ROLLED_BACK)
-        if has_failed and deployment.version in (newest.version, newest.rolls_back):
+        is_failure = deployment.status in (DeploymentStatus.FAILED, DeploymentStatus.ROLLED_BACK)
+        reverted = 0 if newest.is_confirmed else newest.rolls_back
+        if is_failure and deployment.version in (newest.version, reverted):
             names = (t.name for t in state.tasks_of_job(job.id) if t.version == deployment.version)
             task_name = next(names, "")
-            yield RolloutFailed(job.name, deployment.version, task_name, detail=deployment.message)
+            is_undone = deployment.status is DeploymentStatus.ROLLED_BACK
+            restored = deployment.from_version if is_undone else 0
+            yield RolloutFailed(
+                job.name, deployment.version, task_name, restored, detail=deployment.message
+            )
     if newest.resumes:
         yield RolloutPaused(job.name, newest.version, detail=newest.message)
     if not newest.is_open:
@@ -408,14 +507,32 @@ def _of_backups(state: ClusterState, now_ms: int) -> Iterator[Finding]:
             why += f"; a backup has been running for {format_duration(volume.running_ms)}"
         if cause := describe_backup_failure(data, volume.node):
             why = f"{cause.why}; {why}"
-            if cause.code == FailureCode.REPOSITORY_GONE:
-                why += f"; {cause.hint}"
+            if cause.code in _REPOSITORY_FAILURES:
+                why += "".join(f"; to fix it: {line}" for line in cause.hint.splitlines()[:1])
             elif data.backup_failure and (
                 hint := freeze_hint(state, data.node_id, data.name, data.backup_failure)
             ):
                 why += f"; {hint}"
         kind = BackupFailed if cause else BackupLate
-        yield kind(data.name, detail=why, is_implied=_is_absent(state, data.node_id))
+        yield kind(
+            data.name,
+            detail=why,
+            cause=_cause_of_missed_backup(state, data.node_id, cause),
+            is_implied=_is_absent(state, data.node_id),
+        )
+
+
+def _cause_of_missed_backup(
+    state: ClusterState, node_id: NodeId, failure: FailureView | None
+) -> str:
+    if failure is None or failure.code == FailureCode.NODE_DOWN:
+        return _failure_of(state, node_id)
+    return _REPOSITORY if failure.code in _REPOSITORY_FAILURES else ""
+
+
+def _is_repository_failing(state: ClusterState) -> bool:
+    failures = (volume.data.backup_failure for volume in watched_volumes(state, state.now_ms))
+    return any(failure.code in _REPOSITORY_FAILURES for failure in failures if failure)
 
 
 def _of_projects(state: ClusterState, whole: ClusterState) -> Iterator[Finding]:
@@ -440,8 +557,13 @@ def _of_standbys(state: ClusterState, now_ms: int) -> Iterator[Finding]:
             yield StandbyBehind(watched.reference(state), is_hidden=True)
         elif outlook := describe_outlook(state, watched, now_ms):
             begun = running_failover(state, watched)
+            switch = _describe_switch(state, watched, now_ms)
             yield FailoverPossible(
-                watched.reference(state), begun.id if begun else "", detail=outlook
+                watched.reference(state),
+                begun.id if begun else "",
+                is_automatic=bool(switch),
+                detail=switch or outlook,
+                cause=_failure_of(state, watched.volume_set.node_id),
             )
             # The standby is not examined while the volume's node is gone.
             yield StandbyBehind(watched.reference(state), is_hidden=True)
@@ -450,15 +572,44 @@ def _of_standbys(state: ClusterState, now_ms: int) -> Iterator[Finding]:
                 watched.reference(state),
                 is_out_of_sync=watched.is_unprotected,
                 detail=why or describe_exposure(state, watched),
+                cause=_cause_of_lag(state, watched),
                 is_implied=_is_absent(state, watched.volume_set.node_id),
                 is_expected=not why,
             )
 
 
+def _describe_switch(state: ClusterState, watched: WatchedSet, now_ms: int) -> str:
+    """Say what an automatic failover from a dead host will cost, or return "" if none is due."""
+    copy = watched.copy
+    if copy is None or not is_gone(state, watched.volume_set.node_id):
+        return ""
+    if failover_at_ms(state, watched.volume_set, now_ms) is None:
+        return ""
+    loss = (
+        "has every commit"
+        if copy.in_sync
+        else f"is from {format_time(copy.at_ms)}; later writes stay on {watched.primary}"
+    )
+    holder = state.name_of_node(copy.node_id)
+    return (
+        f"{describe_data(state, watched.names)} is switching to its copy on {holder}, which {loss}"
+    )
+
+
+def _cause_of_lag(state: ClusterState, watched: WatchedSet) -> str:
+    """Return the failure of the standby's nodes, or the one after which it is being set up."""
+    source = watched.volume_set.node_id
+    nodes = [source, watched.standby.target] if watched.standby else [source]
+    if watched.status in (StandbyStatus.STARTING, StandbyStatus.NO_NODE):
+        nodes += [item.source for item in failovers_of(state, source, watched.names[0])[-1:]]
+    return next(filter(None, (_failure_of(state, node_id) for node_id in nodes)), "")
+
+
 def _of_failovers(state: ClusterState, now_ms: int) -> Iterator[Finding]:
     """Yield the failovers that are not acknowledged, or were acknowledged before their message.
 
-    One that lost nothing needs no acknowledgement, and remains as a note for a while.
+    One that lost nothing needs no acknowledgement, and remains as a note for a while. One whose
+    files have been salvaged is a note too.
     """
     known = state.notifications
     for failover in state.storage.failovers:
@@ -467,11 +618,19 @@ def _of_failovers(state: ClusterState, now_ms: int) -> Iterator[Finding]:
         how = " automatically" if failover.is_automatic else ""
         loss = describe_loss(failover)
         route = f"from {failover.source_name} to {failover.target_name}"
-        subject = data_label(state, failover.names) or "it"
+        subject = describe_data(state, failover.names)
         why = f"{subject} moved{how} {route} at {format_time(failover.at_ms)}; {loss}"
         name = main_volume(names)
         volume = volume_reference(state, present_primary(state, failover, name), name)
-        finding = FailedOver(volume, failover.id, failover.is_lossless, detail=why)
+        left = _salvageable(state, failover, now_ms)
+        is_salvaged = bool(left) and all(status.is_closed for status in left)
+        is_dismissible = not failover.is_acknowledged and all(status.files == 0 for status in left)
+        if any(status.files is None for status in left):
+            why += f"; once {failover.source_name} works again, Cube offers to salvage new files"
+        elif is_salvaged and not failover.had_last_copy:
+            why += "; the new files have been salvaged"
+        cause = _failure_of(state, failover.source) or NodeDown(failover.source_name).problem
+        finding = FailedOver(volume, failover.id, is_dismissible, detail=why, cause=cause)
         key = finding.record().key
         is_recent = now_ms - failover.at_ms < ANNOUNCE_FAILOVER_MS
         is_due = (
@@ -480,9 +639,23 @@ def _of_failovers(state: ClusterState, now_ms: int) -> Iterator[Finding]:
             and all(sent.key != key for notice in known.notices for sent in notice.opened)
         )
         if is_due or not failover.is_acknowledged:
-            yield finding
+            yield replace(finding, is_expected=is_salvaged and not is_due)
         elif failover.is_lossless and is_recent:
             yield replace(finding, is_expected=True)
+
+
+def _salvageable(state: ClusterState, failover: Failover, now_ms: int) -> list[Abandonment]:
+    """Return the status of the copies that the failover left, except those that cannot be read."""
+    if (node := state.nodes.get(failover.source)) is None:
+        return []
+    is_overdue = node.status is NodeStatus.READY and now_ms - node.status_at_ms > COUNTING_MS
+    return [
+        copy.status
+        for copy in abandoned_copies(state)
+        if (copy.old.node_id, copy.old.at_ms) == (node.id, failover.at_ms)
+        if not copy.old.name.endswith(FILE_VOLUME_SUFFIX)
+        if copy.status.files is not None or not is_overdue
+    ]
 
 
 def _of_abandoned_files(state: ClusterState) -> Iterator[Finding]:
@@ -495,7 +668,8 @@ def _of_abandoned_files(state: ClusterState) -> Iterator[Finding]:
         count = sum(copy.status.files or 0 for copy in copies)
         nodes = sorted({state.name_of_node(copy.old.node_id) for copy in copies})
         detail = f"a failover left {'it' if count == 1 else 'them'} on {' and '.join(nodes)}"
-        yield FilesAbandoned(volume, copies[0].argument(state), count, detail=detail)
+        cause = NodeDown(nodes[0]).problem
+        yield FilesAbandoned(volume, copies[0].argument(state), count, detail=detail, cause=cause)
 
 
 def _of_certificates(state: ClusterState, now_ms: int) -> Iterator[Finding]:

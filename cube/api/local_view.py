@@ -25,6 +25,7 @@ PATHS = frozenset(
         "/v1/jobs/{job}/why",
         "/v1/nodes",
         "/v1/nodes/{node}",
+        "/v1/summary",
         "/v1/tasks",
         "/v1/tasks/{task}",
     }

@@ -21,6 +21,7 @@ from cube.model.autoscaling import describe, describe_policy
 from cube.model.cluster import ClusterState, Job, JobVersion, Node
 from cube.model.cron_runs import RUNS_ACTIVE_MAX, RUNS_KEPT, Run, RunStatus
 from cube.model.diagnostics.explain import Explanation, Reason
+from cube.model.diagnostics.version_changes import describe_change
 from cube.model.network.addressing import NetworkSettings, node_network
 from cube.model.previews import is_preview
 from cube.model.published_records import is_published
@@ -157,6 +158,8 @@ def version_view(state: ClusterState, job: Job, version: JobVersion) -> JobVersi
         tuple(exposure.notices(job.spec, version.spec, job.spelling)),
         reverts=rollback_losses(state, job, version),
         rollback_target=version is job.rollback_target,
+        commit=version.commit,
+        change=describe_change(job, version),
     )
 
 

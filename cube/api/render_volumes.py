@@ -91,6 +91,7 @@ def operation_view(state: ClusterState, operation: VolumeOperation) -> Operation
         started_at=rfc3339(operation.started_at_ms),
         step_at=rfc3339(operation.step_at_ms),
         snapshot=request.snapshot if isinstance(request, StartRestore) else "",
+        until=rfc3339(request.until_ms) if isinstance(request, StartRestore) else None,
         as_name=new_name(request),
         failure=why,
         project=request.project,

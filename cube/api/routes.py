@@ -29,6 +29,7 @@ from cube.api.handlers import (
     secrets_and_configs,
     services,
     sign_in,
+    summary,
     tokens,
     volumes,
 )
@@ -136,8 +137,8 @@ _JOBS = (
     _route("GET", "/v1/jobs", _VIEWER, _PAGE, jobs.list_jobs, "type", "status", "prefix"),
     _route(
         "POST", "/v1/jobs", _DEPLOYER, _WRITE, jobs.submit_job, "format", "origin", "edit",
-        "image", "project", "adopt", "accept_defaults", "upgrade", "trust_roles", versioned=True,
-        body=jobs.BODY, statuses=(201, 200),
+        "image", "project", "adopt", "accept_defaults", "upgrade", "trust_roles", "commit", "notes",
+        versioned=True, body=jobs.BODY, statuses=(201, 200),
     ),
     _route("POST", "/v1/jobs/validate", _VIEWER, _WRITE, jobs.validate_job, body=jobs.BODY),
     _route(
@@ -255,6 +256,7 @@ _NODES = (
     ),
     _route("GET", "/v1/nodes/{node}/volumes", _VIEWER, _READ, volumes.list_node_volumes),
     _route("DELETE", "/v1/nodes/{node}/volumes/{name}", _OPERATOR, _WRITE, volumes.remove_volume, "app"),
+    _route("GET", "/v1/summary", _VIEWER, _READ, summary.show_summary),
     _route("GET", "/v1/forecast", _VIEWER, _READ, forecast.show_forecast, "brief"),
     _route("GET", "/v1/jobs/{job}/forecast", _VIEWER, _READ, forecast.show_job_forecast),
     _route("GET", "/v1/nodes/{node}/absent", _VIEWER, _READ, forecast.show_absent, "fresh"),

@@ -52,6 +52,7 @@ EMPTY_SLOTS_MAX = 50  # a job with more is trimmed before it is examined
 GAP_MS = 30_000  # how long an update or a move may be expected to leave a group without a task
 KILL_MS = 20_000  # how long a node may take to kill a task after its grace period, and to report it
 PATIENCE_MS = 900_000  # how long a rollout or a batch job may be expected to wait for a task
+RECOVERY_MS = 60_000  # how much longer than expected the recovery from a failure may take
 CAUSES_MAX = 3  # different causes that one finding quotes
 
 # the number of slots that were cut off after a slot, by its job, group and number
@@ -77,7 +78,8 @@ class Gap(msgspec.Struct, frozen=True, kw_only=True):
     """A slot that does not serve, or that fails so often that it hardly does.
 
     `since_ms` is 0 if the slot has not run since it was asked for. `cause_on` is the node whose
-    failure explains the gap, if there is one.
+    failure explains the gap, if there is one. If its task has just been replaced, that node is in
+    `moved_from` instead, and `moved_to` has the new one.
     """
 
     name: str
@@ -89,6 +91,12 @@ class Gap(msgspec.Struct, frozen=True, kw_only=True):
     is_expected: bool
     is_outage: bool = False
     cause_on: NodeId | None = None
+    moved_from: NodeId | None = None
+    moved_to: NodeId | None = None
+
+    @property
+    def failed_node(self) -> NodeId | None:
+        return self.cause_on or self.moved_from
 
 
 def trimmed(state: ClusterState) -> tuple[ClusterState, Omitted]:
@@ -196,6 +204,8 @@ class JobGaps:
                     is_expected=self._is_expected(group, tasks, cause[0], since_ms),
                     cause_on=next((t.node_id for t in last if self._is_node_at_fault(t)), None),
                 )
+                if cause[0] is TasksDown and self._is_replacing(tasks):
+                    gap = replace(gap, moved_from=tasks[-2].node_id, moved_to=tasks[-1].node_id)
                 gaps.append(gap)
         is_served = any(task.serving for tasks in by_slot.values() for task in tasks)
         since_ms = max((gap.since_ms for gap in gaps), default=0)
@@ -203,6 +213,14 @@ class JobGaps:
             return gaps
         is_brief = self._now_ms - since_ms < GAP_MS
         return [replace(g, is_outage=True, is_expected=g.is_expected and is_brief) for g in gaps]
+
+    def _is_replacing(self, tasks: Sequence[Task]) -> bool:
+        """Return True if the slot's task is starting in place of one whose node has failed."""
+        if len(tasks) < 2 or not self._is_node_at_fault(tasks[-2]):
+            return False
+        newest = tasks[-1]
+        is_recent = self._now_ms - newest.created_at_ms < RECOVERY_MS
+        return is_recent and newest.live and newest.attempt == 1
 
     def _cause(
         self, name: str, slot: int | None, tasks: Sequence[Task]

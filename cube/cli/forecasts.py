@@ -87,7 +87,7 @@ def print_host(style: Style, host: HostForecastView, projects: Sequence[ProjectV
     if plain:
         line(STAYS_UP, listed(plain, NAMES_SHOWN_MAX))
     elif not groups and host.keeps_quorum:
-        out("  no job is affected")
+        out("  nothing is affected")
 
 
 def describe_group(job: str, group: GroupForecastView) -> str:
@@ -100,7 +100,7 @@ def describe_group(job: str, group: GroupForecastView) -> str:
 
 
 def describe_project(project: ProjectView) -> str:
-    return _with_fix(project.verdict, project.fix)
+    return clean(project.verdict_with_fix)
 
 
 def _with_fix(text: str, fix: str) -> str:
@@ -109,7 +109,8 @@ def _with_fix(text: str, fix: str) -> str:
 
 def project_lines(projects: Sequence[ProjectView]) -> list[str]:
     """Return the first few verdicts, beginning with the projects that are not protected."""
-    lines = [describe_project(one) for one in sorted(projects, key=lambda one: one.is_protected)]
+    ordered = sorted(projects, key=lambda project: project.is_protected)
+    lines = [clean(project.brief) or describe_project(project) for project in ordered]
     more = ["run cube plan lose to see the rest"] if len(lines) > PROJECTS_SHOWN_MAX else []
     return lines[:PROJECTS_SHOWN_MAX] + more
 

@@ -162,7 +162,7 @@ def rollout_summary(found: DeploymentView) -> str:
         return f"canaries of v{found.version} are healthy and awaiting promotion: {done}"
     if found.status == "paused":
         return f"rollout of v{found.version} is paused: {done}"
-    return f"rolling out v{found.version}: {done}"
+    return f"rolling out v{found.version}: {done} tasks updated"
 
 
 def version_number(text: str, job: str) -> int:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import difflib
 
 from cube.cli.exits import NOT_FOUND, USAGE, CommandError
+from cube.cli.job_state import spelling_of
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
 from cube.model.views.jobs import JobView
@@ -37,13 +38,22 @@ def find_group(client: Client, name: str) -> tuple[JobView, str]:
         job, group = group, job
         if group not in view.groups:
             raise problem from None
+    group = group_named(view, group)
     if group not in view.groups:
         near = difflib.get_close_matches(group, view.groups, n=1)
         known = f"did you mean {near[0]}?" if near else f"available: {', '.join(view.groups)}"
         raise CommandError(
-            NOT_FOUND if group else USAGE, f"{view.name} has no group {group!r}", hint=known
+            NOT_FOUND if group else USAGE,
+            f"{view.name} has no {spelling_of(view).group_noun} {group!r}",
+            hint=known,
         )
     return view, group
+
+
+def group_named(job: JobView, name: str) -> str:
+    """Return the group that has this name in the job's file, or else `name`."""
+    spelling = spelling_of(job)
+    return next((group for group in job.groups if spelling.service(group) == name), name)
 
 
 def job_or_task(client: Client, name: str, instead: str) -> tuple[str, str | None]:
@@ -56,7 +66,9 @@ def job_or_task(client: Client, name: str, instead: str) -> tuple[str, str | Non
         return job_of(client, name)
     found, group = find_group(client, name)
     hint = instead.format(job=found.name, group=group)
-    raise CommandError(USAGE, f"{name} is a group, not a job or a task", hint=hint)
+    spelling = spelling_of(found)
+    what = f"{name} is a {spelling.group_noun}, not a {spelling.job_noun} or a task"
+    raise CommandError(USAGE, what, hint=hint)
 
 
 def find_job(client: Client, name: str) -> JobView:

@@ -82,6 +82,7 @@ EQUIVALENT_COMMANDS: Mapping[str, str] = {
     "up": "run FILE",
     "user": "token ls",
     "users": "token ls",
+    "validate": "job validate FILE",
     "volumes": "volume ls",
     "watch": "events -f",
     "workloads": "ps",

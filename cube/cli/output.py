@@ -55,11 +55,21 @@ PALETTE = (
 )
 STATE_COLORS = {
     "running": "green",
+    "protected": "green",
+    "up": "green",
     "healthy": "green",
     "ready": "green",
     "completed": "grey",
     "alive": "green",
     "pending": "yellow",
+    "late": "yellow",
+    "second copy under way": "yellow",
+    "up, deploying": "green",
+    "down, deploying": "yellow",
+    "on two hosts": "yellow",
+    "failing over": "yellow",
+    "not protected": "yellow",
+    "unavailable": "red",
     "scheduled": "yellow",
     "preparing": "yellow",
     "starting": "yellow",
@@ -69,6 +79,8 @@ STATE_COLORS = {
     "unknown": "grey",
     "stopped": "grey",
     "failed": "red",
+    "failing": "red",
+    "unreachable": "red",
     "rejected": "red",
     "lost": "red",
     "down": "red",
@@ -95,6 +107,12 @@ def note(text: str = "") -> None:
     """Print progress or advice to stderr, which keeps stdout free for data."""
     sys.stderr.write(clean_but_colors(text) + "\n")
     sys.stderr.flush()
+
+
+def note_each(lines: Iterable[str]) -> None:
+    """Print each different line once, as `note` does."""
+    for line in dict.fromkeys(lines):
+        note(line)
 
 
 def actor_name(name: str, actor: str) -> str:

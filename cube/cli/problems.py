@@ -8,23 +8,41 @@ import msgspec
 from msgspec.structs import replace
 
 from cube.cli.exits import clean
-from cube.cli.output import out, raw
+from cube.cli.output import age, out, raw
 from cube.model.finding_records import FindingCode
 from cube.model.units import plural
 from cube.model.views.notifications import AttentionView, FindingView
 from cube.model.views.why import ExplanationView
 
 
-def print_problems(found: AttentionView, own_command: str) -> None:
-    """Print a line for each problem, and the command to try unless that is `own_command`."""
-    for one in found.items:
-        separator = "; " if one.code == FindingCode.WARNING else ": "
-        text = separator.join(filter(None, (one.summary, one.detail)))
-        out(f"{'note:' if one.expected else '!'} {clean(text)}")
-        if one.command not in ("", own_command, "cube status"):
-            out(f"  try: {clean(one.command)}")
+def print_problems(found: AttentionView) -> None:
+    """Print each cause with its consequences, and what to do about it."""
+    for problem in found.problems:
+        out(_line(problem.cause) + (f" (for {age(problem.since)})" if problem.since else ""))
+        for line in problem.consequences:
+            out(f"    {clean(line)}")
+        if problem.advice:
+            out(f"  to do: {clean(problem.advice)}")
+        for command in problem.commands:
+            out(f"  try: {clean(command)}")
+    if found.more and len(found.problems) == len(found.items):
+        out(f"! and up to {plural(found.more, 'more problem')}")
+
+
+def print_findings(found: AttentionView, own_command: str) -> None:
+    """Print a line for each finding, and the command to try unless that is `own_command`."""
+    for finding in found.items:
+        out(_line(finding))
+        if finding.command not in ("", own_command, "cube status"):
+            out(f"  try: {clean(finding.command)}")
     if found.more:
         out(f"! and {plural(found.more, 'more problem')}")
+
+
+def _line(finding: FindingView) -> str:
+    separator = "; " if finding.code == FindingCode.WARNING else ": "
+    text = separator.join(filter(None, (finding.summary, finding.detail)))
+    return f"{'note:' if finding.expected else '!'} {clean(text)}"
 
 
 def without_repeats(
@@ -56,6 +74,6 @@ def without_repeats(
     return replace(found, items=tuple(item for alike in by_cause.values() for item in alike))
 
 
-def print_with_problems(body: bytes, found: AttentionView) -> None:
+def print_with_problems(body: bytes, found: AttentionView, **more: object) -> None:
     """Print a JSON object from the API, with the problems added as `attention`."""
-    raw(msgspec.json.encode({**msgspec.json.decode(body), "attention": found}))
+    raw(msgspec.json.encode({**msgspec.json.decode(body), **more, "attention": found}))

@@ -55,6 +55,7 @@ from cube.model.views.nodes import DrainView, NodeChanged, NodeRemoved, NodeStat
 from cube.model.views.notifications import AttentionView
 from cube.model.views.services import ServiceView
 from cube.model.views.stored import SecretCompared, StoredChanged, StoredRemoved, StoredView
+from cube.model.views.summary import SummaryView
 from cube.model.views.tasks import LogLine, TaskChanged, TaskSignalled, TaskView
 from cube.model.views.volumes import NodeVolumes, VolumeRecovered, VolumeRemoved, VolumeView
 from cube.model.views.why import WhyView
@@ -269,6 +270,8 @@ class Client(DnsClient, NotificationClient, VolumeClient):
         adopt: Sequence[str] = (),
         upgrade: bool = False,
         trust_roles: str = "",
+        commit: str = "",
+        note_ids: Sequence[str] = (),
     ) -> JobChanged:
         """Create or update a job.
 
@@ -279,7 +282,8 @@ class Client(DnsClient, NotificationClient, VolumeClient):
         """
         headers = {"Content-Type": content_type, **_precondition(expected_version)}
         query = given(format=format_, origin=origin, project=project, adopt=",".join(adopt))
-        query |= given(upgrade="1" if upgrade else "", trust_roles=trust_roles)
+        query |= given(upgrade="1" if upgrade else "", trust_roles=trust_roles, commit=commit)
+        query |= given(notes=",".join(note_ids))
         return self._write("POST", "/v1/jobs", JobChanged, data, headers, query)
 
     def update(
@@ -562,6 +566,9 @@ class Client(DnsClient, NotificationClient, VolumeClient):
     def forecast(self, *, is_brief: bool = False) -> ForecastView:
         """Return the effects of losing any one host, or only the verdict."""
         return self._get("/v1/forecast", ForecastView, {"brief": "1"} if is_brief else None)
+
+    def summary(self) -> SummaryView:
+        return self._get("/v1/summary", SummaryView)
 
     def job_risks(self, job: str) -> JobRisksView:
         return self._get(_job(job, "/forecast"), JobRisksView)

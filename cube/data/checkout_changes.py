@@ -63,10 +63,10 @@ def emptied_variables(
     before = before or Checkout()
     unset = set(after.unset) - set(before.unset)
     if had_values := sorted(unset.intersection(before.variables)):
-        yield f"{_not_set(had_values)}, so the job would lose values that it has now"
+        yield f"{_not_set(had_values)}, so the project would lose values that it has now"
     # The old version may predate these records, or its file may have had the value itself.
     elif unset and (places := list(_emptied_places(old, new, unset))):
-        yield f"{_not_set(sorted(unset))}, and the job would lose {listed(places, NAMES_SHOWN_MAX)}"
+        yield f"{_not_set(sorted(unset))}, and the project would lose {listed(places, NAMES_SHOWN_MAX)}"
 
 
 def _emptied_places(old: JobSpec, new: JobSpec, unset: Collection[str]) -> Iterator[str]:

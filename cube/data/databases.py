@@ -89,7 +89,7 @@ def stream_obstacle(spec: JobSpec, name: str, volume: str) -> tuple[str, str] | 
     if not is_service or group.driver != DriverName.DOCKER:
         return "needs a server that keeps running in a container", f"make {name} such a service"
     if group.docker.network_mode or group.partner:
-        return f"cannot reach group {name}, which sets network_mode", "remove network_mode"
+        return f"cannot reach {name}, which sets network_mode", "remove network_mode"
     command = " ".join(group.command)
     if unsafe := _UNSAFE_OPTION.search(command):
         return (

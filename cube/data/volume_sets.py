@@ -18,7 +18,7 @@ from cube.model.security.apps import App, NameKind, owners
 from cube.model.storage.operations import VolumeOperation
 from cube.model.storage.requests import OperationKind
 from cube.model.storage.standbys import OWNER_STANDBYS_MAX, STANDBYS_MAX, Standby
-from cube.model.storage.volumes import Volume
+from cube.model.storage.volumes import Volume, volumes_of
 from cube.model.task import Task
 
 SlotKey = tuple[JobId, str, int]  # Job.volumes_id, group and slot number
@@ -330,3 +330,17 @@ def slots_in_use(
         group = None if job is None or job.deleted else job.spec.groups.get(name)
         if job is not None and group is not None and slot < group.slots:
             yield job, name, group
+
+
+def data_sets(state: ClusterState, job: Job) -> list[VolumeSet]:
+    """Return the sets that the job's tasks need, unless any node can get their files again."""
+    sets: dict[tuple[str, NodeId], VolumeSet] = {}
+    for record in state.volumes.get(job.id, {}).values():
+        group = job.spec.groups.get(record.group)
+        if group is None or record.slot >= group.slots or job.spec.is_everywhere(group):
+            continue
+        is_mounted = not group.disposable if record.target else record.name in volumes_of(group)
+        if is_mounted and not state.storage.data_of(record.node_id, record.name).is_unchanged:
+            volume_set = set_or_alone(state, record.node_id, record.name)
+            sets[volume_set.names[0], record.node_id] = volume_set
+    return [sets[key] for key in sorted(sets)]

@@ -27,7 +27,7 @@ _GROUP: tuple[tuple[str, Callable[[GroupSpec], bool], str], ...] = (
     (
         "update.order",
         lambda g: g.update.order is UpdateOrder.START_FIRST and g.forbids_overlap,
-        "updates stop the old task first: with a fixed host port, a volume, another group's network or "
+        "updates stop the old task first: with a fixed host port, a volume, a shared network_mode or "
         "at_most_one, the old and new tasks cannot run at the same time",
     ),
 )
@@ -51,7 +51,7 @@ def warnings(spec: JobSpec, spelling: Spelling) -> list[str]:
             caveats.append(
                 (
                     "update.order",
-                    "updates stop the old task first: the group runs only one task per node",
+                    "updates stop the old task first: it runs only one task per node",
                 )
             )
         messages += _autoscale_target(name, group, spelling)
@@ -81,7 +81,7 @@ def _autoscale_target(name: str, group: GroupSpec, spelling: Spelling) -> list[s
     threshold_milli = target_milli * (100 + TOLERANCE_PERCENT) / 100
     if 0 < group.cpu_max_milli <= threshold_milli:
         return [
-            f"{path}: the group can never scale up, because that requires more than "
+            f"{path}: it can never scale up, because that requires more than "
             f"{threshold_milli / 1000:g} cores per task and the limit is {group.cpu_max_milli / 1000:g}"
         ]
     if reserved_milli == GroupSpec().resources.cpu_milli:
@@ -134,7 +134,7 @@ def _unshared_volumes(spec: JobSpec, spelling: Spelling) -> list[str]:
                 path = spelling.group(name, f"mounts[{number}]")
                 messages.append(
                     f"{path}: {other} mounts {mount.source} too; unless both "
-                    "set shared to true, each group may get its own volume on a different node"
+                    "set shared to true, each may get its own volume on a different node"
                 )
     return messages
 

@@ -213,7 +213,7 @@ def of_lack(job: Job, group_name: str, lack: Lack) -> Cause:
         return Cause(f"the node that would take over does not have {lack.path}", fix)
     docker = job.spec.groups[group_name].docker
     image = lack.image.partition("@")[0]  # without its digest
-    fix = f"cube image push {image}, and run the job again"
+    fix = f"cube image push {image}, and deploy again"
     if split_registry(image)[0] or docker.registry_secret:
         fix = f"check that its registry is up, has the image and accepts the login, or {fix}"
     if docker.pull == "never":

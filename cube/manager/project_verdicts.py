@@ -21,7 +21,7 @@ from cube.data.replica_volumes import with_sharing
 from cube.data.standby_backups import backup_interval_ms
 from cube.data.volume_claims import NAMES_SHOWN_MAX
 from cube.data.volume_options import WAL_UPLOAD_MS, archives_wal
-from cube.data.volume_sets import VolumeSet, set_or_alone
+from cube.data.volume_sets import VolumeSet, data_sets
 from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render
 from cube.model.cluster import ClusterState, Job
@@ -129,7 +129,7 @@ def verdict(
     if unsaved := unsaved_groups(state, job.spec):
         why, fix = describe_unsaved(job.spec, unsaved[0], job.spelling)
         return unprotected(f": {why}", fix)
-    if len(state.nodes) < 2 or not (sets := _data_sets(state, job)):
+    if len(state.nodes) < 2 or not (sets := data_sets(state, job)):
         return None
     advice = adviser.of(job)
     automatic = [one for one in sets if protection_of(state, one).is_automatic]
@@ -167,7 +167,11 @@ def verdict(
         status += f", except for {_names(state, job, others)}"
     losses, fix = _losses(state, job, advice, automatic)
     losses += f"; {_loss_of_all_hosts(state, job, sets)}"
-    return ProjectView(job.name, not (fix or others), f"{job.name} {status}: {losses}", fix)
+    text = f"{job.name} {status}: {losses}"
+    if fix or others:
+        return ProjectView(job.name, False, text, fix)
+    lack = "" if state.settings.volumes.makes_backups else ", but has no backups"
+    return ProjectView(job.name, True, text, brief=f"{job.name} {status}{lack}")
 
 
 def _losses(
@@ -213,20 +217,6 @@ def _loss_of_all_hosts(state: ClusterState, job: Job, sets: Sequence[VolumeSet])
         for found in sets
     )
     return f"losing all hosts would cost about {exact_duration(loss_ms)}"
-
-
-def _data_sets(state: ClusterState, job: Job) -> list[VolumeSet]:
-    """Return the sets that the job's tasks need, unless any node can get their files again."""
-    sets: dict[tuple[str, NodeId], VolumeSet] = {}
-    for record in state.volumes.get(job.id, {}).values():
-        group = job.spec.groups.get(record.group)
-        if group is None or record.slot >= group.slots or job.spec.is_everywhere(group):
-            continue
-        is_mounted = not group.disposable if record.target else record.name in volumes_of(group)
-        if is_mounted and not state.storage.data_of(record.node_id, record.name).is_unchanged:
-            volume_set = set_or_alone(state, record.node_id, record.name)
-            sets[volume_set.names[0], record.node_id] = volume_set
-    return [sets[key] for key in sorted(sets)]
 
 
 def _has_copy(real: ClusterState, state: ClusterState, volume_set: VolumeSet) -> bool:

@@ -271,6 +271,8 @@ class JobVersion(msgspec.Struct, frozen=True):
     - `looked_up`: the pinned images that were resolved through an external registry.
     - `format`: the source format if it is not a job file, so that hints can use its key names.
     - `origin`: where the version came from (model.origin); empty if unknown.
+    - `commit`: the Git commit of its files (model.origin.COMMIT); empty if unknown.
+    - `notes`: the notes and warnings that its deploy gave (model.origin.note_id).
     - `edits`: the paths that `cube update` changed relative to the submitted file.
     - `platforms`: the platforms of external images by reference, if they were looked up.
     - `checkout`: the variables and files that a compose file was deployed with, if they are known.
@@ -295,6 +297,8 @@ class JobVersion(msgspec.Struct, frozen=True):
     checkout: Checkout | None = None
     is_rollback: bool = False
     group_restarts: dict[str, int] = {}
+    commit: str = ""
+    notes: tuple[str, ...] = ()
 
     def generation_of(self, group: str) -> tuple[int, int]:
         """Return a value that changes whenever the group is restarted, alone or with its job."""

@@ -49,6 +49,7 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     - `clock_at_ms`: the time from which the deadline counts, unless a task became healthy later.
     - `cause`: why the deployment started, if no user submitted its version.
     - `resumes`: True if it is paused only until its new tasks with data have become healthy.
+    - `is_confirmed`: True if a user has since submitted the file that this rollback restored.
     """
 
     version: int
@@ -63,6 +64,7 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     clock_at_ms: int = 0
     cause: Prose = ""
     resumes: bool = False
+    is_confirmed: bool = False
 
     @property
     def is_open(self) -> bool:

@@ -13,6 +13,7 @@ class FindingCode(enum.StrEnum):
     NO_QUORUM = "no_quorum"
     NODE_DOWN = "node_down"
     NODE_SILENT = "node_silent"
+    JOB_DOWN = "job_down"
     FAILOVER_POSSIBLE = "failover_possible"
     FAILED_OVER = "failed_over"
     SITE_DOWN = "site_down"
@@ -48,6 +49,7 @@ class FindingCode(enum.StrEnum):
     SITE_ON_ONE_NODE = "site_on_one_node"
 
 
+URGENCY = {code: rank for rank, code in enumerate(FindingCode)}
 # Codes that share a key, so that a change from one to the other is not announced.
 _FAMILIES = {
     FindingCode.NODE_DOWN: "node",
@@ -78,6 +80,7 @@ class FindingRecord(msgspec.Struct, frozen=True):
     name: str = ""
     number: int = 0
     detail: str = ""
+    cause: str = ""
 
     @property
     def key(self) -> str:

@@ -37,7 +37,9 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     # Maps a FindingRecord's arguments to the fields that they hold. This must never change.
     stored: ClassVar[Mapping[str, str]] = {}
 
-    detail: str = ""  # the cause, as it was reported
+    detail: str = ""  # the reason, as it was reported
+    # The `problem` that has led to this one, which may be over. See cube.model.incidents.
+    cause: str = ""
     is_implied: bool = False  # a node's failure explains it, so it needs no message
     is_expected: bool = False  # planned work explains it, so it needs no message
     # A worse problem hides whether this one exists. It is not shown, announced or resolved.
@@ -64,6 +66,19 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
 
     def explanation(self) -> str:
         return self.detail
+
+    def as_consequence(self) -> str:
+        """Return the line that describes the finding below its cause."""
+        return ": ".join(filter(None, (self.summary(), self.explanation())))
+
+    def advice(self) -> str:
+        """Say what a person must do, unless the explanation or the command already does."""
+        return ""
+
+    @property
+    def needs_action(self) -> bool:
+        """Return False if Cube deals with the finding by itself, or if it ends with its cause."""
+        return not (self.is_expected or self.is_implied)
 
     def command(self) -> str:
         return "cube status"
@@ -92,13 +107,19 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
             name=values.get("name", ""),
             number=int(values.get("number", 0)),
             detail=values.get("detail", self.detail),
+            cause=self.cause,
         )
 
 
 def from_record(record: FindingRecord) -> Finding:
     """Decode a finding from the log or the state."""
     kind = _KINDS[record.code]
-    fields = {"subject": kind.__struct_fields__[0], "detail": "detail", **kind.stored}
+    fields = {
+        "subject": kind.__struct_fields__[0],
+        "detail": "detail",
+        "cause": "cause",
+        **kind.stored,
+    }
     return kind(**{field: getattr(record, argument) for argument, field in fields.items()})
 
 
@@ -165,15 +186,18 @@ class NodeDown(NodeFinding, frozen=True):
     """A node has been declared down, or has left."""
 
     code = FindingCode.NODE_DOWN
-    stored = {"name": "jobs"}
-    jobs: str = ""  # lists the jobs that are down as a result
+    stored = {"number": "was_last_spare"}
+    was_last_spare: bool = False
 
     def summary(self) -> str:
         return f"{self.node} is down"
 
-    def explanation(self) -> str:
-        why = self.detail or "its tasks are rescheduled on other nodes, unless they use its volumes"
-        return f"this takes down {self.jobs}; {why}" if self.jobs else why
+    def advice(self) -> str:
+        if self.detail:
+            return ""
+        risk = "; until then, Cube cannot recover from another host's failure"
+        step = f"turn {self.node} back on, or add a host if it is lost"
+        return step + risk if self.was_last_spare else step
 
     def without_quorum(self) -> Self:
         return replace(self, detail=_NO_REPLACEMENTS)
@@ -186,13 +210,15 @@ class NodeSilent(NodeFinding, frozen=True):
         return f"{self.node} is not responding"
 
     def explanation(self) -> str:
-        return self.detail or "if this persists, its tasks will be rescheduled on other nodes"
+        return self.detail or "if this persists, Cube moves its services to other hosts"
 
     def without_quorum(self) -> Self:
         return replace(self, detail=_NO_REPLACEMENTS)
 
 
 class EngineDown(NodeFinding, frozen=True):
+    """A node's agent responds, but Docker or another driver no longer works."""
+
     code = FindingCode.ENGINE_DOWN
     stored = {"name": "jobs"}
     jobs: str = ""  # lists the affected jobs
@@ -202,6 +228,9 @@ class EngineDown(NodeFinding, frozen=True):
 
     def explanation(self) -> str:
         return f"{self.detail}; this affects {self.jobs}" if self.jobs else self.detail
+
+    def advice(self) -> str:
+        return f"repair this on {self.node}; Cube does not do so by itself"
 
 
 class DiskFull(NodeFinding, frozen=True):
@@ -225,6 +254,33 @@ class JobFinding(Finding, frozen=True):
 
     def page(self) -> str:
         return f"jobs/{self.job}"
+
+
+class JobDown(JobFinding, frozen=True):
+    """A host's failure has taken down the job, or only the listed `services`."""
+
+    code = FindingCode.JOB_DOWN
+    stored = {"name": "services", "number": "is_stuck"}
+    services: str = ""
+    is_stuck: bool = False  # it will not come back by itself
+
+    def summary(self) -> str:
+        return (
+            f"{self.job} is partly down ({self.services})"
+            if self.services
+            else f"{self.job} is down"
+        )
+
+    @property
+    def needs_action(self) -> bool:
+        return self.is_stuck
+
+    def is_worse_than(self, earlier: JobDown) -> bool:
+        is_newly_stuck = self.is_stuck and not earlier.is_stuck
+        return is_newly_stuck or bool(earlier.services and not self.services)
+
+    def without_quorum(self) -> Self:
+        return replace(self, is_stuck=True, detail="it cannot be moved until more hosts are back")
 
 
 class Shortfall(JobFinding, frozen=True):
@@ -312,10 +368,17 @@ class RolloutFinding(JobFinding, frozen=True):
 
 
 class RolloutFailed(RolloutFinding, frozen=True):
+    """The last deploy has failed, whether or not it was rolled back."""
+
     code = FindingCode.ROLLOUT_FAILED
     outcome = "failed"
     stored = {"number": "version", "name": "task"}
     task: str = ""  # any task of the version; without one, there are no logs
+    restored_version: int = 0  # set once the rollback has succeeded
+
+    def advice(self) -> str:
+        restored = f"; Cube has rolled back to v{self.restored_version}, so this is not urgent"
+        return f"fix the cause and deploy again{restored if self.restored_version else ''}"
 
     def command(self) -> str:
         return super().command() if self.task else f"cube why {self.job}"
@@ -389,34 +452,60 @@ class FailoverPossible(VolumeFinding, frozen=True):
     """A volume with a standby has lost its node."""
 
     code = FindingCode.FAILOVER_POSSIBLE
-    stored = {"name": "failover_id"}
+    stored = {"name": "failover_id", "number": "is_automatic"}
     failover_id: str  # empty until a failover has begun
+    is_automatic: bool = False  # its node is gone, and nothing prevents the failover
+
+    def as_consequence(self) -> str:
+        return self.detail if self.is_automatic else super().as_consequence()
+
+    @property
+    def needs_action(self) -> bool:
+        return not (self.failover_id or self.is_automatic)
 
     def summary(self) -> str:
         # This names no node: a failover resolves it, and "resolved: n1 is down" would be false.
         return f"volume {self.volume} is unavailable"
 
     def command(self) -> str:
-        return f"cube volume {'history' if self.failover_id else 'failover'} {self.volume}"
+        return f"cube volume {'failover' if self.needs_action else 'history'} {self.volume}"
 
     def without_quorum(self) -> Self:
         return replace(self, is_hidden=True)
 
 
 class FailedOver(VolumeFinding, frozen=True):
+    """A standby has taken over. The detail says what was lost."""
+
     code = FindingCode.FAILED_OVER
-    stored = {"name": "failover_id", "number": "is_lossless"}
+    stored = {"name": "failover_id", "number": "is_dismissible"}
     failover_id: str
-    is_lossless: bool
+    is_dismissible: (
+        bool  # writes were lost, and there is nothing left to do but to acknowledge that
+    )
+
+    def as_consequence(self) -> str:
+        return self.detail
+
+    def advice(self) -> str:
+        if self.is_dismissible:
+            return "dismiss this notice once you have read it"
+        return "nothing" if self.is_expected else ""
+
+    @property
+    def needs_action(self) -> bool:
+        return self.is_dismissible
 
     def summary(self) -> str:
         return f"volume {self.volume} failed over"
 
     def command(self) -> str:
-        return f"cube volume {'history' if self.is_lossless else 'ack'} {self.volume}"
+        return f"cube volume {'ack' if self.is_dismissible else 'history'} {self.volume}"
 
 
 class FilesAbandoned(VolumeFinding, frozen=True):
+    """A failover has left files on the old host that the volume lacks."""
+
     code = FindingCode.FILES_ABANDONED
     stored = {"name": "project_or_volume", "number": "count"}
     project_or_volume: str
@@ -424,6 +513,9 @@ class FilesAbandoned(VolumeFinding, frozen=True):
 
     def summary(self) -> str:
         return f"volume {self.volume} lacks {plural(self.count, 'file')} that can be brought back"
+
+    def advice(self) -> str:
+        return "bring them back; the command lists the files before it copies them"
 
     def command(self) -> str:
         return f"cube volume salvage {self.project_or_volume}"
@@ -470,6 +562,12 @@ class BackupFinding(VolumeFinding, frozen=True):
 class BackupFailed(BackupFinding, frozen=True):
     code = FindingCode.BACKUP_FAILED
     outcome = "failed"
+
+    def as_consequence(self) -> str:
+        return f"{self.summary()} too"
+
+    def advice(self) -> str:
+        return "fix that first, and then back up again; until then, the newest data has no backup"
 
 
 class BackupLate(BackupFinding, frozen=True):

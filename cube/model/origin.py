@@ -8,11 +8,15 @@ same project at different paths.
 from __future__ import annotations
 
 import re
+import zlib
 from collections.abc import Sequence
 
 COMMAND = "command"
 API = "api"
 FILES = "files"
+COMMIT = re.compile(r"[0-9a-f]{7,64}(-dirty)?")
+NOTE_IDS = re.compile(r"[0-9a-f]{8}(,[0-9a-f]{8})*")
+NOTES_MAX = 64  # remembered for each version; further ones are shown at every deploy
 ORIGIN_CHARS_MAX = 200  # long enough for a few directory names
 # Generic directory names, which describe a project's layout or a machine but do not identify the
 # project.
@@ -125,3 +129,8 @@ def describe_origin(origin: str) -> str:
             return "an API client"
         case _:
             return "an unknown source"
+
+
+def note_id(text: str) -> str:
+    """Return a short digest by which the next deploy recognises a note or warning."""
+    return f"{zlib.crc32(text.encode(errors='replace')):08x}"

@@ -91,6 +91,14 @@ class Spelling(msgspec.Struct, frozen=True):
         return "the compose file" if self.is_compose else "the job file"
 
     @property
+    def job_noun(self) -> str:
+        return "project" if self.is_compose else "job"
+
+    @property
+    def group_noun(self) -> str:
+        return "service" if self.is_compose else "group"
+
+    @property
     def everywhere(self) -> str:
         """Return the setting that runs a group on every node."""
         return "deploy.mode: global" if self.is_compose else "everywhere = true"
@@ -110,7 +118,7 @@ class Spelling(msgspec.Struct, frozen=True):
 
     def group(self, name: str, key: str = "") -> str:
         """Return the full path of a group, or of one of its keys."""
-        path = f"services.{self._service(name)}" if self.is_compose else f"groups.{name}"
+        path = f"services.{self.service(name)}" if self.is_compose else f"groups.{name}"
         inner = key and self.key(key)
         return f"{path}.{inner}" if inner else path
 
@@ -146,9 +154,10 @@ class Spelling(msgspec.Struct, frozen=True):
         """Spell a group's key with a value. The path is a full one if `group` is given."""
         return self.pair(self.group(group, key) if group else self.key(key), value)
 
-    def _service(self, group: str) -> str:
+    def service(self, group: str) -> str:
+        """Return a group's name as it is written in the file."""
         # For example, the service `my_db` becomes the group `my-db` with the alias `my_db`.
-        for alias in self.aliases.get(group, ()):
+        for alias in self.aliases.get(group, ()) if self.is_compose else ():
             if INVALID_NAME_CHARS.sub("-", alias.lower()) == group:
                 return alias
         return group

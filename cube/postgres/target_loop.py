@@ -171,7 +171,7 @@ class TargetLoop:
         if (running := standby_task(state, current)) is None:
             task = state.tasks.get(task_id)
             why = task and (task.message or task.reason)
-            raise VolumeFailed(FailureCode.ENGINE, why or "the standby's task has not started")
+            raise VolumeFailed(FailureCode.STARTING, why or "its container is not running yet")
         database = (current.stream and current.stream.database) or standby.stream.database
         return self.replica(current, database, running)
 

@@ -81,7 +81,7 @@ def start_failure_advice(code: str, group: str, spelling: Spelling) -> tuple[str
     if code == "image_unavailable":
         return (
             "cube node ls    the image may be on a node that is down",
-            "if the image is lost, push it and run the job again",
+            "if the image is lost, push it and deploy again",
         )
     if code == PORT_TAKEN:
         return (

@@ -240,9 +240,7 @@ def warnings(state: ClusterState, spec: JobSpec, spelling: Spelling) -> list[str
             service = state.service_named(text, spec.name)
             if isinstance(service, NoAddress):
                 path = join(spelling.group(name, "env"), variable)
-                messages.append(
-                    f"{path}: {service.text} yet; the group waits until it is available"
-                )
+                messages.append(f"{path}: {service.text} yet; the tasks wait until it is available")
             if len(messages) == WARNINGS_MAX:
                 return messages
     return messages
@@ -251,15 +249,15 @@ def warnings(state: ClusterState, spec: JobSpec, spelling: Spelling) -> list[str
 def _missing(state: ClusterState, job_name: str, group_name: str, *, names_near: bool) -> str:
     other = state.job_named(job_name)
     if other is None:
-        return f"there is no job {job_name} yet; the group waits for it to be created"
+        return f"there is no job {job_name} yet; the tasks wait for it to be created"
     if group_name not in other.spec.groups:
         near = closest_name(group_name, other.spec.groups) if names_near else ""
         suggestion = f" (did you mean `{job_name}/{near}`?)" if near else ""
-        return f"job {job_name} has no group {group_name}{suggestion}; the group waits for it to be added"
+        return f"job {job_name} has no group {group_name}{suggestion}; the tasks wait for it to be added"
     if other.spec.type is JobType.CRON:
-        return f"job {job_name} is a cron job and is never healthy, so this group will never start"
+        return f"job {job_name} is a cron job and is never healthy, so the tasks will never start"
     if other.stopped:
-        return f"job {job_name} is stopped; the group waits until it is started"
+        return f"job {job_name} is stopped; the tasks wait until it is started"
     return ""
 
 

@@ -273,7 +273,7 @@ def max_per_node(context: Context, node: Node) -> Reason | None:
         return None
     return Reason(
         Obstacle.MAX_PER_NODE,
-        f"already runs {have} of this group's tasks",
+        f"already runs {have} of its replicas",
         f"at most {limit}",
         str(have),
     )

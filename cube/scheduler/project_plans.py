@@ -175,25 +175,18 @@ def gathering_fix(state: ClusterState, spec: JobSpec) -> str:
 
 
 def warnings(state: ClusterState, spec: JobSpec, spelling: Spelling) -> list[str]:
-    """Return `path: message` warnings about the limits of `max_loss`, and its cost if changed."""
+    """Return `path: message` warnings about the limits of `max_loss`."""
     if not spec.has_max_loss:
         return []
     job = _as_submitted(state, spec)
     lines = [line for part in plan(spec) for line in _about_part(state, job, part, spelling)]
     unsaved = unsaved_groups(state, spec)
     lines += ["; ".join(describe_unsaved(spec, name, spelling)) for name in unsaved]
-    known = state.job_named(spec.name)
     if spec.failover is FailoverMode.AUTOMATIC:
         if not has_spare_node(state.nodes):
             lines.append(describe_few_nodes(spelling))
-        elif known is None or _promise(known.spec) != _promise(spec):
-            lines += _about_leases(job)
         lines += _about_other_jobs(state, spec)
     return [f"{_key(spec, spelling)}: {line}" for line in lines]
-
-
-def _promise(spec: JobSpec) -> tuple[FailoverMode, int]:
-    return spec.failover, max(part.max_loss_ms for part in plan(spec))
 
 
 def describe_few_nodes(spelling: Spelling) -> str:
@@ -219,23 +212,25 @@ def _about_other_jobs(state: ClusterState, spec: JobSpec) -> Iterator[str]:
         if not other.spec.has_max_loss
     }
     for name in sorted(others):
-        yield f"job {name} shares a volume but has no max_loss, so the project needs a manual failover"
+        yield f"{name} shares a volume but has no max_loss, so the project needs a manual failover"
 
 
-def _about_leases(job: Job) -> Iterator[str]:
-    parts = [part for part in plan(job.spec) if is_copied(job, part)]
+def cut_off_terms(state: ClusterState, spec: JobSpec) -> str:
+    """Say what an automatic failover costs if a host is cut off, or return "" if there is none."""
+    job = _as_submitted(state, spec)
+    parts = [part for part in plan(spec) if is_copied(job, part)]
     leased = {name for part in parts for name in part.groups}
-    if not leased:
-        return
-    groups = [with_project_lease(job.spec.groups[name]) for name in leased]
+    if not (leased and spec.failover is FailoverMode.AUTOMATIC and has_spare_node(state.nodes)):
+        return ""
+    groups = [with_project_lease(spec.groups[name]) for name in leased]
     lease = exact_duration(min(group.lost_after_ms for group in groups))
     dead_ms = max(part.max_loss_ms for part in parts)
     # A host that is cut off keeps accepting writes until its leases expire.
     cut_off_s = math.ceil((dead_ms + max(map(stopped_within_ms, groups))) / 1000)
-    others = job.spec.groups.keys() - leased
+    others = spec.groups.keys() - leased
     but = " other than PostgreSQL" if any(streamed_volume(job, name) for name in others) else ""
-    yield (
-        f"to rule out two writers, services with data{but} stop after {lease} without a leader; they "
+    return (
+        f"services with data{but} stop after {lease} without a leader; they "
         f"lose at most {exact_duration(dead_ms)} if their host dies, and "
         f"{exact_duration(cut_off_s * 1000)} if it is cut off but still has visitors"
     )

@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import ssl
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from tests.application.base_images import DJANGO, POSTGRES, import_image
@@ -75,11 +75,13 @@ class Reader:
     browser_tls: ssl.SSLContext
     own_values: dict[str, str]
     bucket: S3Server
+    seen: list[str] = field(default_factory=list)  # the output of each command that succeeded
 
     def run(self, line: str) -> str:
         """Run a line in the project's directory, check that it succeeds, and return its output."""
         done = self.bed.laptop.shell(line, self.project)
         assert done.returncode == 0, done.stdout
+        self.seen.append(done.stdout)
         return done.stdout
 
     def follow(self, step: Step) -> str:
@@ -94,7 +96,8 @@ class Reader:
             done = self.bed.laptop.shell(line, self.project)
             return "" if done.returncode or first_missing_line(shown, done.stdout) else done.stdout
 
-        return wait_for(f"`{line}` prints {shown}", output_as_shown, WAIT_S)
+        self.seen.append(wait_for(f"`{line}` prints {shown}", output_as_shown, WAIT_S))
+        return self.seen[-1]
 
     def visitor(self, address: str = "") -> Visitor:
         """Return a new visitor, who prefers `address` for as long as the site's name leads to it."""

@@ -66,7 +66,7 @@ def test_site_accepts_writes_again_by_itself_after_the_databases_host_dies(team:
         wait_for(
             "the notification arrives",
             lambda: any(
-                VOLUME in title + text and printed in text and "cube volume ack" in text
+                VOLUME in title + text and printed in text and "salvage" in text
                 for title, text in hook.messages
             ),
             COMMAND_TIMEOUT_S,

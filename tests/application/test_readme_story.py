@@ -33,6 +33,7 @@ from tests.e2e.harness import wait_for
 from tests.faults.traffic.visitor import Visitor
 from tests.support.hosts.rented_hosts import PROGRAMS
 from tests.support.hosts.systemd_host import SystemdHost
+from tests.support.jargon import jargon_in
 from tests.support.servers.s3 import SECRET_KEY
 
 pytestmark = [
@@ -106,6 +107,7 @@ def test_application_moves_to_three_hosts_and_survives_the_loss_of_each_and_then
 ) -> None:
     with new_reader(tmp_path, hosts=7) as reader:
         ledger = fill_under_compose(reader)
+        reader.seen.clear()
         move_to_cluster(reader, ledger)
         failovers = []
         destroyed: set[str] = set()
@@ -127,6 +129,7 @@ def test_application_moves_to_three_hosts_and_survives_the_loss_of_each_and_then
         assert ledger <= stored_notes(reader)
 
         turn_on_backups(reader)
+        assert not jargon_in(*reader.seen, *(text for _, text in reader.phone.messages))
         rehearse(reader, ledger)
         rows = ledger | lose_all_hosts(reader)
         rebuild(reader, rows, files=ledger - destroyed)
@@ -152,6 +155,7 @@ def move_to_cluster(reader: Reader, ledger: set[str]) -> None:
             load_public_images(reader.bed.hosts[:3])
     wait_for("the site has a trusted certificate", lambda: reader.visitor().try_get(), WAIT_S)
     assert stored_notes(reader) == stored_files(reader) == ledger
+    assert re.search(r"(?m)^notes +\S*up", reader.run("cube status"))
 
 
 def install_docker(hosts: Sequence[SystemdHost]) -> None:
@@ -214,6 +218,7 @@ def cut_power(reader: Reader, number: int, ledger: set[str], timeline: Timeline)
         misled = last_visitor_sent_to(reader, address)
         timeline.add_event(time.monotonic() - cut_at, f"{SITE} no longer leads to {host.name}")
         with Writer(misled, ledger).writing() as unlucky:
+            assert f"! {host.name} is " in reader.run("cube status")
             wait_for(
                 f"both visitors write again, {BACK_WITHIN_S:g} s after the cut",
                 lambda: lucky.is_steady(cut_at) and unlucky.is_steady(cut_at),
@@ -335,7 +340,9 @@ def lose_all_hosts(reader: Reader) -> set[str]:
 def rebuild(reader: Reader, rows: set[str], files: set[str]) -> None:
     """Run the page's one command, and check that the new cluster has replaced the old one."""
     began_at = time.time()
-    assert reader.follow(STEPS[REBUILD]).count("[y/N]") == 1
+    printed = reader.follow(STEPS[REBUILD])
+    assert printed.count("[y/N]") == 1
+    assert re.search(r"notes \(.*notes_uploads\): as of .* before that", printed), printed
     print(f"the rebuild took {time.time() - began_at:.0f} s")
     new_addresses = set(map(reader.bed.network.address, (4, 5, 6)))
     assert set(reader.name_server.lookup(SITE)) <= new_addresses

@@ -126,7 +126,9 @@ class DockerRig:
         return listed
 
     def inspected(self, task_id: TaskId, attempt: int = 1) -> dict[str, Any]:
-        found: dict[str, Any] = self.client.inspect_container(f"cube-{task_id}-{attempt}")
+        suffix = f"cube-{task_id}-{attempt}"
+        ids = (item["Id"] for item in self.containers(task_id) if item["Names"][0].endswith(suffix))
+        found: dict[str, Any] = self.client.inspect_container(next(ids, suffix))
         return found
 
     def launch(self, task_id: TaskId, attempt: int = 1) -> Launch:

@@ -44,7 +44,7 @@ TEXTS = [
     # The number of HTML elements created for one line is limited.
     ("\x1b[31mx\x1b[0my" * 1000, [("x", "ansi-red"), ("y", "")] * 25 + [("xy" * 975, "")]),
 ]
-LEADERLESS = {"items": [{"code": "no_quorum", "detail": "not responding: n2, n3"}]}
+LEADERLESS = {"problems": [{"cause": {"code": "no_quorum", "detail": "not responding: n2, n3"}}]}
 
 
 async def test_dashboard_formats_events_and_diffs_and_ansi_text_and_warnings(
@@ -77,4 +77,4 @@ async def test_dashboard_formats_events_and_diffs_and_ansi_text_and_warnings(
             assert [(piece["text"], piece["look"]) for piece in found] == wanted_pieces
 
         [[leaderless]] = await _call(page, "lib/attention.js", "attention", [LEADERLESS])
-        assert (leaderless["look"], leaderless["detail"]) == ("bad", "Not responding: n2, n3.")
+        assert (leaderless["look"], leaderless["detail"]) == ("bad", "not responding: n2, n3")

@@ -190,7 +190,7 @@ async def test_user_can_fail_over_and_acknowledge_from_the_dashboard(tmp_path: P
         await expect(failovers).to_have_count(0)
 
         await page.goto(f"http://{api.address}/ui/")
-        await expect(page.locator("#forecast")).to_contain_text("off-1, the only host that is up")
+        await expect(page.locator(".attention")).to_contain_text("cannot recover from another host")
 
 
 async def test_changes_that_would_end_a_failover_need_a_confirmation(tmp_path: Path) -> None:

@@ -34,6 +34,10 @@ def test_repository_is_set_only_if_it_opens_and_plain_restic_takes_its_password(
             setting = f"volume_repository={s3.address(bucket)}"
             return cluster.cube("cluster", "settings", setting, code=code).stderr
 
+        missing = cluster.cube(
+            "cluster", "settings", f"volume_repository={tmp_path}/gone", code=None
+        )
+        assert f"cannot be reached: {tmp_path}/gone does not exist" in missing.stderr
         assert "is not the repository's password" in set_repository("other", None)
         assert "backup/password" not in cluster.cube("secret", "ls").stdout
         assert "s3:" not in cluster.cube("cluster", "settings").stdout

@@ -56,7 +56,7 @@ async def test_dashboard_keeps_working_when_it_is_served_by_the_leader_and_the_l
         await page.get_by_role("link", name="Overview").click()
         await asyncio.to_thread(leader.kill)
         others = "|".join(node.name for node in cluster.running())
-        await expect(page.locator("main")).to_contain_text(re.compile(f"leader: ({others})"))
+        await expect(page.locator("main")).to_contain_text(re.compile(f"({others})leader"))
         await expect(page.get_by_role("status")).to_contain_text("is not responding")
         after = await asyncio.to_thread(cluster.tasks, "talker", cluster.running()[0])
         elsewhere = {task["id"] for task in before if task["node_name"] != leader.name}

@@ -101,7 +101,7 @@ def test_survivor_of_two_reports_the_loss_and_shows_that_its_lease_has_ended(
             ),
         )
         status = cluster.cube("status", at=survivor).stdout
-        assert "1/2 nodes ready" in status
+        assert "1 of 2 hosts up" in status
         assert "! 2 tasks of leased are not serving" in status
 
         cluster.start(voter)

@@ -85,13 +85,13 @@ class Round:
             headline = text.splitlines()[0].rpartition(" (")[0]
             if headline.startswith(_RESOLVED):
                 headlines.discard(headline.removeprefix(_RESOLVED))
-            else:
+            elif not headline.endswith(" failed over"):  # an event, which has no all-clear
                 headlines.add(headline)
         return headlines
 
     def problem_lines(self) -> list[tuple[float, str]]:
         lines = ((at_s, line) for at_s, text in self.statuses for line in text.splitlines())
-        return [one for one in lines if one[1].startswith("! ")]
+        return [one for one in lines if one[1].startswith(("! ", "    "))]
 
     def _paragraphs(self) -> list[tuple[float, str]]:
         return [(at_s, text) for at_s, body in self.messages for text in body.split("\n\n")]

@@ -290,8 +290,10 @@ class Stage:
 
     def wait_for_all_clear(self) -> None:
         """Acknowledge failovers as an operator would, and give Cube time to send its all-clears."""
-        volumes = self.others[0].get("/v1/volumes")["items"]
-        for name in {one["name"] for one in volumes if one["failover"]}:
+        # The list waits for a forecast, which can take longer than one request of the harness may.
+        listed = wait_for("the volumes are listed", lambda: self.others[0].try_get("/v1/volumes"))
+        assert listed is not None
+        for name in {one["name"] for one in listed["items"] if one["failover"]}:
             self.cube("volume", "ack", name)
         with contextlib.suppress(AssertionError):  # the verdict names what is missing
             wait_for("the all-clears", lambda: not self.seen.unresolved(), TIMEOUT_S)

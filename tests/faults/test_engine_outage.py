@@ -81,12 +81,12 @@ def test_node_without_its_engine_gives_up_the_tasks_that_can_run_elsewhere(tmp_p
         cluster.network.kill_engine(home.number, signal.SIGTERM)
         wait_for("web serves from a new container", lambda: starts(8101) == 1, 120)
         wait_for("db adds to its old data", lambda: starts(8102) == 2, 120)
-        assert "2/3 nodes ready" in team.cube("status")
+        assert "2 of 3 hosts up" in team.cube("status")
         assert "engine down" in team.cube("node", "ls")
 
         cluster.network.start_engine(home.number)
         wait_for("pinned adds to its old files", lambda: starts(8103) == 2)
         assert [one["id"] for one in cluster.tasks("pinned")] == [pinned["id"]]
         assert not cluster.containers(home, "shop.web") + cluster.containers(home, "shop.db")
-        wait_for("the node is ready", lambda: "3/3 nodes ready" in team.cube("status"))
+        wait_for("the node is ready", lambda: "3 of 3 hosts up" in team.cube("status"))
         cluster.check_logs()

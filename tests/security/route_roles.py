@@ -71,6 +71,7 @@ GET /v1/nodes/{node}/volumes
 GET /v1/nodes/{node}/gc
 GET /v1/nodes/{node}/absent
 GET /v1/forecast
+GET /v1/summary
 GET /v1/jobs/{job}/forecast
 GET /v1/nodes/{node}/compose-volumes
 GET /v1/volumes

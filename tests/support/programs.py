@@ -76,6 +76,8 @@ class ToolTrap:
         with pytest.MonkeyPatch.context() as patch, checking_programs(self._check):
             patch.setenv("PATH", str(self._directory), prepend=os.pathsep)
             patch.setattr("cube.network.adapters.linux.tools.PATH", os.environ["PATH"])
+            # Some tests deploy the examples, which lie in Cube's own repository.
+            patch.setattr("cube.cli.files.tracked_files.commit_of", lambda _: "")
             yield
         if self._calls.exists():
             names = ", ".join(sorted(set(self._calls.read_text().split())))

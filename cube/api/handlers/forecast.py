@@ -49,6 +49,7 @@ from cube.model.views.forecast import (
 from cube.model.views.volumes import StandbyView
 from cube.ports.cluster import Cluster, silent_voters
 from cube.scheduler.failovers import Blocker, failover_outlook
+from cube.scheduler.weakenings import lasting_gap
 
 ASK_TIMEOUT_S = 2.0  # for all nodes together; one that does not answer is assumed to lack nothing
 ASKS_MAX = 16  # the number of nodes that are asked at once
@@ -104,6 +105,30 @@ def _view(state: ClusterState, found: Forecast, is_app: bool, is_brief: bool) ->
     )
 
 
+def describe_risks(state: ClusterState, found: Forecast) -> tuple[str, ...]:
+    """Return the verdicts on a few unprotected projects, and one on the other jobs at risk.
+
+    A project is left out if the list of problems already says that it is not protected.
+    """
+    exposed = [
+        item for item in found.projects if item.job in state.job_names and not item.is_protected
+    ]
+    named = {item.job: item.verdict_with_fix for item in exposed[:NAMES_SHOWN_MAX]}
+    others = set(state.job_names) - named.keys()
+    hosts = [
+        msgspec.structs.replace(host, jobs=tuple(job for job in host.jobs if job.job in others))
+        for host in found.hosts
+    ]
+    verdict = _verdict(hosts, found.unchecked, has_jobs=True)
+    fates = (job for host in hosts for job in host.jobs)
+    is_safe = len(hosts) > 1 and not found.unchecked and all(host.keeps_quorum for host in hosts)
+    is_safe &= all(job.survives and not job.sites for job in fates)
+    rest = [] if is_safe else [f"{verdict}; see cube plan lose"]
+    jobs = filter(None, map(state.job_named, named))
+    reported = {job.name for job in jobs if job.spec.max_loss_ms and lasting_gap(state, job)}
+    return (*(text for name, text in named.items() if name not in reported), *rest)
+
+
 def _own_part(state: ClusterState, host: HostForecastView) -> HostForecastView:
     jobs = tuple(one for one in host.jobs if one.job in state.job_names)
     return msgspec.structs.replace(host, jobs=jobs)
@@ -153,7 +178,7 @@ def _verdict(hosts: Sequence[HostForecastView], unchecked: Sequence[str], *, has
         )
     if not parts and not has_jobs:
         return "there are no jobs to check"
-    parts = parts or ["every job survives the loss of any one host"]
+    parts = parts or ["everything survives the loss of any one host"]
     if lost := _sites(hosts, is_down=False):
         parts.append(f"{lost[0]} would fail for some visitors without {lost[1]}")
     return "; ".join(parts)

@@ -18,7 +18,8 @@ from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.diagnostics.explain import Explanation
 from cube.model.errors import Unavailable
-from cube.model.findings import Finding, Shortfall, describe
+from cube.model.findings import Finding, NodeDown, Shortfall, describe
+from cube.model.incidents import Incident, grouped
 from cube.model.notifications import (
     TARGET_NAME,
     TARGET_NAME_ACCEPTED,
@@ -31,6 +32,7 @@ from cube.model.views.answers import Page
 from cube.model.views.notifications import (
     AttentionView,
     FindingView,
+    IncidentView,
     NotifyTargetChanged,
     NotifyTargetView,
     NotifyTestView,
@@ -67,7 +69,19 @@ async def show_attention(call: Call) -> Reply[AttentionView]:
         job = find_job(call.state, call.query["job"])
         found = [one for one in found if attention.concerns(call.state, one, job)]
     views = tuple(finding_view(one) for one in found[:FINDINGS_SHOWN_MAX])
-    return call.json(AttentionView(views, len(found) - len(views)))
+    by_cause = tuple(map(_incident_view, grouped(found)[:FINDINGS_SHOWN_MAX]))
+    return call.json(AttentionView(views, len(found) - len(views), by_cause))
+
+
+def _incident_view(incident: Incident) -> IncidentView:
+    head = incident.head
+    return IncidentView(
+        cause=msgspec.structs.replace(finding_view(head), expected=incident.is_note),
+        since=rfc3339(head.since_ms) if isinstance(head, NodeDown) else None,
+        consequences=incident.lines(),
+        advice=head.advice(),
+        commands=tuple(command for command in incident.commands() if command != "cube status"),
+    )
 
 
 async def problems(call: Call) -> list[Finding]:

@@ -17,6 +17,7 @@ from cube.api.query import INTEGER_MAX, LIMIT_DEFAULT, LIMIT_MAX, LIST_FORMATS
 from cube.api.slots import JobStatus
 from cube.model.job import JobType
 from cube.model.lifecycle import TaskState
+from cube.model.origin import COMMIT, NOTE_IDS
 
 _FLAG: Schema = {"type": "integer", "enum": [0, 1], "default": 0}
 _TEXT: Schema = {"type": "string"}
@@ -136,6 +137,14 @@ QUERIES: Mapping[str, tuple[str, Schema]] = {
     "origin": (
         "Where the job comes from: `command`, `api` or `files PROJECT`.",
         {"type": "string", "default": "api", "examples": ["files shop"]},
+    ),
+    "commit": (
+        "The Git commit of the job's files, with `-dirty` if they have uncommitted changes.",
+        {"type": "string", "pattern": f"^{COMMIT.pattern}$", "examples": ["4f1c2ab"]},
+    ),
+    "notes": (
+        "The CRC-32 of each note that the client has about the file. See `known_notes`.",
+        {"type": "string", "pattern": f"^{NOTE_IDS.pattern}$", "examples": ["3610a686"]},
     ),
     "prefix": ("Only jobs whose names start with this prefix.", _TEXT),
     "fresh": ("1: ask the images' registries again, instead of using earlier answers.", _FLAG),

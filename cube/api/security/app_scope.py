@@ -43,6 +43,7 @@ _FOR_DEPLOYERS = (
 # driver.
 _OPEN_TO_APPS = """
     GET /v1/status, GET /v1/events, GET /v1/services, GET /v1/services/{service}, GET /v1/cluster/settings,
+    GET /v1/summary,
     GET /v1/attention, GET /v1/forecast, GET /v1/jobs/{job}/forecast, POST /v1/jobs/prepare,
     GET /v1/cluster/ca, POST /v1/sign-in/codes, GET /v1/nodes, GET /v1/nodes/{node}, GET /v1/volumes,
     GET /v1/apps, GET /v1/jobs, POST /v1/jobs, POST /v1/jobs/validate, POST /v1/jobs/plan,

@@ -33,7 +33,7 @@ from cube.cli.files.job_files import FORMATS, JobFiles, ReadJob, check_local_pro
 from cube.cli.files.read_gate import allow_read_option
 from cube.cli.files.stored_values import store
 from cube.cli.job_state import serves
-from cube.cli.output import Style, note, out
+from cube.cli.output import Style, note, note_each, out
 from cube.cli.platforms import require_node_support
 from cube.cli.target import LOCAL_CONTEXT, learn
 from cube.cli.waiting.rollout import Watch, tasks_gone, wait_until
@@ -185,6 +185,7 @@ def _first_job(files: JobFiles) -> ReadJob:
             text = text.replace('"python3"', f'"{sys.executable}"')
         return ReadJob(text.encode(), FORMATS["toml"])
     read = read_job(files)
+    note_each(read.notes)
     check_local_processes(read)
     return adapt_project(read)
 

@@ -2,26 +2,28 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 
 import click
 
 from cube.cli.app_addresses import print_answers
-from cube.cli.commands.jobs.job import first_job, print_jobs
+from cube.cli.commands.jobs.job import first_job
 from cube.cli.commands.jobs.job_runs import print_runs
 from cube.cli.commands.tasks.ps import present, print_tasks
 from cube.cli.context import Settings, command
 from cube.cli.exits import clean
-from cube.cli.forecasts import print_verdict, project_lines, read_projects
-from cube.cli.job_state import from_cluster, has_checks, rollout_summary
+from cube.cli.forecasts import describe_project, print_verdict, read_projects
+from cube.cli.job_state import from_cluster, has_checks, rollout_summary, spec_of, spelling_of
 from cube.cli.next_runs import next_run, note_schedules
 from cube.cli.output import Style, age, note, out, table
 from cube.cli.problems import print_problems, print_with_problems
 from cube.cli.waiting.failures import failure_hints
 from cube.client.client import Client
-from cube.model.units import format_size
+from cube.model.units import format_size, plural
 from cube.model.views.jobs import GroupCounts, JobView, RunView
 from cube.model.views.nodes import NodeView
+from cube.model.views.summary import ProjectSummary
 from cube.model.views.tasks import TaskView
 
 BAR_CELLS = 10
@@ -35,7 +37,8 @@ def status(settings: Settings, job: str | None) -> None:
     client = settings.client
     if settings.output == "json":
         body = client.read_raw(f"/v1/jobs/{job}" if job else "/v1/status")
-        print_with_problems(body, client.attention(job or ""))
+        more = {} if job else {"projects": client.summary().projects}
+        print_with_problems(body, client.attention(job or ""), **more)
         return
     if job:
         _print_job(settings, client, client.job(job))
@@ -45,34 +48,76 @@ def status(settings: Settings, job: str | None) -> None:
 
 def _print_cluster(settings: Settings, client: Client) -> None:
     style = Style(settings)
+    is_wide = settings.output == "wide"
     cluster = client.status()
     nodes = client.nodes()
-    jobs = client.jobs()
+    summary = client.summary()
     ready = sum(node.status == "ready" and not node.engine_down_at for node in nodes)
-    leader = cluster.leader.name if cluster.leader else style.paint("none", "red")
-    out(
-        f"Cluster {style.paint(cluster.cluster_name, 'bold')}   {ready}/{len(nodes)} nodes ready   "
-        f"leader {leader}   raft commit {cluster.commit_index}, "
-        f"lag {cluster.commit_index - cluster.applied_index}"
-    )
-    _print_reserved_resources(nodes)
+    name = style.paint(cluster.cluster_name, "bold")
+    out(f"Cluster {name}: {ready} of {plural(len(nodes), 'host')} up")
+    if is_wide:
+        leader = cluster.leader.name if cluster.leader else style.paint("none", "red")
+        lag = cluster.commit_index - cluster.applied_index
+        out(f"leader {leader}   raft commit {cluster.commit_index}, lag {lag}")
+        _print_reserved_resources(nodes)
+        if cluster.last_backup_at:
+            out(f"Cluster state backed up {age(cluster.last_backup_at)} ago")
     if floating := cluster.floating_address:
-        out(
-            f"Floating address {floating.address} on {floating.node or style.paint('no node', 'red')}"
-        )
-    if cluster.last_backup_at:
-        out(f"Cluster state backed up {age(cluster.last_backup_at)} ago")
-    if jobs:
-        print_verdict(client)
-    print_problems(client.attention(), "cube status")
-    if jobs:
+        holder = floating.node or style.paint("no node", "red")
+        out(f"Floating address {floating.address} on {holder}")
+    if summary.projects:
         out()
-        print_jobs(settings, jobs)
+        _print_projects(style, summary.projects, is_wide=is_wide)
         for rollout in client.deployments(latest=True):
-            if summary := rollout_summary(rollout):
-                out(f"{rollout.job}: {summary}")
-    first = first_job([node.drivers for node in nodes])
-    note("next: cube ps   cube node ls" if jobs else f"no jobs yet. next: {first}")
+            if progress := rollout_summary(rollout):
+                out(f"{rollout.job}: {progress}")
+        out()
+    found = client.attention()
+    print_problems(found)
+    if not summary.projects:
+        example = first_job([node.drivers for node in nodes])
+        note(f"nothing is deployed yet. next: cube run compose.yaml   {example}")
+    elif is_wide:
+        print_verdict(client)
+    elif summary.risks:
+        out("\n".join(map(clean, summary.risks)))
+    elif ready == len(nodes) and all(finding.expected for finding in found.items):
+        out("nothing needs your attention")
+
+
+def _print_projects(style: Style, projects: Sequence[ProjectSummary], *, is_wide: bool) -> None:
+    shown = [project for project in projects if is_wide or not project.is_minor]
+    table(
+        ["NAME", "STATE", "SERVICES", "VERSION", "DATA", "BACKUP"],
+        [_project_row(style, project) for project in shown],
+        spare=["SERVICES"],
+    )
+    previews = [project for project in projects if project.preview_of and not is_wide]
+    for name, count in Counter(preview.preview_of for preview in previews).items():
+        up = sum(preview.preview_of == name and preview.state == "up" for preview in previews)
+        out(f"and {plural(count, 'preview')} of {name}, {up} up")
+    for project in shown:
+        if project.is_rollback:
+            out(clean(f"{project.name} v{project.version}: {project.change}"))
+
+
+def _project_row(style: Style, project: ProjectSummary) -> list[str]:
+    commit = f" ({project.commit})" if project.commit else ""
+    behind = f", copy {age(project.copied_at)} old" if project.copied_at else ""
+    backup = [] if project.backup == "ok" else [style.state(project.backup)]
+    backup += (
+        [f"{'last good ' if backup else ''}{age(project.backup_at)} ago"]
+        if project.backup_at
+        else []
+    )
+    return [
+        project.name,
+        style.state(project.state),
+        f"{project.services_up} of {project.services}",
+        f"v{project.version}{commit}, {age(project.deployed_at)} ago",
+        style.state(project.data) + behind or "–",
+        ", ".join(backup) or "–",
+    ]
 
 
 def _print_reserved_resources(nodes: list[NodeView]) -> None:
@@ -95,7 +140,7 @@ def _bar(used: float, whole: float) -> str:
 def _print_rollout(client: Client, job: JobView) -> None:
     """Print the progress of the job's latest rollout, and any version that was rolled back."""
     newest = client.deployment(job.name)
-    if newest.rolls_back:
+    if newest.rolls_back and not spelling_of(job).is_compose:
         hint = failure_hints(job.name, newest.rolls_back, client.tasks(job.name))[0]
         out(f"v{newest.rolls_back} failed and was rolled back to v{newest.from_version}: {hint}")
     if summary := rollout_summary(newest):
@@ -111,6 +156,8 @@ def _healthy_or_completed(
     """
     if job.type in ("batch", "cron"):
         return str(counts.completed)
+    if counts.completed >= counts.count > 0 and spec_of(job, name).get("one_shot"):
+        return "done"
     is_checked = any(task.health for task in tasks if task.group == name)
     return str(counts.healthy) if is_checked or has_checks(job, name) else "–"
 
@@ -124,21 +171,29 @@ def _newest_runs(job: JobView) -> list[RunView]:
 
 def _print_job(settings: Settings, client: Client, job: JobView) -> None:
     style = Style(settings)
-    out(
-        f"{style.paint(job.name, 'bold')} v{job.version}   {job.type}   "
-        f"{style.state(job.status)}   created {age(job.created_at)} ago"
-    )
+    spelling = spelling_of(job)
+    if spelling.is_compose:
+        own = [
+            item for item in client.summary().projects if job.name in (item.name, item.preview_of)
+        ]
+        _print_projects(style, own, is_wide=True)
+        out()
+    else:
+        out(
+            f"{style.paint(job.name, 'bold')} v{job.version}   {job.type}   "
+            f"{style.state(job.status)}   created {age(job.created_at)} ago"
+        )
     runs_to_completion = job.type in ("batch", "cron")
     tasks = present(client.tasks(job.name, one_offs=True))
     if not runs_to_completion:
         _print_rollout(client, job)
-    for line in project_lines(read_projects(client, [job.name])):
-        out(line)
+    for project in read_projects(client, [job.name]):
+        out(describe_project(project))
     problems = client.attention(job.name)
-    print_problems(problems, "cube status")
+    print_problems(problems)
     rows = [
         [
-            name,
+            spelling.service(name),
             *map(
                 str,
                 (
@@ -155,7 +210,7 @@ def _print_job(settings: Settings, client: Client, job: JobView) -> None:
     ]
     middle = "COMPLETED" if runs_to_completion else "HEALTHY"
     if rows:
-        table(["GROUP", "COUNT", "RUNNING", middle, "PENDING", "FAILED"], rows)
+        table([spelling.group_noun.upper(), "COUNT", "RUNNING", middle, "PENDING", "FAILED"], rows)
     for image, digest in sorted(job.digests.items()):
         source = ", from this cluster" if image in job.cluster_images else ""
         out(f"image {clean(image)} is {clean(digest)}{source}")

@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from cube.cli.exits import USAGE, CommandError
 from cube.cli.files.origin import directory_of
 from cube.cli.files.read_gate import ReadGate, project_environment, real_path
-from cube.cli.output import note
 
 if TYPE_CHECKING:
     from cube.client.client import Client
@@ -28,12 +27,10 @@ def read_compose(
     profiles: tuple[str, ...] = (),
     project: str = "",
     *,
-    show_all_notes: bool = False,
     client: Client | None = None,
 ) -> Composed:
     """Convert compose files to a job, merging each file over the previous ones.
 
-    Warnings and notes go to stderr, abbreviated unless `show_all_notes` is True.
     Paths in all files are relative to the first file's directory. With `client`, the job is adapted
     to the application that owns it. Raise CommandError if the files are invalid.
     """
@@ -75,9 +72,6 @@ def read_compose(
             )
             parsed = _parse(composed, surroundings, client)
             if isinstance(parsed, Composed):
-                _print_notes(parsed, is_complete=show_all_notes)
-                if len(named) == 1 and (override := override_of(first)):
-                    note(f"note: {override} is ignored; to merge it, specify both files with -f")
                 return parsed
             for path in parsed.paths:
                 files[path], modes[path] = _read(gate, directory, path)
@@ -93,7 +87,8 @@ def read_compose(
     raise AssertionError(f"{first} includes files endlessly")
 
 
-def _print_notes(composed: Composed, *, is_complete: bool) -> None:
+def notes_on(composed: Composed, files: Sequence[str], *, is_complete: bool = False) -> list[str]:
+    """Return the lines of notes and warnings about a project, abbreviated unless `is_complete`."""
     from cube.compose.notes import Weight, summarize_notes
 
     warnings = composed.warnings
@@ -102,10 +97,9 @@ def _print_notes(composed: Composed, *, is_complete: bool) -> None:
         warnings = summarize_notes(composed.differences, is_complete=True)
         minor = summarize_notes(composed.differences, (Weight.NOTE, Weight.QUIET), is_complete=True)
         remarks = (*minor, *composed.conversions)
-    for line in remarks:
-        note(f"note: {line}")
-    for line in warnings:
-        note(f"warning: {line}")
+    if len(files) == 1 and (override := override_of(files[0])):
+        remarks += (f"{override} is ignored; to merge it, specify both files with -f",)
+    return [*(f"note: {line}" for line in remarks), *(f"warning: {line}" for line in warnings)]
 
 
 def _parse(
@@ -190,18 +184,16 @@ def _is_within(path: Path, directory: Path) -> bool:
     return real_path(path).is_relative_to(real_path(directory))
 
 
-def with_free_sites(client: Client, composed: Composed) -> Composed:
-    """Return the job without the converted routes that the cluster would reject."""
+def with_free_sites(client: Client, composed: Composed) -> tuple[Composed, list[str]]:
+    """Return the job without the converted routes that the cluster would reject, and warnings."""
     if not composed.routed:
-        return composed
+        return composed, []
     from cube.compose.project import yield_taken_sites
     from cube.jobfile.render import render
 
     prepared = client.prepare_job(json.dumps(render(composed.spec)).encode(), format_="compose")
     composed, warnings = yield_taken_sites(composed, prepared.refused_sites)
-    for warning in warnings:
-        note(f"warning: {warning}")
-    return composed
+    return composed, [f"warning: {warning}" for warning in warnings]
 
 
 HINT = "docs/reference/compose.md in Cube's repository explains how Cube handles each key"

@@ -184,6 +184,7 @@ class ReadJob(NamedTuple):
     to_send: tuple[BundleToSend, ...] = ()
     spec: JobSpec | None = None
     deletions: tuple[str, ...] = ()  # sentences about copied files; the user must agree to them
+    notes: tuple[str, ...] = ()  # lines for the user, each beginning with `note:` or `warning:`
 
 
 def read_job(files: JobFiles, client: Client | None = None) -> ReadJob:
@@ -195,16 +196,18 @@ def read_job(files: JobFiles, client: Client | None = None) -> ReadJob:
     if format_ != "compose":
         return ReadJob(found[0][1], FORMATS[format_])
     from cube.cli.files.checkouts import describe_checkout
-    from cube.cli.files.compose import read_compose, with_free_sites
+    from cube.cli.files.compose import notes_on, read_compose, with_free_sites
     from cube.jobfile.render import render
     from cube.model.checkouts import CHECKOUT_KEY
     from cube.model.job import DriverName
 
     composed = read_compose(found, files.profiles, files.project, client=client)
+    notes = notes_on(composed, files.names)
     checkout = None
     deletions: list[str] = []
     if client is not None:
-        composed = with_free_sites(client, composed)
+        composed, left_out = with_free_sites(client, composed)
+        notes += left_out
         checkout, deletions = describe_checkout(client, composed, directory_of(files.names[0]))
     added = {CHECKOUT_KEY: msgspec.to_builtins(checkout)} if checkout else {}
     data = json.dumps(render(composed.spec) | added).encode()
@@ -223,6 +226,7 @@ def read_job(files: JobFiles, client: Client | None = None) -> ReadJob:
         composed.to_send,
         composed.spec,
         tuple(deletions),
+        tuple(notes),
     )
 
 
@@ -240,21 +244,23 @@ def check_local_processes(job: ReadJob) -> None:
         )
 
 
-def read_spec(files: JobFiles, *, show_all_notes: bool = False) -> JobSpec:
-    """Parse the files into a job spec, or raise CommandError.
+def read_spec(files: JobFiles, *, show_all_notes: bool = False) -> tuple[JobSpec, list[str]]:
+    """Return the job spec in the files, and lines of notes and warnings. May raise CommandError.
 
-    Report on stderr any ignored keys and any secrets or configs that would have to be stored.
+    Report on stderr any secrets or configs that would have to be stored.
     """
     from cube.jobfile.read import parse_json, parse_toml
     from cube.jobfile.warnings import warnings
     from cube.model.errors import BadConfig
 
     found, format_ = _read(files)
+    notes = []
     if format_ == "compose":
-        from cube.cli.files.compose import read_compose
+        from cube.cli.files.compose import notes_on, read_compose
         from cube.cli.files.stored_values import print_store_commands
 
-        composed = read_compose(found, files.profiles, files.project, show_all_notes=show_all_notes)
+        composed = read_compose(found, files.profiles, files.project)
+        notes = notes_on(composed, files.names, is_complete=show_all_notes)
         spec = composed.spec
         print_store_commands(composed.to_store, files.words())
         for item in composed.to_send:
@@ -268,9 +274,7 @@ def read_spec(files: JobFiles, *, show_all_notes: bool = False) -> JobSpec:
             has_unknown_key = any(error.is_unknown_key for error in bad.errors)
             hint = "cube job init --all | less    shows every key" if has_unknown_key else ""
             raise CommandError(USAGE, f"{file} is not a valid job", problems, hint) from None
-    for warning in warnings(spec, spec.spelling(format_)):
-        note(f"warning: {warning}")
-    return spec
+    return spec, notes + [f"warning: {line}" for line in warnings(spec, spec.spelling(format_))]
 
 
 def _read(files: JobFiles) -> tuple[list[tuple[str, bytes]], str]:

@@ -1,7 +1,7 @@
-"""Find the files that are tracked in a project's Git repository.
+"""Find the tracked files and the current commit of a project's Git repository.
 
-The repository may come from a hostile archive, so only its index is used. Git never sees its
-configuration, which could run programs or move the work tree.
+The repository may come from a hostile archive, so Git sees only its index, references and objects,
+and never its configuration, which could run programs or move the work tree.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 import math
 import os
+import re
 import stat
 import subprocess
 import tempfile
@@ -30,12 +31,10 @@ class TrackedFiles:
         self._blobs: dict[Path, str] = {}
         self._directories: set[Path] = set()
         self._edits_since_ns = math.inf
-        roots = (path for path in (directory, *directory.parents) if os.path.lexists(path / ".git"))
-        root = next(roots, None)
-        self.exists = False
-        if root is None or Path(os.path.realpath(Path.home())).is_relative_to(root):
+        root = _root_of(directory)
+        self.exists = root is not None
+        if root is None:
             return
-        self.exists = True
         git = root / ".git"
         try:
             parts = list(git.iterdir()) if stat.S_ISDIR(git.lstat().st_mode) else [git]
@@ -75,12 +74,60 @@ class TrackedFiles:
             return False
 
 
+def commit_of(file: Path) -> str:
+    """Return the commit of a file's checkout, as `git describe --always --dirty` names it, or "".
+
+    The checkout also counts as dirty if the file is not tracked. Its directory must be a real path.
+    """
+    if (root := _root_of(file.parent)) is None:
+        return ""
+    # Without the repository's own settings, modes and line endings could look like changes.
+    options = "-c", "core.filemode=false", "-c", "core.autocrlf=input", f"--work-tree={root}"
+    status = "status", "--porcelain=v2", "--branch", "-uno", "--ignore-submodules"
+    try:
+        index = _index(root / ".git")
+        links = _shared_parts(root, index.parent)
+        output = _git(index, *options, *status, head=_read(index.with_name("HEAD")), links=links)
+        is_dirty = str(file.relative_to(root)) not in dict(_entries(index))
+    except (OSError, ValueError, RuntimeError, subprocess.SubprocessError):
+        return ""
+    found = re.match(rb"# branch.oid ([0-9a-f]{7})", output)
+    is_dirty |= any(not line.startswith(b"#") for line in output.splitlines())
+    return found[1].decode() + ("-dirty" if is_dirty else "") if found else ""
+
+
+def _shared_parts(root: Path, git: Path) -> dict[str, Path]:
+    """Return the references and objects of a checkout. Raise ValueError if they are not its own."""
+    shared = git / _read(git / "commondir") if (git / "commondir").is_file() else git
+    links = {
+        name: (shared / name).resolve() for name in ("objects", "refs", "packed-refs", "shallow")
+    }
+    if git.resolve().is_relative_to(root):
+        is_own = all(path.is_relative_to(root) for path in links.values())
+    else:  # the repository of a linked work tree points back to it
+        is_own = (git / _read(git / "gitdir")).resolve() == root / ".git"
+    if not is_own or any(path.is_fifo() for path in links.values()):
+        raise ValueError(git)
+    return links
+
+
+def _root_of(directory: Path) -> Path | None:
+    roots = (path for path in (directory, *directory.parents) if os.path.lexists(path / ".git"))
+    root = next(roots, None)
+    return None if root and Path(os.path.realpath(Path.home())).is_relative_to(root) else root
+
+
+def _read(path: Path) -> str:
+    if not path.is_file():  # a pipe would block
+        raise FileNotFoundError(path)
+    with path.open("rb") as opened:
+        return os.fsdecode(opened.read(_GIT_FILE_BYTES_MAX)).strip()
+
+
 def _index(git: Path) -> Path:
     """Return the path of the index. In a linked work tree or a submodule, `.git` is a file."""
     if git.is_file():
-        with git.open("rb") as opened:
-            text = os.fsdecode(opened.read(_GIT_FILE_BYTES_MAX))
-        git = git.parent / text.removeprefix("gitdir:").strip()
+        git = git.parent / _read(git).removeprefix("gitdir:").strip()
     if not (git / "index").is_file():
         raise FileNotFoundError(git / "index")
     return git / "index"
@@ -92,15 +139,17 @@ def _was_written_here(path: Path) -> bool:
     return abs(info.st_ctime - info.st_mtime) < _RENAME_S_MAX
 
 
-def _entries(index: Path) -> Iterator[tuple[str, str]]:
-    """Yield the name and blob id of each entry, using an empty repository to read the index."""
+def _git(index: Path, *arguments: str, head: str, links: dict[str, Path]) -> bytes:
+    """Run Git in a temporary repository that has nothing but the given parts."""
     with tempfile.TemporaryDirectory() as empty:
-        for name in ("objects", "refs"):
+        for name, target in links.items():
+            Path(empty, name).symlink_to(target)
+        for name in {"objects", "refs"} - links.keys():
             Path(empty, name).mkdir()
-        Path(empty, "HEAD").write_text("ref: refs/heads/main\n")
+        Path(empty, "HEAD").write_text(f"{head}\n")
         variables = {"GIT_DIR": empty, "GIT_INDEX_FILE": str(index), "GIT_CONFIG_NOSYSTEM": "1"}
-        listing = subprocess.run(
-            ["git", "ls-files", "--stage", "-z"],
+        return subprocess.run(
+            ["git", "--no-optional-locks", *arguments],
             cwd=empty,
             env=variables | {"PATH": os.environ.get("PATH", os.defpath)},
             stdin=subprocess.DEVNULL,
@@ -108,6 +157,11 @@ def _entries(index: Path) -> Iterator[tuple[str, str]]:
             timeout=GIT_TIMEOUT_S,
             check=True,
         ).stdout
+
+
+def _entries(index: Path) -> Iterator[tuple[str, str]]:
+    """Yield the name and blob id of each entry in the index."""
+    listing = _git(index, "ls-files", "--stage", "-z", head="ref: refs/heads/main", links={})
     for line in os.fsdecode(listing).split("\0")[:-1]:
         fields, _, name = line.partition("\t")
         # Git writes no such names, but it does list them.

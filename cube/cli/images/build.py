@@ -22,6 +22,7 @@ from cube.cli.images.platforms import Builder, choose, find_builder, left_out, n
 from cube.cli.images.push import send
 from cube.cli.images.transfer import check_rights, cluster_image_name
 from cube.cli.output import note
+from cube.cli.waiting.progress import still
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
 from cube.compose.preparation import Build
@@ -93,12 +94,16 @@ def _build(
         }
         candidates = nodes_for(list(groups.values()), nodes)
         platforms = choose(build.platforms, candidates, homes, builder)
-        _build_for(build, platforms, directory, _elsewhere(files, platforms, builder, candidates))
+        with still(f"building {', '.join(build.services)}"):
+            _build_for(
+                build, platforms, directory, _elsewhere(files, platforms, builder, candidates)
+            )
         if len(platforms) != len(build.platforms):
             _note_left_out(build, platforms, builder, candidates)
     for build in builds:  # after Docker's output, which would scroll the warnings away
         _note_private_files(build, directory)
-    send(settings, images)
+    with still("sending images"):
+        send(settings, images)
 
 
 def _note_private_files(build: Build, directory: Path) -> None:

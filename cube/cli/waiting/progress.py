@@ -6,9 +6,11 @@ not solve the problem of choosing rows for a small screen.
 
 from __future__ import annotations
 
+import contextlib
 import sys
+import threading
 import time
-from collections.abc import Container, Sequence
+from collections.abc import Container, Iterator, Sequence
 
 import msgspec
 
@@ -18,11 +20,13 @@ from cube.cli.output import Style, note, until
 from cube.cli.waiting.screen import Screen, terminal_size
 from cube.data.project_files import FILE_VOLUME_SUFFIX
 from cube.model.closed_ports import PORT_CLOSED
+from cube.model.spelling import Spelling
 from cube.model.units import format_duration, format_size, listed
 from cube.model.views.tasks import TaskView
 from cube.model.views.volumes import OperationView
 
 BAR_WIDTH = 10
+SILENCE_S_MAX = 10.0  # without a terminal, a long step prints a line this often
 # If there are more tasks than this, show one row per group instead of one row per task.
 TASKS_MAX = 12
 OPERATIONS_MAX = 3  # maximum number of rows for volumes that are being copied
@@ -45,6 +49,28 @@ _STEPS = {
 def steps_of(task: TaskView) -> int:
     """Return a task's progress on a scale from 0 to BAR_WIDTH."""
     return BAR_WIDTH if serves(task) else _STEPS.get(task.state, 0)
+
+
+@contextlib.contextmanager
+def still(doing: str) -> Iterator[None]:
+    """Print a line at intervals while the block runs, unless standard error is a terminal."""
+    started_at = time.monotonic()
+    ended = threading.Event()
+
+    def report() -> None:
+        while not ended.wait(SILENCE_S_MAX):
+            note(f"  still {doing} ({_elapsed(started_at)})")
+
+    if not sys.stderr.isatty():
+        threading.Thread(target=report, daemon=True).start()
+    try:
+        yield
+    finally:
+        ended.set()
+
+
+def _elapsed(since: float) -> str:
+    return format_duration(max(1, round(time.monotonic() - since)) * 1000)
 
 
 class Display:
@@ -78,18 +104,26 @@ class Display:
 class Lines(Display):
     """A display that prints one line per state change.
 
-    A change in the message alone, such as a countdown, does not produce a line.
+    A change in the message alone, such as a countdown, does not produce a line. After a long
+    silence, a line says what is being waited for.
     """
 
     def __init__(self) -> None:
         self._last: dict[str, tuple[str, str, str]] = {}
         self._steps: dict[str, str] = {}
         self._status_text = ""
+        self._copying: list[_Row] = []
+        self._started_at = self._printed_at = time.monotonic()
+
+    def _print(self, text: str) -> None:
+        self._printed_at = time.monotonic()
+        note(f"  {text}")
 
     def set_operations(self, operations: Sequence[OperationView]) -> None:
+        self._copying = [_operation_row(item) for item in operations if item.is_active]
         for operation in self.advanced(operations):
             row = _operation_row(operation)
-            note(f"  {row.name}  {row.node}  {row.word}")
+            self._print(f"{row.name}  {row.node}  {row.word}")
 
     def advanced(self, operations: Sequence[OperationView]) -> list[OperationView]:
         """Return the operations whose step has changed since the previous call."""
@@ -98,6 +132,16 @@ class Lines(Display):
         return changes
 
     def update(self, tasks: Sequence[TaskView], behind: Container[str] = ()) -> None:
+        self._print_changes(tasks, behind)
+        if time.monotonic() - self._printed_at >= SILENCE_S_MAX:
+            unfinished = [task for task in tasks if steps_of(task) < BAR_WIDTH]
+            unfinished.sort(key=lambda task: task.node_id is None)
+            steps = [f"{row.name}: {row.word}{row.why}" for row in self._copying]
+            steps += [f"{task.name}: {_state_text(task)}{_why(task)}" for task in unfinished]
+            what = f"waiting for {steps[0]}" if steps else "watching for failures"
+            self._print(f"still {what} ({_elapsed(self._started_at)})")
+
+    def _print_changes(self, tasks: Sequence[TaskView], behind: Container[str]) -> None:
         del behind
         together: dict[tuple[str, str, str], list[TaskView]] = {}
         for task in self.changed(tasks):
@@ -107,10 +151,10 @@ class Lines(Display):
         for (_, node, word), changed in together.items():
             if len(changed) < _COMBINE_MIN:
                 for task in changed:
-                    note(f"  {task.name}  {node}  {word}")
+                    self._print(f"{task.name}  {node}  {word}")
             else:
                 names = f"{changed[0].name}, {changed[1].name}, … ({len(changed)} tasks)"
-                note(f"  {names}  {node}  {word}")
+                self._print(f"{names}  {node}  {word}")
 
     def changed(self, tasks: Sequence[TaskView]) -> list[TaskView]:
         """Return the tasks whose state or node has changed since the previous call."""
@@ -127,11 +171,56 @@ class Lines(Display):
         """Print the text, unless it repeats the previous message."""
         if text and text != self._status_text:
             self._status_text = text
-            note(f"  {text}")
+            self._print(text)
 
     def interrupted(self) -> None:
         if sys.stderr.isatty():
             note()  # end the line on which the terminal echoed ^C
+
+
+class ServiceLines(Lines):
+    """A display that prints one line for each step of a compose project's service."""
+
+    def __init__(self, spelling: Spelling) -> None:
+        super().__init__()
+        self._spelling = spelling
+        self._earlier: dict[str, set[str]] = {}  # the tasks of each group that were ready at first
+        self._printed: set[tuple[str, str]] = set()
+
+    def _print_changes(self, tasks: Sequence[TaskView], behind: Container[str]) -> None:
+        groups: dict[str, list[TaskView]] = {}
+        for task in tasks:
+            groups.setdefault(self._spelling.service(task.group), []).append(task)
+        width = max(map(len, groups), default=0)
+        for name, own in groups.items():
+            ready = {task.id for task in own if steps_of(task) == BAR_WIDTH}
+            step, why = _service_step(own, self._earlier.setdefault(name, ready), behind)
+            if step and (name, step) not in self._printed:
+                self._printed.add((name, step))
+                self._print(f"{name:<{width}}  {step}{why}")
+
+    def set_status(self, text: str) -> None:
+        """Ignore the text, which counts tasks."""
+
+
+def _service_step(
+    tasks: Sequence[TaskView], earlier: set[str], behind: Container[str]
+) -> tuple[str, str]:
+    """Return a service's step and its reason. The step is "" while the service awaits its turn."""
+    new = [task for task in tasks if task.id not in earlier]
+    done = sum(_done(task, behind) == BAR_WIDTH for task in tasks)
+    for task in new:
+        is_restarting = task.state == "pending" and task.attempt > 1
+        if is_restarting or display_state(task) in _TROUBLE:
+            return "restarting" if is_restarting else display_state(task), _why(task)
+    if all(task.state == "completed" for task in tasks):
+        return "done" if new else "", ""
+    if not new and len(tasks) == len(earlier):
+        return "unchanged" if done == len(tasks) else "", ""
+    if done:
+        return f"{done} of {len(tasks)} running", ""
+    hosts = sorted({task.node_name for task in new if task.node_name})
+    return ("starting", f" on {listed(hosts, TROUBLES_MAX)}") if hosts else ("", "")
 
 
 class _Row(msgspec.Struct, frozen=True):
@@ -232,10 +321,13 @@ def _row(task: TaskView, behind: Container[str]) -> _Row:
 _OPERATION_STEPS = {
     ("check", "copying"): "comparing the database with its new image",
     ("upgrade", "holding"): "stopped; copying the database into the new version",
-    ("backup", "ready"): "waiting to upload the WAL",
+    ("backup", "ready"): "waiting to upload the newest commits",
     ("restore", "ready"): "waiting for the other volumes",
     ("move", "holding"): "copying the last changes",
-    ("failover", "copying"): "checking the copy, and waiting for the old tasks' leases to expire",
+    (
+        "failover",
+        "copying",
+    ): "checking the copy, and waiting until the old host has stopped writing",
     ("failover", "holding"): "switching to the copy",
 }
 

@@ -10,20 +10,21 @@ from cube.cli.options import Options
 from cube.cli.output import Style, note
 from cube.cli.quorum import warn
 from cube.cli.waiting.json_lines import TaskLines
-from cube.cli.waiting.progress import Display, Lines, ProgressBars
+from cube.cli.waiting.progress import Display, Lines, ProgressBars, ServiceLines
 from cube.client.client import Client
+from cube.model.spelling import JOB_FILE, Spelling
 from cube.model.units import format_duration
 
 OUTAGE_S = 60.0  # long enough for an agent restart or a leader election on a slow host
 
 
-def display(options: Options) -> Display:
+def display(options: Options, spelling: Spelling = JOB_FILE) -> Display:
     """Return a progress display on stderr, or a JSON display on stdout if `-o json` was given."""
     if options.output == "json":
         return TaskLines()
     if sys.stderr.isatty() and os.environ.get("TERM", "dumb") != "dumb":
         return ProgressBars(Style(options, sys.stderr))
-    return Lines()
+    return ServiceLines(spelling) if spelling.is_compose and options.output != "wide" else Lines()
 
 
 def retry_during_outages(

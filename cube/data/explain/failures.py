@@ -24,8 +24,8 @@ _UNFIT = {
     Obstacle.MEMORY.value: "has too little unreserved memory for the tasks",
     Obstacle.DISK.value: "has too little unreserved disk space for the tasks",
     Obstacle.LOW_DISK.value: "has a nearly full disk",
-    Obstacle.CONSTRAINT.value: "does not meet the job's constraints",
-    Obstacle.PLATFORM.value: "has an architecture that the job's image is not built for",
+    Obstacle.CONSTRAINT.value: "does not meet the placement constraints",
+    Obstacle.PLATFORM.value: "has an architecture that the image is not built for",
     Obstacle.PORT.value: "has no free port for the tasks",
 }
 
@@ -85,7 +85,7 @@ _TEXTS = {
     ),
     FailureCode.WRONG_PASSWORD: (
         "the secret backup/password is not the repository's password",
-        "cube secret set backup/password    (enter the repository's password)",
+        "cube secret set backup/password    (enter the password that you saved for the backups)",
     ),
     FailureCode.UNSTEADY: (
         "its tasks kept starting or stopping, or a process on the host kept writing to it",
@@ -93,7 +93,7 @@ _TEXTS = {
     ),
     FailureCode.NO_PASSWORD: (
         "the secret backup/password is not set",
-        "cube secret set backup/password    (enter the repository's password)",
+        "cube secret set backup/password    (enter the password that you saved for the backups)",
     ),
     FailureCode.UNREACHABLE: (
         "the repository cannot be reached: {detail}",
@@ -121,7 +121,7 @@ _TEXTS = {
         "an upgrade stops the database while it is dumped into a new copy and its rows are counted\n"
         "logical replication slots are not carried over, and subscriptions are disabled\n"
         "the old copy is set aside, so an operator can go back with cube volume undo",
-        "set the image in the job's file, and deploy it with cube run, which offers the upgrade",
+        "set the image in the file, and deploy it with cube run, which offers the upgrade",
     ),
     FailureCode.UNTRUSTED_ROLES: (
         "other projects may have reached the server, and these roles own objects in it: {detail}\n"
@@ -174,6 +174,10 @@ _TEXTS = {
         "and on again",
     ),
     FailureCode.REPLICATION: ("PostgreSQL's replication failed: {detail}", "{again}"),
+    FailureCode.STARTING: (
+        "the standby on {node} has not started: {detail}",
+        "Cube keeps retrying; find the standby's task with cube ps",
+    ),
     FailureCode.NOT_STARTING: (
         "the standby's server on {node} fails to start: {detail}",
         "Cube keeps retrying; find the standby's task with cube ps, and check its log",
@@ -195,7 +199,7 @@ _TEXTS = {
         "wait; Cube removes its own abandoned locks, and others expire after 30 minutes",
     ),
     FailureCode.OTHER_MAJOR: (
-        "the backup is from PostgreSQL {detail}, but the job's image has another major version",
+        "the backup is from PostgreSQL {detail}, but the current image has another major version",
         "cube volume history {name}    (lists the other backups)\n"
         "or restore it with --as NAME, and mount that volume in a service with version {detail}",
     ),

@@ -69,7 +69,7 @@ class Attachable(typing.Protocol):
 
 def find(client: Client, node_labels: NodeLabels, task_id: TaskId, attempt: int) -> Raw | None:
     """Inspect the attempt's container. Return None if it is missing or not owned by this node."""
-    inspected = inspect(client, container_name(task_id, attempt))
+    inspected = inspect(client, node_labels.name_of(task_id, attempt))
     if inspected is None:  # the container may have been renamed
         matches = [
             container
@@ -203,7 +203,8 @@ def _restore_name(client: Client, node_labels: NodeLabels, listed: Raw) -> Raw:
     if listed["State"] != "running" or _is_copy(client, listed):
         return listed
     task_id = TaskId(labels[LABEL_TASK])
-    name = container_name(task_id, node_labels.attempts.get(task_id) or int(labels[LABEL_ATTEMPT]))
+    attempt = node_labels.attempts.get(task_id) or int(labels[LABEL_ATTEMPT])
+    name = container_name(labels.get(LABEL_TASK_NAME, ""), task_id, attempt)
     try:
         client.rename(listed["Id"], name)
     except docker.errors.APIError:  # the container has just exited, or the name is taken
@@ -265,7 +266,7 @@ def _create(
     client: Client, node_labels: NodeLabels, launch: Launch, config: Raw
 ) -> tuple[str, str]:
     """Create the attempt's container unless it already exists. Return its id and status."""
-    name = container_name(launch.task_id, launch.attempt)
+    name = container_name(launch.task_name, launch.task_id, launch.attempt)
     platform = normalized(launch.docker.platform) or None
     for _ in range(NAME_TRIES):
         try:

@@ -33,7 +33,6 @@ from cube.drivers.docker.labels import (
     Found,
     IsAdopted,
     NodeLabels,
-    container_name,
     gone,
     network_names,
     observe_listed,
@@ -250,7 +249,7 @@ class DockerDriver:
         self._ghosts = {(id_, running[id_]) for id_ in await asyncio.to_thread(look)}
         for task_id, attempt in self._ghosts:
             # Ask every time, because the first error may not name containerd.
-            top = partial(Client.top, container=container_name(task_id, attempt))
+            top = partial(Client.top, container=self._labels.name_of(task_id, attempt))
             await self._doubt_on_failure(self._engine.call(top))
             if (task_id, attempt) in before:
                 await self._doubt_on_failure(self.signal(task_id, attempt, "SIGKILL"))
@@ -367,6 +366,7 @@ class DockerDriver:
         async with self._lock(launch.task_id):
             await self._revived.over(launch.task_id)
             self._starting.add(identity)
+            self._labels.task_names[launch.task_id] = launch.task_name
             try:
                 seen = await self._start(launch, session)
             finally:
@@ -544,6 +544,7 @@ class DockerDriver:
             self._networks.sweep_soon()
             if not keep_logs:
                 self._attempts.pop(task_id, None)
+                self._labels.task_names.pop(task_id, None)
         await self._file_mounts.bundles.release(self._engine, task_id)
 
     async def kept(self) -> list[TaskId]:
@@ -754,6 +755,7 @@ class DockerDriver:
                 self._revived.end(container.task_id, container.id)
             known = self._attempts.get(container.task_id, 0)
             self._attempts[container.task_id] = max(known, container.attempt)
+            self._labels.task_names[container.task_id] = container.task_name
         self._is_listed = True
         self._parent_group.update_soon()
 

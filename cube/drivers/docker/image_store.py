@@ -11,7 +11,7 @@ import requests
 
 from cube.drivers.docker.engine.engine import CONNECT_S, Client
 from cube.drivers.docker.engine.failures import explain, shorten
-from cube.drivers.docker.labels import KEPT_PREFIX, LABEL_TASK_NAME, NAME_PREFIX, Raw
+from cube.drivers.docker.labels import KEPT_PREFIX, LABEL_TASK_NAME, Raw
 from cube.model.errors import DriverFailed
 from cube.model.images.references import ImageSeen, canonical, repository
 
@@ -47,13 +47,11 @@ def images(client: Client, expected: Collection[str] = ()) -> list[ImageSeen]:
 
 
 def _user(container: Mapping[str, Any]) -> str:
-    """Return a container's name for display, with its task name if Cube created it."""
+    """Return a container's name for display, with its task if it is kept only for its logs."""
     names = container.get("Names") or [container["Id"][:12]]
     name = str(names[0]).lstrip("/")
     task = str((container.get("Labels") or {}).get(LABEL_TASK_NAME, ""))
-    if not task or not name.startswith(NAME_PREFIX):
-        return name
-    return f"{name} ({'output of ' if name.startswith(KEPT_PREFIX) else ''}{task})"
+    return f"{name} (output of {task})" if task and name.startswith(KEPT_PREFIX) else name
 
 
 def ids_by_name(client: Client) -> tuple[set[str], dict[str, str]]:

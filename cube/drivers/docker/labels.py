@@ -51,12 +51,12 @@ Raw = Mapping[str, Any]  # JSON from the engine
 IsAdopted = Callable[[str], bool]
 
 
-def container_name(task_id: TaskId, attempt: int) -> str:
-    """Return an attempt's container name.
+def container_name(task_name: str, task_id: TaskId, attempt: int) -> str:
+    """Return an attempt's container name, such as `shop.web.0.cube-ID-1`.
 
     The engine enforces unique names, which prevents an attempt from starting twice.
     """
-    return f"{NAME_PREFIX}{task_id}-{attempt}"
+    return f"{task_name}.{NAME_PREFIX}{task_id}-{attempt}".lstrip(".")
 
 
 def kept_name(task_id: TaskId, attempt: int) -> str:
@@ -64,12 +64,13 @@ def kept_name(task_id: TaskId, attempt: int) -> str:
     return f"{KEPT_PREFIX}{task_id}-{attempt}"
 
 
-def restarting_name(task_id: TaskId, attempt: int, inspected: Raw) -> str:
+def restarting_name(launch: Launch, inspected: Raw) -> str:
     """Return the name that an exited container has while it is being started for a new attempt.
 
     The name records the previous start, so that the old exit never passes for the new attempt's.
     """
-    return f"{container_name(task_id, attempt)}{_restart_suffix(inspected)}"
+    name = container_name(launch.task_name, launch.task_id, launch.attempt)
+    return name + _restart_suffix(inspected)
 
 
 def awaits_restart(inspected: Raw) -> bool:
@@ -84,7 +85,8 @@ def _restart_suffix(inspected: Raw) -> str:
 
 def attempt_in(name: str, task_id: str) -> tuple[int, bool] | None:
     """Return the attempt in the name of a task's container, and whether it is a kept_name()."""
-    stem, _, number = name.removeprefix("/").partition(RESTART_MARK)[0].rpartition("-")
+    own_part = name.removeprefix("/").partition(RESTART_MARK)[0].rpartition(".")[2]
+    stem, _, number = own_part.rpartition("-")
     attempt = whole_number(number)
     if attempt is None or stem not in (NAME_PREFIX + task_id, KEPT_PREFIX + task_id):
         return None
@@ -122,6 +124,7 @@ class Found(msgspec.Struct, frozen=True):
     has_tty: bool = False
     health: Health = Health.NONE
     has_volumes: bool = False
+    task_name: str = ""
 
     @property
     def is_running(self) -> bool:
@@ -153,9 +156,14 @@ class NodeLabels:
         self.is_adopted = is_adopted
         # The highest attempt of each task that has a container, since no label can be changed.
         self.attempts: dict[TaskId, int] = {}
+        self.task_names: dict[TaskId, str] = {}  # of the same tasks
         self._cluster_id = cluster_id
         self._node_id = node_id
         self._boot_id = boot_id
+
+    def name_of(self, task_id: TaskId, attempt: int) -> str:
+        """Return the name of a known task's container."""
+        return container_name(self.task_names.get(task_id, ""), task_id, attempt)
 
     def labels(self, launch: Launch) -> dict[str, str]:
         return {
@@ -230,6 +238,7 @@ class NodeLabels:
             has_tty,
             listed_health(listed),
             any(mount.get("Name") for mount in listed.get("Mounts") or ()),
+            labels.get(LABEL_TASK_NAME, ""),
         )
 
 

@@ -105,7 +105,7 @@ def _restart(
     before_start: Callable[[Launch, str], None],
 ) -> None:
     id_ = inspected["Id"]
-    name = restarting_name(launch.task_id, launch.attempt, inspected)
+    name = restarting_name(launch, inspected)
     if inspected["Name"] != f"/{name}":
         client.rename(id_, name)
     if endpoints := config.get("NetworkingConfig", {}).get("EndpointsConfig"):
@@ -114,7 +114,7 @@ def _restart(
     before_start(launch, id_)
     client.start(id_)
     with contextlib.suppress(docker.errors.APIError):  # the longer name works too
-        client.rename(id_, container_name(launch.task_id, launch.attempt))
+        client.rename(id_, container_name(launch.task_name, launch.task_id, launch.attempt))
 
 
 def _reconnect(client: Client, inspected: Raw, endpoints: Raw) -> None:

@@ -25,7 +25,7 @@ class SubmitJob(msgspec.Struct, frozen=True, tag="submit"):
 
     - `new_id`: the job's id if it is created.
     - `expected_version`: the required current version; 0 for a new job, None for any.
-    - `format`, `origin`, `edits`, `checkout`: see JobVersion.
+    - `format`, `origin`, `commit`, `notes`, `edits`, `checkout`: see JobVersion.
     - `same_images`: images that keep their current digests even if their tags have moved.
     - `tags`: current registry digests of the newest version's images, if they were looked up.
     - `platforms`: the platforms of the spec's external images, if they were looked up.
@@ -43,6 +43,8 @@ class SubmitJob(msgspec.Struct, frozen=True, tag="submit"):
     checkout: Checkout | None = None
     new_major: NewMajor = NewMajor.IGNORE
     trusted_roles: tuple[str, ...] = ()  # see StartCheck
+    commit: str = ""
+    notes: tuple[str, ...] = ()
 
 
 class ScaleJob(msgspec.Struct, frozen=True, tag="scale"):

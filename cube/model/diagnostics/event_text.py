@@ -145,7 +145,7 @@ _TASK = {
     "state=failed": "{task} failed",
     "state=rejected": "{task} was rejected",
     "state=lost": "{task} was lost",
-    "health": "{task} has no health check result",
+    "health": "{task} is not ready for requests",
     "health=healthy": "{task} is healthy",
     "health=unhealthy": "{task} is unhealthy",
     "desired": "{task} was asked to stop",

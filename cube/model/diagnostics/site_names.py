@@ -10,7 +10,14 @@ from msgspec.structs import replace
 from cube.model.cluster import ClusterState, Node, in_mesh, port_key
 from cube.model.dns import DnsName, Record
 from cube.model.entry_nodes import Obstacle, obstacles
-from cube.model.findings import Finding, SiteAtRisk, SiteDown, SiteNameFinding, SiteOnOneNode
+from cube.model.findings import (
+    Finding,
+    NodeDown,
+    SiteAtRisk,
+    SiteDown,
+    SiteNameFinding,
+    SiteOnOneNode,
+)
 from cube.model.ids import JobId, NodeId
 from cube.model.job import Protocol
 from cube.model.network.ingress import HTTPS_PORT, INGRESS_JOB, sites_of
@@ -152,6 +159,9 @@ def site_findings(state: ClusterState) -> Iterator[Finding]:
                 arrivals = {one.address: one for site in named for one in select(state, site)}
                 detail = explain([arrivals[address] for address in sorted(arrivals)])
                 finding = kind(job, min(site.host for site in named), len(named), detail=detail)
+                nodes = [arrival.node for arrival in arrivals.values()]
+                if kind is SiteDown and nodes[0] and all(nodes):
+                    finding = replace(finding, cause=NodeDown(nodes[0].name).problem)
                 yield finding if lasting else _passing(finding)
                 is_found = True
 

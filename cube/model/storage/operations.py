@@ -133,6 +133,7 @@ class FailureCode(enum.StrEnum):
     DATA_OUTSIDE = "data_outside"  # a path with data that the standby would not get
     OTHER_DATABASE = "other_database"  # no detail; the standby has a copy of another database
     REPLICATION = "replication"  # the output of one of PostgreSQL's programs
+    STARTING = "starting"  # why the task of a streaming standby is not running
     NOT_STARTING = "not_starting"  # the last error in the log of a standby's server
     NOT_ARCHIVED = "not_archived"  # the nearest earlier time that can be restored, in ms, if any
     NOT_UPLOADED = "not_uploaded"  # as for NOT_ARCHIVED; the WAL is still only on the server

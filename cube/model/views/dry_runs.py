@@ -100,6 +100,7 @@ class JobPlanView(msgspec.Struct, frozen=True, kw_only=True):
     # maps each variable of a compose file that has no value to its line in `losses`; send the
     # values, or `accept_defaults`
     unset_variables: dict[str, str] = {}
+    cut_off_terms: str = ""  # what automatic failover costs if a host loses contact with the others
     # the volumes from Docker Compose that the job would take over; send them as `adopt`
     adopts: tuple[str, ...] = ()
     # some hosts without which the job would stay down

@@ -75,12 +75,20 @@ class HostForecastView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ProjectView(msgspec.Struct, frozen=True):
-    """The verdict on a job's data. It `is_protected` if all of it fails over, and needs no `fix`."""
+    """The verdict on a job's data. It `is_protected` if all of it fails over, and needs no `fix`.
+
+    For a protected job, `brief` is the verdict without the details of what it could lose.
+    """
 
     job: str
     is_protected: bool
     verdict: str
     fix: str = ""
+    brief: str = ""
+
+    @property
+    def verdict_with_fix(self) -> str:
+        return f"{self.verdict}; fix: {self.fix}" if self.fix else self.verdict
 
 
 class ForecastView(msgspec.Struct, frozen=True, kw_only=True):

@@ -91,7 +91,8 @@ class JobChanged(msgspec.Struct, frozen=True, kw_only=True):
 
     `warnings` lists what the change makes public, and then the settings that were accepted but are
     not yet honoured. If `operation_id` is set, a database's image may have another major version,
-    and the job changes only when that volume operation is done.
+    and the job changes only when that volume operation is done. `known_notes` has the CRC-32 of each
+    note and warning about the previous version's file, so that a client need not repeat them.
     """
 
     name: str
@@ -101,6 +102,7 @@ class JobChanged(msgspec.Struct, frozen=True, kw_only=True):
     deployment_id: str | None = None
     index: int
     warnings: tuple[str, ...] = ()
+    known_notes: tuple[str, ...] = ()
 
 
 class JobValid(msgspec.Struct, frozen=True, kw_only=True):
@@ -118,7 +120,8 @@ class JobVersionView(msgspec.Struct, frozen=True):
     at the time of use. If the version was created automatically, `reason` explains why. `by` is the
     description of the submitter's token. `exposes` describes what a rollback to the version would
     make public, and `reverts` the secrets, logins and protection that it would undo. `rollback_target`
-    marks the version that a rollback restores by default.
+    marks the version that a rollback restores by default. `commit` is the Git commit of its files, and
+    `change` sums up how it differs from the version before.
     """
 
     version: int
@@ -133,6 +136,8 @@ class JobVersionView(msgspec.Struct, frozen=True):
     exposes: tuple[str, ...] = ()
     reverts: tuple[str, ...] = ()
     rollback_target: bool = False
+    commit: str = ""
+    change: str = ""
 
 
 class DeploymentGroupView(msgspec.Struct, frozen=True, kw_only=True):

@@ -22,11 +22,25 @@ class FindingView(msgspec.Struct, frozen=True, kw_only=True):
     groups: tuple[str, ...] = ()  # the groups that lack tasks
 
 
+class IncidentView(msgspec.Struct, frozen=True, kw_only=True):
+    """A cause, with a line for each of its consequences.
+
+    `advice` says what a person must do, if the `commands` do not. `since` is set for a dead host.
+    """
+
+    cause: FindingView
+    since: str | None
+    consequences: tuple[str, ...]
+    advice: str
+    commands: tuple[str, ...]
+
+
 class AttentionView(msgspec.Struct, frozen=True):
-    """The most urgent problems, and the number of those that are left out."""
+    """The most urgent findings, the number of those left out, and the findings grouped by cause."""
 
     items: tuple[FindingView, ...]
     more: int
+    problems: tuple[IncidentView, ...] = ()
 
 
 class NotifyTargetView(msgspec.Struct, frozen=True, kw_only=True):

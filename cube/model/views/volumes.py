@@ -250,6 +250,7 @@ class OperationView(msgspec.Struct, frozen=True, kw_only=True):
     started_at: str | None
     step_at: str | None
     snapshot: str = ""
+    until: str | None = None  # the time to which a restore recovers a database
     as_name: str = ""
     failure: FailureView | None = None
     done_bytes: int = 0

@@ -7,18 +7,20 @@ returns must stay away longer each time before it counts as over, so flapping ca
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from msgspec.structs import asdict, replace
 
 from cube.model.commands import RecordFindings
-from cube.model.finding_records import FindingCode, FindingRecord
+from cube.model.finding_records import URGENCY, FindingCode, FindingRecord
 from cube.model.findings import (
     DETAIL_CHARS_MAX,
     CertificateFailed,
     ClusterWarning,
     EngineDown,
+    FailedOver,
     Finding,
+    JobDown,
     JobFinding,
     NodeDown,
     NodeSilent,
@@ -31,7 +33,8 @@ from cube.model.levels import LEVEL, SINCE
 from cube.model.notifications import CHANGES_MAX, OPEN_MAX, Notice, Notifications
 from cube.model.security.apps import App, NameKind
 
-# how long a problem must last before it is announced; codes that are missing are never announced
+# How long a problem must last before it is announced. JOB_DOWN is announced with its cause, and
+# other missing codes never are.
 DELAYS_MS = {
     FindingCode.NO_QUORUM: 10_000,  # much longer than an election
     FindingCode.NODE_DOWN: 0,  # the leader has already waited for `node_grace`
@@ -134,16 +137,47 @@ class Damper:
         cluster's feature level.
         """
         announced = [from_record(record) for record in known.open.values()]
-        closed = self._resolved(known, findings, now_ms, monotonic_ms)[:CHANGES_MAX]
-        due = self._due(announced, findings, now_ms, monotonic_ms)
+        resolved = self._resolved(known, findings, now_ms, monotonic_ms)
+        # The steps of a recovery wait for its end, so that one message reports them all.
+        recovering = self._recovering(known, findings, monotonic_ms)
+        closed = [key for key in resolved if known.open[key].cause not in recovering][:CHANGES_MAX]
+        due = [
+            finding
+            for finding in self._due(announced, findings, now_ms, monotonic_ms)
+            if not (isinstance(finding, FailedOver) and finding.cause in recovering)
+        ]
+        due += _outages(findings, announced, due)
         room = min(CHANGES_MAX, OPEN_MAX - len(known.open) + len(closed))
-        opened = _admitted(due, announced, room, owners)
+        opened = _admitted(
+            sorted(due, key=lambda finding: URGENCY[finding.code]), announced, room, owners
+        )
         recent = sum(0 <= now_ms - notice.at_ms < BURST_MS for notice in known.notices)
         is_urgent = any(finding.is_outage or finding.code in URGENT_CODES for finding in opened)
         is_all_clear = not opened and len(closed) == len(known.open)
         if not (opened or closed) or (recent >= BURST_NOTICES and not (is_urgent or is_all_clear)):
             return None
+        # An outage's new record replaces its old one.
+        closed += [
+            item.problem
+            for item in opened
+            if isinstance(item, JobDown) and item.problem in known.open
+        ]
         return RecordFindings(tuple(_recorded(finding, level) for finding in opened), tuple(closed))
+
+    def _recovering(
+        self, known: Notifications, findings: Sequence[Finding], monotonic_ms: int
+    ) -> set[str]:
+        """Return the causes of the announced outages that are ending by themselves."""
+        ending = {
+            finding.problem
+            for finding in findings
+            if isinstance(finding, JobDown) and not (finding.is_stuck or finding.is_hidden)
+        }
+        ending |= {
+            key for key, at_ms in self._absent_since_ms.items() if monotonic_ms - at_ms < CLEAR_MS
+        }
+        records = (record for key, record in known.open.items() if key in ending)
+        return {record.cause for record in records if record.code is FindingCode.JOB_DOWN}
 
     def _resolved(
         self, known: Notifications, findings: Sequence[Finding], now_ms: int, monotonic_ms: int
@@ -159,7 +193,7 @@ class Damper:
             key
             for key, since_ms in self._absent_since_ms.items()
             if monotonic_ms - since_ms
-            >= clear_after_ms(known.open[key].problem, known.notices, now_ms)
+            >= clear_after_ms(_flapping(known.open[key]), known.notices, now_ms)
         ]
 
     def _due(
@@ -176,14 +210,42 @@ class Damper:
         }
         self._once_implied &= {finding.problem for finding in findings}
         self._once_implied |= {finding.problem for finding in findings if finding.is_implied}
-        due = []
+        news = {
+            key: item for key, item in news.items() if not (item.is_implied or item.is_expected)
+        }
+        due = set()
         for problem, finding in news.items():
             age_ms = monotonic_ms - self._present_since_ms[problem]
             if finding.since_ms and problem not in self._once_implied:
                 age_ms = max(age_ms, now_ms - finding.since_ms)
-            if age_ms >= _delay_ms(finding) and not (finding.is_implied or finding.is_expected):
-                due.append(finding)
-        return due
+            if age_ms >= _delay_ms(finding):
+                due.add(_kin(finding))
+        return [finding for finding in news.values() if _kin(finding) in due]
+
+
+def _flapping(record: FindingRecord) -> str:
+    """Return the problem whose earlier returns delay the record's all-clear."""
+    return record.cause if record.code is FindingCode.JOB_DOWN else record.problem
+
+
+def _outages(
+    findings: Sequence[Finding], announced: Sequence[Finding], due: Sequence[Finding]
+) -> Iterator[Finding]:
+    """Yield the outages whose cause is due, or is announced but has had worse effects since."""
+    earlier = {finding.problem: finding for finding in announced}
+    causes = {finding.problem for finding in due}
+    for new in findings:
+        if not isinstance(new, JobDown) or new.is_hidden:
+            continue
+        old = earlier.get(new.problem)
+        is_news = not isinstance(old, JobDown) or new.is_worse_than(old)
+        if new.cause in causes or (is_news and new.cause in earlier):
+            yield new
+
+
+def _kin(finding: Finding) -> tuple[FindingCode, str]:
+    """Return a value that is equal for findings that are announced together."""
+    return finding.code, finding.cause or finding.problem
 
 
 def _news(findings: Sequence[Finding], announced: Sequence[Finding]) -> dict[str, Finding]:

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
-from cube.model.findings import Finding, describe, from_record
+from cube.model.finding_records import FindingCode
+from cube.model.findings import FailedOver, from_record
+from cube.model.incidents import Incident, grouped
 from cube.model.notifications import Notice
 from cube.model.units import format_time
 from cube.ports.notify import Message
@@ -17,23 +20,40 @@ TITLE_CHARS_MAX = 150
 _MARKUP = re.compile(r"@(?!sha256:)|<(?=[!@#]|\w+:)|\](?=\s*\()")
 
 
+class _Item(NamedTuple):
+    incident: Incident
+    at_ms: int
+    is_over: bool
+
+
 def compose(cluster: str, notices: Sequence[Notice]) -> Message:
     """Return one message for the notices, which must be in order and not all empty."""
-    items = [
-        (from_record(record), is_over, notice.at_ms)
-        for notice in notices
-        for records, is_over in ((notice.opened, False), (notice.closed, True))
-        for record in records
-    ]
-    paragraphs = [_paragraph(*item) for item in items[:ITEMS_MAX]]
+    items = [item for notice in notices for item in sorted(_items(notice), key=_rank)]
+    paragraphs = list(dict.fromkeys(map(_paragraph, items[:ITEMS_MAX])))
     if len(items) > ITEMS_MAX:
         paragraphs.append(f"and {len(items) - ITEMS_MAX} more; see cube status")
-    latest = {finding.record().key: (finding, is_over) for finding, is_over, _ in items}
-    first, is_over = min(latest.values(), key=lambda item: item[1])
-    more = f" (and {len(latest) - 1} more)" if len(latest) > 1 else ""
-    title = f"[{cluster}] {_headline(first, is_over)[:TITLE_CHARS_MAX]}{more}"
+    latest = {item.incident.head.record().key: item for item in items}
+    first = min(latest.values(), key=_rank)
+    heads = (item.incident.head for item in latest.values())
+    others = len({head.cause or head.problem for head in heads}) - 1
+    more = f" (and {others} more)" if others else ""
+    title = f"[{cluster}] {_headline(first)[:TITLE_CHARS_MAX]}{more}"
     body = "\n\n".join(paragraphs)
-    return Message(_defused(title), _defused(body), "success" if is_over else "failure")
+    return Message(_defused(title), _defused(body), "success" if first.is_over else "failure")
+
+
+def _items(notice: Notice) -> Iterator[_Item]:
+    for incident in grouped([from_record(record) for record in notice.opened]):
+        yield _Item(incident, notice.at_ms, is_over=False)
+    for record in notice.closed:
+        yield _Item(Incident(from_record(record), ()), notice.at_ms, is_over=True)
+
+
+def _rank(item: _Item) -> int:
+    """Put new problems first, then a job's return, then how it came back, and then the rest."""
+    if item.is_over:
+        return {FindingCode.JOB_DOWN: 1, FindingCode.NODE_DOWN: 3}.get(item.incident.head.code, 4)
+    return 2 if isinstance(item.incident.head, FailedOver) else 0
 
 
 def _defused(text: str) -> str:
@@ -41,14 +61,15 @@ def _defused(text: str) -> str:
     return _MARKUP.sub("\\g<0>\N{ZERO WIDTH SPACE}", text)
 
 
-def _headline(finding: Finding, is_over: bool) -> str:
-    return f"{'resolved: ' if is_over else ''}{describe(finding).summary}"
+def _headline(item: _Item) -> str:
+    return f"{'resolved: ' if item.is_over else ''}{item.incident.head.summary()}"
 
 
-def _paragraph(finding: Finding, is_over: bool, at_ms: int) -> str:
-    lines = [f"{_headline(finding, is_over)} ({format_time(at_ms)})"]
-    if not is_over:
-        words = describe(finding)
-        lines += [f"  {words.detail}"] if words.detail else []
-        lines.append(f"  try: {words.command}")
-    return "\n".join(lines)
+def _paragraph(item: _Item) -> str:
+    incident = item.incident
+    lines = [f"{_headline(item)} ({format_time(item.at_ms)})"]
+    if not item.is_over:
+        advice = incident.head.advice()
+        lines += [incident.head.explanation(), *incident.lines(), advice and f"to do: {advice}"]
+        lines += [f"try: {command}" for command in incident.commands()]
+    return "\n  ".join(filter(None, lines))

@@ -84,7 +84,7 @@ class Outage:
         return self.age_ms >= REPORT_AFTER_MS
 
     def was_just_full(self, now_ms: int) -> bool:
-        """Return True if a working server may only be enjoying a moment with a little room."""
+        """Return True if the disk was full so recently that it may fill up again."""
         return self._full_at_ms is not None and now_ms - self._full_at_ms <= RELAPSE_MS
 
     def add(self, reading: Reading | None, task: Task, now_ms: int) -> None:

@@ -279,7 +279,7 @@ def waiting(view: GroupView, wait: Waiting) -> Iterator[Explanation]:
                 if not is_new:  # with hints, the slots then go on to wait for their volumes
                     ending = "the lease expires" if hints else "replacements start"
                     prefix = f"{count} lost; {ending} within {left}"
-                    why = f"lost, but may still be running until the lease expires, within {left}"
+                    why = f"lost, but may still be running for up to {left}"
                 summary = f"{prefix}: {detail}"
         case WaitCause.RETURNING:
             why = f"lost; their node is back and has {left} to confirm they are still running"
@@ -384,7 +384,7 @@ def _given_up(view: GroupView, slots: Sequence[int]) -> Iterator[Explanation]:
         summary = f"gave up on {task_count(failed)}: {failure_text(failure)}"
         attempts = str(view.group.reschedule.attempts)
         limit = Reason("attempts", "no reschedule attempts left", have=attempts)
-        hints.append("fix the job and run it again")
+        hints.append("fix the cause and deploy again")
     yield view.make(
         failed,
         ExplanationKind.FAILING,
@@ -466,7 +466,7 @@ def _describe_stop_reason(reason: StopReason, text: str) -> str:
         case StopReason.GROUP_REMOVED:
             return "its group was removed"
         case StopReason.DUPLICATE | StopReason.REPLACED:
-            return "another task holds its slot"
+            return "another task has taken its place"
         case StopReason.LOST | StopReason.FAILED | StopReason.REJECTED:
             return f"the previous task was marked as {reason.value}"
         case StopReason.PREEMPTED | StopReason.OTHER:

@@ -39,7 +39,7 @@ def explain(state: ClusterState, now_ms: int, job_name: str) -> list[Explanation
     if job is None or job.deleted:
         return []
     if job.stopped:
-        summary = f"job {job.name} is stopped; start it with cube start {job.name}"
+        summary = f"{job.name} is stopped; start it with cube start {job.name}"
         return [
             Explanation(job.name, name, (), ExplanationKind.STOPPED, summary)
             for name in sorted(job.spec.groups)

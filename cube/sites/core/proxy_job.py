@@ -210,7 +210,7 @@ def _why_missing(state: ClusterState) -> _Problem:
         holders = state.published.get(port_key(port, Protocol.TCP))
         if holders:
             name = state.jobs[holders[0]].name
-            hint = f"remove port {port} from {name}, or remove ingress from this job"
+            hint = f"remove port {port} from {name}, or remove ingress from this file"
             return (f"port {port} is published on every node by job {name}", (), (hint,))
     for job in sorted(state.jobs.values(), key=lambda job: job.id):
         for group in job.spec.groups.values() if job.listed else ():

@@ -68,6 +68,8 @@ def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
         uses=stored.uses_of(draft, body.spec),
         format=body.format,
         origin=body.origin,
+        commit=body.commit,
+        notes=body.notes,
         digests=pins,
         pinned=tuple(pins),
         platforms=images.platforms(body, newest),
@@ -109,6 +111,7 @@ def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
         draft.put_job(job, "platforms_found")  # the event wakes the scheduler
     job = _with_new_checkout(draft, job, wanted)
     if versions.is_same(wanted, job.versions[-1]) and not job.stopped:
+        job = _confirm_rollback(draft, job)
         unchanged = JobAccepted(job.id, job.name, job.version, changed=False, created=False)
         return major_upgrades.supersede(draft, job) or unchanged
     if job.spec.type is not body.spec.type:
@@ -126,6 +129,15 @@ def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
         new_major=body.new_major,
         trusted_roles=body.trusted_roles,
     )
+
+
+def _confirm_rollback(draft: Draft, job: Job) -> Job:
+    """Record that the user wants what a rollback has restored, and return the job."""
+    if job.deployment and job.deployment.rolls_back and not job.deployment.is_confirmed:
+        confirmed = msgspec.structs.replace(job.deployment, is_confirmed=True)
+        job = msgspec.structs.replace(job, deployments=(*job.deployments[:-1], confirmed))
+        draft.put_job(job, "")
+    return job
 
 
 def _take_ports(draft: Draft, spec: JobSpec) -> None:

@@ -13,10 +13,8 @@ import msgspec
 from cube.model.cluster import Job, Node, port_key, published_keys
 from cube.model.exposure import Way, openings
 from cube.model.job import JobSpec, Protocol
-from cube.model.network.addressing import (
-    NODE_NUMBER_MAX,
-    first_service_number,
-)
+from cube.model.network.addressing import NODE_NUMBER_MAX, first_service_number
+from cube.model.network.ingress import INGRESS_JOB
 from cube.model.outcome import Rejected, RejectReason
 from cube.model.previews import is_preview
 from cube.model.spelling import Spelling
@@ -109,9 +107,10 @@ def refusal(draft: Draft, spec: JobSpec, spelling: Spelling) -> Rejected | None:
     for key, path, _ in wanted:
         holder = draft.publisher(key)
         if holder is not None and (own_job is None or holder.id != own_job.id):
-            return _port_conflict(
-                key, path, f"is published by job {shown_job(draft, holder.name)}", spelling
-            )
+            by = f"is published by job {shown_job(draft, holder.name)}"
+            if holder.name == INGRESS_JOB:
+                by = "belongs to Cube's proxy; choose another, or serve a domain with `ingress`"
+            return _port_conflict(key, path, by, spelling)
     already_published = frozenset() if own_job is None else published_keys(own_job)
     new = {
         key: path

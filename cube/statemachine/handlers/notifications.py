@@ -7,6 +7,7 @@ from typing import assert_never
 from msgspec.structs import replace
 
 from cube.model import commands as c
+from cube.model.finding_records import FindingCode
 from cube.model.notifications import (
     ATTEMPTS_MAX,
     CHANGES_MAX,
@@ -102,6 +103,15 @@ def _record_findings(draft: Draft, body: c.RecordFindings) -> Outcome:
             opened.append(finding)
     if not opened and not closed:
         return Done(changed=False)
+    # A failover is an event, so the end of its notice is no news. Nor is that of a replaced record.
+    closed = [
+        finding
+        for finding in closed
+        if finding.code is not FindingCode.FAILED_OVER and finding.key not in still_open
+    ]
+    if not opened and not closed:
+        draft.notifications = replace(known, open=still_open)
+        return Done()
     notice = Notice(known.newest + 1, draft.now_ms, tuple(opened), tuple(closed))
     notices = (*known.notices, notice)[-NOTICES_MAX:]
     draft.notifications = replace(known, open=dict(sorted(still_open.items())), notices=notices)

@@ -83,7 +83,7 @@ def open_sender(
 
 
 def _raise_watch_limit() -> None:
-    """Allow more watches if the agent may. By default, a small host has only about 15,000."""
+    """Raise the kernel's limit on inotify watches, if permitted. A small host has about 15,000."""
     wanted = min(psutil.virtual_memory().total // MEMORY_PER_WATCH_BYTES, WATCHES_MAX)
     with contextlib.suppress(OSError):
         if int(Path(WATCH_LIMIT).read_text()) < wanted:

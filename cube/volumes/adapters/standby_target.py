@@ -70,7 +70,7 @@ class MirrorStandbyTransfer:
         raise VolumeFailed(reply.failure.code, reply.failure.detail)
 
     def _has_new_move(self) -> bool:
-        """Return True once for each move to this node, after which a missed change would be lost."""
+        """Return True if a move of the volumes to this node has begun since the last call."""
         known = self._known_moves
         self._known_moves = {
             move.id

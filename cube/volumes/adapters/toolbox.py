@@ -482,7 +482,14 @@ class Toolbox:
         create = partial(_create, name, request, tool, self._check_mount)
         creating = asyncio.create_task(self.call(create))
         stack.push_async_callback(self._discard, name, creating)
-        await asyncio.shield(creating)
+        try:
+            await asyncio.shield(creating)
+        except VolumeFailed as error:
+            if tool.repository and error.failure.detail.endswith(f"not exist: {tool.repository}"):
+                raise VolumeFailed(
+                    FailureCode.UNREACHABLE, f"{tool.repository} does not exist"
+                ) from error
+            raise
         return name
 
     async def _start(self, stack: contextlib.AsyncExitStack, name: str) -> Connection:

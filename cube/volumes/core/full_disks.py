@@ -30,7 +30,10 @@ class FullDisk:
         self._last_ms = 0
 
     def has_lasted(self, room_bytes: int, now_ms: int) -> bool:
-        """Add a reading. Return True if the disk has been full for FULL_FOR_MS, but for brief moments."""
+        """Record the free space, and return True if the disk has been full for FULL_FOR_MS.
+
+        A little room that is soon used up again does not restart the count.
+        """
         if room_bytes >= AMPLE_BYTES or now_ms - self._last_ms > RELAPSE_MS:
             self._first_ms = None
         if room_bytes < FULL_BYTES:

@@ -93,7 +93,7 @@ def _is_needed(state: ClusterState, copy: SetAsideCopy) -> bool:
 
 
 def unapplied_logs(state: ClusterState, node_id: NodeId) -> Iterator[tuple[str, StandbyCopy]]:
-    """Yield the volume and the copy of each discarded redo log whose copy is kept, but not current."""
+    """Yield each volume and kept copy whose redo log must be applied before the log is deleted."""
     storage = state.storage
     kept = {(copy.node_id, copy.name, copy.copy_id) for copy in storage.set_aside}
     kept.update(volume for standby in storage.standbys for volume in standby.docker_volumes())

@@ -78,7 +78,7 @@ def changed_at_ns(status: os.stat_result) -> int:
 
 
 def is_since(at_ns: int, since_ns: int) -> bool:
-    """Compare two times. One that is far in the future only shows that the clock was set back."""
+    """Return True if `at_ns` is between `since_ns` and now. A later time is from a wrong clock."""
     return since_ns <= at_ns <= time.time_ns() + SECOND_NS
 
 

@@ -43,7 +43,7 @@ class CopyDamaged(Exception):
 
 
 def _fingerprint(status: os.stat_result, *, is_linked: bool = False) -> int:
-    """Return a digest of what only a record for this entry changes."""
+    """Return a digest of an entry's metadata, to detect changes that the mirror did not make."""
     facts = [status.st_ino, status.st_mode, status.st_uid, status.st_gid]
     if not is_directory(status):
         is_shared = is_linked or status.st_nlink > 1  # deleting another link changes the ctime

@@ -154,7 +154,7 @@ class Sender:
         return False
 
     def prepare_freeze(self) -> None:
-        """Flush the busy files, as cloning would, and cache them, which direct I/O does not."""
+        """Shorten the coming freeze by flushing the busy files and reading them into the cache."""
         with files.closing(os.open(os.devnull, os.O_WRONLY)) as nowhere:
             for path, file in self._open_all(self._busy):
                 try_to_flush(file)
@@ -176,7 +176,10 @@ class Sender:
                     stack.pop_all()
 
     def confirm_capture(self) -> bool:
-        """Check the early copies after a freeze. If one is wrong, discard the capture."""
+        """Return True if the parts of growing files that were copied before the freeze are unchanged.
+
+        Otherwise, discard the capture.
+        """
         if wrong := [path for path, early in self._early.items() if early.is_wrong()]:
             self._rewritten += wrong
             self.discard_capture()

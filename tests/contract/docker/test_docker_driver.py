@@ -323,7 +323,7 @@ async def test_start_fails_if_unmanaged_container_has_same_name_and_leaves_that_
     rig: DockerRig,
 ) -> None:
     launch = rig.launch(new_task_id())
-    name = f"cube-{launch.task_id}-1"
+    name = f"{launch.task_name}.cube-{launch.task_id}-1"
     foreign: Any = rig.client.create_container(IMAGE, ["sleep", "1000"], name=name)
     try:
         rig.client.start(foreign["Id"])
@@ -411,7 +411,7 @@ async def half_started(rig: DockerRig) -> Launch:
     rig.client.create_container(
         IMAGE,
         ["sh", "-c", TRAP_SIGTERM + WAIT_FOREVER],
-        name=f"cube-{launch.task_id}-1",
+        name=f"{launch.task_name}.cube-{launch.task_id}-1",
         labels=labels,
     )
     return launch
@@ -428,7 +428,9 @@ async def test_only_container_of_most_recent_previous_attempt_is_kept_for_its_lo
         await run(rig, rig.prints(rig.launch(task_id, attempt), f"{attempt} a\n{attempt} b\n"))
         await ended(rig, task_id, attempt)
     names = sorted(container["Names"][0] for container in rig.containers(task_id))
-    assert names == [f"/cube-{task_id}-3", f"/cube-logs-{task_id}-2"]
+    assert names == sorted(
+        [f"/{rig.launch(task_id).task_name}.cube-{task_id}-3", f"/cube-logs-{task_id}-2"]
+    )
     assert text(await read(rig, task_id)) == "2 a\n2 b\n3 a\n3 b\n"
     assert text(await read(rig, task_id, tail=3)) == "2 b\n3 a\n3 b\n"
     assert text(await read(rig, task_id, tail=1)) == "3 b\n"

@@ -449,7 +449,7 @@ async def test_image_listing_includes_tasks_whose_containers_use_each_image(
         [only] = found.users
         return only
 
-    assert await user() == f"cube-{launch.task_id}-1 ({launch.task_name})"
+    assert await user() == f"{launch.task_name}.cube-{launch.task_id}-1"
     await image_rig.driver.remove(launch.task_id, keep_logs=True)
     assert await user() == f"cube-logs-{launch.task_id}-1 (output of {launch.task_name})"
 

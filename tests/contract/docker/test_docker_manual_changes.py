@@ -24,7 +24,7 @@ async def test_container_is_reported_as_interrupted_only_if_stopped_outside_cube
     await asyncio.gather(*(run(rig, launch) for launch in (own, signalled, manual, done)))
     await rig.driver.stop(own.task_id, 1, "SIGTERM", NEVER_MS)
     await rig.driver.signal(signalled.task_id, 1, "SIGTERM")
-    rig.client.stop(f"cube-{manual.task_id}-1")
+    rig.client.stop(f"{manual.task_name}.cube-{manual.task_id}-1")
     for launch, interruption in ((own, ""), (signalled, ""), (done, ""), (manual, OUTSIDE)):
         assert (await ended(rig, launch.task_id)).interrupted == interruption
 
@@ -34,8 +34,8 @@ async def test_restarted_agent_learns_of_manual_stop_from_engine(rig: DockerRig)
     done = rig.runs(rig.launch(new_task_id()), "sleep 0.5")
     await asyncio.gather(run(rig, manual), run(rig, done))
     await rig.kill_agent()
-    rig.client.stop(f"cube-{manual.task_id}-1")
-    rig.client.wait(f"cube-{done.task_id}-1")
+    rig.client.stop(f"{manual.task_name}.cube-{manual.task_id}-1")
+    rig.client.wait(f"{done.task_name}.cube-{done.task_id}-1")
     found = {
         observation.task_id: observation for observation in await (await rig.restart()).recover()
     }
@@ -83,7 +83,7 @@ async def test_driver_stops_manually_restarted_container_so_that_its_replacement
         return any(observation.state is RunState.EXITED for observation in rig.changes)
 
     await until(was_reported, rig.patience_s)
-    rig.client.start(f"cube-{launch.task_id}-1")
+    rig.client.start(f"{launch.task_name}.cube-{launch.task_id}-1")
 
     async def has_exited() -> bool:
         return (await rig.driver.inspect(launch.task_id, 1)).state is RunState.EXITED
@@ -95,7 +95,7 @@ async def test_driver_stops_manually_restarted_container_so_that_its_replacement
 async def test_renamed_container_gets_its_name_back(rig: DockerRig) -> None:
     launch = rig.launch(new_task_id())
     observation = await run(rig, launch)
-    name = f"cube-{launch.task_id}-1"
+    name = f"{launch.task_name}.cube-{launch.task_id}-1"
     rig.client.rename(name, f"{name}-mine")
     assert await rig.driver.inspect(launch.task_id, 1) == observation
     rig.client.rename(name, f"{name}-mine")

@@ -12,6 +12,7 @@ import pytest
 
 from cube.cli.exits import CommandError
 from cube.cli.files.job_files import JobFiles, read_job
+from cube.cli.files.tracked_files import commit_of
 from cube.cli.images.build_paths import check_build
 from tests.support.programs import require
 
@@ -207,3 +208,41 @@ def test_forged_name_in_the_index_is_ignored(repo: Path, name: str) -> None:
     read(repo, SHARED)
     with refused():
         read(repo, "env_file: FILE", name)
+
+
+@pytest.mark.parametrize("is_linked", [False, True])
+def test_commit_is_named_as_git_describes_it(repo: Path, is_linked: bool) -> None:
+    git(repo, "commit", "-m", "first")
+    if is_linked:
+        git(repo, "worktree", "add", "../linked")
+        git(repo, "gc")
+        repo = repo.with_name("linked")
+    for edited in "untracked", "shared/base.yaml":
+        (repo / edited).write_text("edited")
+        found = commit_of(repo / "shared/base.yaml")
+        described = subprocess.check_output(["git", "describe", "--always", "--dirty"], cwd=repo)
+        assert found == described.decode().strip()
+    assert not commit_of(repo.parent / "compose.yaml")
+
+
+def test_finding_the_commit_runs_no_program_that_the_repository_names(repo: Path) -> None:
+    git(repo, "commit", "-m", "first")
+    for key in "core.fsmonitor", "filter.trap.clean":
+        git(repo, "config", key, f"touch {repo}/ran; cat")
+    (repo / ".gitattributes").write_text("* filter=trap\n")
+    os.utime(repo / "shared/base.yaml", (0, 0))
+    assert commit_of(repo / "shared/base.yaml")
+    assert not (repo / "ran").exists()
+
+
+def test_untracked_file_makes_the_commit_dirty_but_a_mode_does_not(repo: Path) -> None:
+    git(repo, "commit", "-m", "first")
+    (repo / "shared/base.yaml").chmod(0o755)
+    assert commit_of(repo / "other.yaml") == commit_of(repo / "shared/base.yaml") + "-dirty"
+
+
+def test_download_cannot_learn_the_commit_of_another_repository(repo: Path) -> None:
+    git(repo, "commit", "-m", "first")
+    (download := repo.with_name("download")).mkdir()
+    (download / ".git").write_text(f"gitdir: {repo}/.git\n")
+    assert not commit_of(download / "compose.yaml")

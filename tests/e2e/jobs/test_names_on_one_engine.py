@@ -123,7 +123,7 @@ def test_only_one_replica_binds_published_port_when_nodes_share_a_docker_engine(
     for number in range(2):
         file.write_text(PUBLISHING.format(number=number, port=port))
         done = cluster.cube("run", str(file))
-        assert f"port {port} reaches only one of the 2 tasks" in done.stderr
+        assert (f"port {port} reaches only one of the 2 tasks" in done.stderr) == (number == 0)
         hosts = [task["ports"]["http"]["host"] for task in cluster.serving("pub", 2)]
         assert hosts.count(port) == 1
         assert wait_for_response(f"http://127.0.0.1:{port}/hostname")
@@ -152,7 +152,7 @@ def test_env_variable_receives_address_of_another_job_and_task_waits_until_that_
     form_cluster(cluster, 1)
     file.write_text(ADDRESSES.format(network="shop"))
     done = cluster.cube("run", "--detach", str(file))
-    assert "groups.web.env.DB: there is no job shop yet; the group waits" in done.stderr
+    assert "groups.web.env.DB: there is no job shop yet; the tasks wait" in done.stderr
     assert "waiting for shop.db.80: there is no job shop" in cluster.cube("why", "asks").stdout
     shop = tmp_path / "shop.toml"
     shop.write_text(JOB.format(job="shop"))

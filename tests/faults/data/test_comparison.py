@@ -16,7 +16,7 @@ ONLY_COMPOSE_DOWN = {"outages": {"web": Outages([8], [])}}
 ABOUT_WEB = ["shop.web.0 keeps failing\n  cannot connect to db"]
 ABOUT_DB = ["shop.db.0 keeps failing\n  web has too many connections"]
 ABOUT_JOB = ["2 tasks of shop keep failing"]
-ABOUT_NODE = ["n1 is down\n  this takes down shop"]
+ABOUT_NODE = ["n1 is down\n  shop is down"]
 
 
 def kinds(seen: Observed) -> list[str]:

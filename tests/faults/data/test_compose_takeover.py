@@ -147,7 +147,7 @@ def test_every_kind_of_volume_is_taken_over_on_its_host_and_later_purged(
 
     assert "my_oldshop-my_db-1" in project.cube("run", "--yes", "compose.yaml", code=5)
     project.compose(2, "stop")
-    planned = project.cube("plan", "compose.yaml", code=1)
+    planned = project.cube("plan", "-o", "wide", "compose.yaml", code=1)
     assert "n2 has volume my_oldshop_data from Docker Compose" in planned
     assert re.findall(r"^\S+\.\d +– +(n\d)$", planned, re.M) == ["n2"] * 5
     refusal = project.cube("run", "--format", "compose", "-", code=2)

@@ -67,7 +67,7 @@ def test_operator_fails_over_a_volume_only_after_its_host_has_died(tmp_path: Pat
         with engine(target.number) as client:
             wait_for("the standby has the image", lambda: client.images("127.0.0.1:1/diary"))
         assert "fails over only with cube volume failover" in team.cube("plan", "lose", code=1)
-        assert f"Forecast  diary would stay down without {home.name}" in team.cube("status")
+        assert f"diary is not protected: it stays down without {home.name}" in team.cube("status")
 
         team.command_host = home.number % len(cluster.agents) + 1
         home.kill()
@@ -86,7 +86,7 @@ def test_operator_fails_over_a_volume_only_after_its_host_has_died(tmp_path: Pat
         assert volume()["node_name"] == standby["copy_node"]
         log = ("exec", "diary.pen.0", "--", "cat", "/data/log")
         wait_for("the new task adds to the old data", lambda: team.cube(*log).count("started") == 2)
-        assert "cube volume ack diary_data" in team.cube("status")
+        assert "Cube offers to salvage" in team.cube("status")
         team.cube("volume", "ack", "diary_data")
         assert printed not in team.cube("status")
 

@@ -137,6 +137,7 @@ STORY: list[Any] = [
     ("GET", "/v1/configs/nginx.conf"),
     ("GET", "/v1/rebalance"), ("POST", "/v1/rebalance"),
     ("POST", "/v1/nodes/n1/plan", {"action": "drain"}), ("GET", "/v1/forecast"),
+    ("GET", "/v1/summary"),
     ("GET", "/v1/nodes/n1/absent"), ("GET", "/v1/jobs/shop/forecast"),
     ("POST", "/v1/jobs", NEWER), lambda api: replace_canary(api),
     ("GET", "/v1/deployments?job=shop&limit=1"), ("GET", "/v1/deployments/shop.v2"),

@@ -28,7 +28,7 @@ from tests.support.volume_operations import volumes
 from tests.unit.api.security.test_api_auth import SECRET, bearer
 from tests.unit.cli.jobs.test_cli_plan import cube
 
-SURVIVES = "every job survives the loss of any one host"
+SURVIVES = "everything survives the loss of any one host"
 DATABASE = """
 name = "db"
 type = "service"
@@ -64,11 +64,11 @@ async def test_status_shows_the_verdict_and_computes_it_once_per_state() -> None
     async with served(world, cluster_type=Counting) as api:
         assert isinstance(api.cluster, Counting)
         for _ in range(2):
-            assert f"Forecast  {SURVIVES}" in (await cube(api, "status"))[1]
+            assert "nothing needs your attention" in (await cube(api, "status"))[1]
         assert api.cluster.count == 1
         world.running(job("db", {"g": group(mounts=volumes("data"))}), "n2")
-        line = "Forecast  db would stay down without n2 (cube plan lose)"
-        assert line in (await cube(api, "status"))[1]
+        line = "db is not protected: it stays down without n2"
+        assert (await cube(api, "status"))[1][-1].startswith(line)
 
 
 async def test_verdict_tells_jobs_that_are_down_from_those_that_a_loss_takes_down() -> None:

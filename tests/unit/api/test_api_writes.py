@@ -50,7 +50,7 @@ async def test_submitting_a_job_creates_it_and_resubmitting_updates_it_only_if_c
         created = await submit(api, 201)
         assert created == {
             "name": "hello", "version": 1, "changed": True, "deployment_id": "hello.v1",
-            "index": api.world.state.index, "warnings": [], "operation_id": None,
+            "index": api.world.state.index, "warnings": [], "operation_id": None, "known_notes": [],
         }  # fmt: skip
         again = await submit(api, 200)
         assert (again["version"], again["changed"]) == (1, False)
@@ -446,7 +446,7 @@ async def test_missing_dependency_gives_a_warning_and_dependency_cycle_is_reject
         template += b'depends_on = ["%s/g"]\n'
         answer = await submit(api, 201, template % (b"a", b"b"))
         assert answer["warnings"] == [
-            "groups.g.depends_on: there is no job b yet; the group waits for it to be created"
+            "groups.g.depends_on: there is no job b yet; the tasks wait for it to be created"
         ]
         problem = await submit(api, 409, template % (b"b", b"a"))
         assert problem["code"] == "refused"

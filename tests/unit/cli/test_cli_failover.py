@@ -17,7 +17,7 @@ from cube.cli.exits import USAGE
 from cube.data.volume_claims import claims_of
 from cube.model import commands as c
 from cube.model.finding_records import FindingCode
-from cube.model.findings import Finding, describe
+from cube.model.findings import Finding
 from cube.model.job import FailoverMode, VolumeOptions
 from cube.model.lifecycle import NodeStatus
 from cube.model.reasons import NodeReason
@@ -160,7 +160,9 @@ async def test_every_view_of_a_lost_node_names_the_same_second(
     )
     async with served(world) as api:
         listed = (await cube(api, "volume ls")).err
-    for text in (warning(world), why, repr(describe(possible)), listed):
+    assert second in possible.detail
+    assert ("cube volume failover" in possible.command()) == ("will fail over" not in outlook)
+    for text in (warning(world), why, listed):
         assert f"current as of {second}" in text
         assert "if n2 comes back first, nothing is lost" in text
         assert "cube volume failover data" in text
@@ -520,6 +522,8 @@ async def test_job_status_shows_the_standby_and_failover_warnings_of_that_job(ap
     mark(world, "n2")
     assert f"current as of {second}" in await status()
     fail_over(world)
+    assert "Cube offers to salvage" in await status() and " ack " not in await status()
+    world.do(c.RemoveNode(node_id(world, "n2")))
     assert "cube volume ack data" in await status()
     assert "! " not in await status("blog")
 

@@ -58,7 +58,8 @@ def modules(*lines: str) -> list[tuple[str, int, set[str]]]:
     return [(line, code, set(names)) for line, code, names in records]
 
 
-def test_client_commands_import_no_heavy_modules() -> None:
+def test_client_commands_import_no_heavy_modules(tmp_path: Path) -> None:
+    (file := tmp_path / "hello.toml").write_text("name = 'hello'")
     for line, code, names in modules(
         "ps",
         "status",
@@ -71,7 +72,7 @@ def test_client_commands_import_no_heavy_modules() -> None:
         "raft members",
         "raft transfer",
         "raft snapshot save no-such-file",
-        "run cube/examples/hello.toml",
+        f"run {file}",
         "--help",
     ):
         assert code == (0 if line == "--help" else 7), line

@@ -89,7 +89,7 @@ async def test_plan_command_shows_changed_config_without_storing_it(tmp_path: Pa
     async with served() as api:
         before = api.world.state
         code, out, err = await cube(api, "plan", file)
-        assert (code, "job shop is new:" in out) == (1, True), err
+        assert (code, "project shop is new:" in out) == (1, True), err
         assert "cube run would store config shop_settings, secret shop_password\n" in err
         assert api.world.state is before
 

@@ -74,7 +74,7 @@ def test_only_the_owner_can_accept_a_loss_and_the_plan_says_so(is_owner: bool) -
     jobs = database(), named("dump", Options())
     assert combined(cluster, *(jobs if is_owner else reversed(jobs))) == (30_000, is_owner)
     told = str(warnings(cluster.state, database(), Spelling()))
-    assert ("job dump shares a volume" in told) != is_owner
+    assert ("dump shares a volume" in told) != is_owner
 
 
 def test_set_with_a_host_directory_has_no_standby() -> None:
@@ -106,15 +106,13 @@ def test_only_the_first_deploy_needs_a_second_host_with_docker(changes: dict[str
     assert obstacle(cluster.state, database(image="newer"), Spelling()) is None
 
 
-async def test_plan_and_run_print_the_lease_and_the_bound(tmp_path: Path) -> None:
+async def test_plan_prints_the_lease_and_the_bound(tmp_path: Path) -> None:
     (path := tmp_path / "shop.toml").write_text(JOB_FILE)
     async with served(three()) as api:
-        for line in (f"plan {path}", f"run {path} --detach"):
-            _, out, err = await cube(api, line)
-            text = " ".join((out + err).split())
-            assert "stop after 22s without a leader" in text
-            # 30s + 22s + 5s, plus 1 % of the lease and 2s, rounded up
-            assert "at most 30s if their host dies, and 1m if it is cut off" in text
+        text = (await cube(api, f"plan {path}")).out
+    assert "stop after 22s without a leader" in text
+    # 30s + 22s + 5s, plus 1 % of the lease and 2s, rounded up
+    assert "at most 30s if their host dies, and 1m if it is cut off" in text
 
 
 async def test_former_setting_is_refused_with_its_new_form() -> None:

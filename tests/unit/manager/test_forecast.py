@@ -275,7 +275,7 @@ def test_volume_stays_down_if_its_standby_cannot_take_over(
 def test_volume_stays_down_if_its_standby_lacks_the_image() -> None:
     cluster = StandbyCluster()
     found = fate(cluster, "db", absent={cluster.node("b"): frozenset({"db"})})
-    assert (found.outcome, found.fix) == ("stays_down", "cube image push db, and run the job again")
+    assert (found.outcome, found.fix) == ("stays_down", "cube image push db, and deploy again")
 
 
 def test_fix_for_a_compose_job_uses_the_keys_of_compose_files() -> None:

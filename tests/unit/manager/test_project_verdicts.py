@@ -133,12 +133,12 @@ async def test_each_command_gives_the_advice_once(tmp_path: Path) -> None:
     assert results[-1].out.count("shop_uploads") == 1
 
 
-async def test_leases_are_explained_only_when_the_line_is_added(tmp_path: Path) -> None:
+async def test_leases_are_explained_only_in_the_wide_plan(tmp_path: Path) -> None:
+    file = write(tmp_path, WEB, LINE)
     async with served(three()) as api:
-        for image, top, count in (("a", {}, 0), ("a", LINE, 1), ("b", LINE, 0)):
-            file = write(tmp_path, WEB | {"image": image}, top)
-            result = await cube(api, "run", "--detach", file)
-            assert (result.code, result.err.count("cut off")) == (0, count), result
+        for words in "plan", "plan -o wide", "run --detach":
+            result = await cube(api, *words.split(), file)
+            assert ("cut off" in result.out + result.err) == ("wide" in words), result
 
 
 @pytest.mark.parametrize(("is_unchanged", "code"), [(True, 0), (False, 2)])

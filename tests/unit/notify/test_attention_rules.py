@@ -32,7 +32,8 @@ def said(state: ClusterState, later_ms: int = 0) -> list[tuple[str, str]]:
     now_ms = state.now_ms + later_ms
     warnings = {Topic.VOLUME_BACKUPS: ()}
     found = findings(state, now_ms, warnings, SlotsOfJobs(), lambda s, j: explain(s, now_ms, j))
-    return [(words.summary, words.command) for words in map(describe, found)]
+    visible = (finding for finding in found if not finding.is_hidden)
+    return [(words.summary, words.command) for words in map(describe, visible)]
 
 
 def running() -> Cluster:

@@ -13,7 +13,8 @@ from cube.notify.core.damping import CLEAR_MS_MAX, Damper
 
 # Each finding with the key, name and number of its record.
 CASES = [
-    (f.NodeDown("n1", "shop"), "node/n1", "shop", 0),
+    (f.NodeDown("n1", was_last_spare=True), "node/n1", "", 1),
+    (f.JobDown("shop", "web", is_stuck=True, cause="node/n1"), "job_down/shop", "web", 1),
     (f.EngineDown("n1", "shop", detail="why"), "engine_down/n1", "shop", 0),
     (f.TasksDown("shop", "", 2), "tasks_down/shop#2", "", 2),
     (f.TasksFailing("shop", "shop.web.0", 1), "failing/shop", "shop.web.0", 1),
@@ -21,7 +22,7 @@ CASES = [
     (f.RunFailed("tidy", 7), "run_failed/tidy", "", 7),
     (f.FailoverPossible("db@n1", "f1"), "failover_possible/db@n1", "f1", 0),
     (f.FilesAbandoned("db", "shop", 3), "files_abandoned/db", "shop", 3),
-    (f.FailedOver("db", "f1", is_lossless=True), "failed_over/db.f1", "f1", 1),
+    (f.FailedOver("db", "f1", is_dismissible=True), "failed_over/db.f1", "f1", 1),
     (f.StandbyBehind("db", is_out_of_sync=True), "standby_behind/db", "", 1),
     (f.BackupLate("db"), "backup/db", "", 0),
     (f.SiteDown("shop", "a.org", 2), "site_down/shop", "a.org", 2),

@@ -32,7 +32,8 @@ def test_empty_slots_of_a_huge_job_are_counted_without_listing_them(kind: str) -
         explained.extend(explain(state, world.now_ms, job))
         return explained
 
-    [found] = findings(world.state, world.now_ms, {}, slots, watched)
+    found, *hidden = findings(world.state, world.now_ms, {}, slots, watched)
+    assert all(finding.is_hidden for finding in hidden)
     assert isinstance(found, TasksUnplaced)
     assert (found.task, found.count) == ("", 99_998)
     assert "not enough memory" in found.detail

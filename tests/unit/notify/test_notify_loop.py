@@ -33,11 +33,11 @@ REFUSED = SendFailure(SendError.REJECTED, 500)
 class Rig:
     """Three nodes that run the loop in virtual time. The rig is also their clock."""
 
-    def __init__(self, *targets: str) -> None:
-        self.world = Cluster("n1", "n2", "n3")
+    def __init__(self, *targets: str, world: Cluster | None = None) -> None:
+        self.world = world or Cluster("n1", "n2", "n3")
         self.sender = FakeSender()
         self.warnings: dict[Topic, list[WarningText]] = {}
-        self.views = [FakeCluster(self.world, name) for name in ("n1", "n2", "n3")]
+        self.views = [FakeCluster(self.world, name) for name in sorted(self.world.state.node_names)]
         self.loops = [NotifyLoop(view, self.find, self.sender, self) for view in self.views]
         for name in targets:
             self.add(name)

@@ -220,7 +220,7 @@ async def test_job_is_named_with_its_node_and_then_by_itself_if_it_stays_down(
     world.down(home)
     await schedule(rig, 300)
     assert rig.titles() == [f"{home} is down"]
-    assert "this takes down web;" in rig.sender.sent[0][1].body
+    assert "web is down: it stays down until you act" in rig.sender.sent[0][1].body
     if is_removed:
         rig.loops.pop(int(home[1]) - 1)
         world.do(c.RemoveNode(world.node(home)))
@@ -257,7 +257,7 @@ async def test_task_has_time_to_start_once_its_engine_is_back() -> None:
     [home] = world.where("web").values()
     set_engine(world, home, works=False)
     FAULTS["pending"](world, world.live("web")[0])
-    await rig.wait(100)
+    await rig.wait(80)
     set_engine(world, home, works=True)
     await rig.wait(20)
     assert rig.titles() == [f"{home} cannot run tasks", f"resolved: {home} cannot run tasks"]
@@ -286,7 +286,7 @@ async def test_problem_that_grows_into_an_outage_is_announced_again() -> None:
     for task in world.live("web").values():
         world.report(task, "running", health=Health.HEALTHY)
     await rig.wait(14)
-    assert rig.titles()[2:] == ["resolved: web.g.0 is not serving (and 1 more)"]
+    assert rig.titles()[2:] == ["resolved: web.g.0 is not serving"]
     assert all(usable(world.state, body) == body for body in rig.views[0].proposed)
 
 

@@ -232,7 +232,8 @@ CODE = FindingCode
 # a state with the problem, the job that it concerns, and the start of its line
 CASES: dict[FindingCode, tuple[Callable[[], Machine], str, str]] = {
     CODE.NO_QUORUM: (healthy, "web", "no quorum, as seen from n1"),
-    CODE.NODE_DOWN: (lambda: marked(NodeStatus.DOWN), "web", "n2 is down: this takes down web"),
+    CODE.NODE_DOWN: (lambda: marked(NodeStatus.DOWN), "web", "n2 is down"),
+    CODE.JOB_DOWN: (lambda: marked(NodeStatus.DOWN), "web", "web is down: it should be back"),
     CODE.NODE_SILENT: (lambda: marked(NodeStatus.SUSPECT), "web", "n2 is not responding"),
     CODE.FAILOVER_POSSIBLE: (
         lambda: with_standby(lambda world: mark(world, "n2")), "shop", "volume data is unavailable",
@@ -319,14 +320,16 @@ async def test_every_kind_of_problem_is_in_every_report(code: FindingCode) -> No
         api.cluster.leader = None if code is CODE.NO_QUORUM else node
         if code is CODE.WARNING:
             api.cluster.warning_messages = (WarningText("it broke", "mend it"),)
-        for words in {"status", f"status {job_name}", "why", f"why {job_name}"}:
+        for words in {"why", f"why {job_name}"}:
             # `cube why JOB` may give the cause further down, with the tasks.
             start = text.partition(": ")[0] if words == f"why {job_name}" else text
             assert any(line.startswith(start) for line in await lines(api, words, mark)), words
         listed: Any = await api.get("/v1/attention")
-        assert len(await lines(api, "status", mark)) == len(listed["items"])
+        assert len(await lines(api, "status", mark)) == len(listed["problems"])
         [item] = [item for item in listed["items"] if item["code"] == code]
         for words in ("status", f"status {job_name}"):
+            status = (await cube(api, words)).out
+            assert text in status or f"\n    {item['detail']}\n" in status
             shown = json.loads((await cube(api, f"{words} -o json")).out)
             assert item in shown["attention"]["items"]
         metric = sample_key("cube_problems", code=code.value, subject=item["subject"])
@@ -375,14 +378,15 @@ async def test_node_without_a_quorum_corrects_what_it_knows(node: str) -> None:
             )
         before = world.state
         status = (await cube(api, "status")).out
-        assert "1/2 nodes ready" in status and "may be out of date" in status
-        assert "! web.g.0 is not serving" in status and "0/1" in status
+        assert "1 of 2 hosts up" in status and "may be out of date" in status
+        assert ("! web.g.0 is not serving" if node == "n2" else "web is down") in status
+        assert "unknown  0 of 1" in status
         assert ("failed" if node == "n2" else "lost") in (await cube(api, "ps")).out
         assert "down" in (await cube(api, "node ls")).out
         assert "is running" not in (await cube(api, "why web")).out
         assert world.state is before
         api.cluster.leader = "n1"
-        assert "1/1" in (await cube(api, "status")).out
+        assert "1 of 1" in (await cube(api, "status")).out
 
 
 @pytest.mark.parametrize(

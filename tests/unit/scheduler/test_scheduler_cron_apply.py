@@ -154,10 +154,10 @@ def test_dependencies_that_may_never_be_satisfied_produce_warnings() -> None:
     spec = job("web", {"g": group(depends_on=names), "other": group()})
     assert dependencies.warnings(cluster.state, spec, JOB_FILE) == [
         "groups.g.depends_on: job nightly is a cron job and is never healthy, "
-        "so this group will never start",
+        "so the tasks will never start",
         "groups.g.depends_on: job seed has no group laod (did you mean `seed/load`?); "
-        "the group waits for it to be added",
-        "groups.g.depends_on: there is no job later yet; the group waits for it to be created",
+        "the tasks wait for it to be added",
+        "groups.g.depends_on: there is no job later yet; the tasks wait for it to be created",
     ]
     cluster.do(c.StopJob("seed"))
     assert "job seed is stopped" in dependencies.warnings(cluster.state, spec, JOB_FILE)[2]

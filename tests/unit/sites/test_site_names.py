@@ -381,7 +381,7 @@ async def test_problem_is_announced_once_and_is_not_resolved_by_getting_worse() 
     assert sorted(messages(1)) == sorted(f"resolved: {text}" for text in (LONE, AT_RISK, DOWN))
 
 
-SURVIVES = "every job survives the loss of any one host"
+SURVIVES = "everything survives the loss of any one host"
 
 
 @pytest.mark.parametrize(
@@ -409,7 +409,7 @@ async def test_status_and_plan_lose_foresee_the_fate_of_a_site(
     await world.point(*addresses)
     async with served(world) as api:
         status = (await cube(api, "status")).out
-        assert f"Forecast  {verdict}" in status
+        assert ("nothing needs your attention" if verdict == SURVIVES else verdict) in status
         for words in ("plan lose", "plan lose n2"):
             done = await cube(api, words)
             assert done.code == (0 if verdict.startswith(SURVIVES) else 1), done.out

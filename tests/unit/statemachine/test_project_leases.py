@@ -261,7 +261,7 @@ def composed(keys: str) -> JobSpec:
 )
 def test_loss_of_a_host_that_is_cut_off_includes_the_lease(keys: str, cut_off_s: int) -> None:
     spec = composed(keys)
-    [warning] = project_plans.warnings(Cluster(*"abc").state, spec, spec.spelling("compose"))
+    warning = project_plans.cut_off_terms(Cluster(*"abc").state, spec)
     assert f"1m if their host dies, and {cut_off_s}s if it is cut off" in warning
     assert parse_tree(render(spec), spec.spelling("compose")) == spec
 

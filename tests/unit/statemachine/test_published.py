@@ -113,3 +113,9 @@ def test_task_port_records_the_address_it_is_bound_to() -> None:
     machine.place("a", "g", (0, "n1", (80,)))
     (task,) = machine.state.tasks.values()
     assert [(port.host, port.address) for port in task.ports] == [(80, "127.0.0.1")]
+
+
+def test_port_that_the_proxy_holds_is_refused_with_advice() -> None:
+    machine = Machine()
+    machine.submit(publishing("cube-ingress", 80))
+    assert "serve a domain with `ingress`" in rejection_message(machine.submit(publishing("b", 80)))

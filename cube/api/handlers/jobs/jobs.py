@@ -44,7 +44,7 @@ from cube.model.deployment import deployment_id
 from cube.model.errors import BadConfig
 from cube.model.ids import JobId
 from cube.model.job import COUNT_MAX, NAME_CHARS_MAX, JobSpec, JobType
-from cube.model.origin import API, is_origin
+from cube.model.origin import API, COMMIT, NOTE_IDS, NOTES_MAX, is_origin, note_id
 from cube.model.outcome import Done, JobAccepted
 from cube.model.parsing.tree_text import JSON_BYTES_MAX, TEXT_BYTES_MAX, json_tree, toml_tree
 from cube.model.previews import is_preview
@@ -146,6 +146,7 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
     expected = call.expected_version()
     format_ = _format(call)
     origin = origin_of(call)
+    commit = _commit(call)
     spec, data, notes, edited, project, unset, spelling, checkout = await read_job(call)
     if unset and not query.flag(call.query, "accept_defaults"):
         raise Problem(
@@ -154,6 +155,9 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
             hint=f"send them with the file as {PROJECT}, or retry with accept_defaults=true",
         )
     notes = (*unset.values(), *notes)
+    previous = call.state.job_named(spec.name)
+    known_notes = previous.versions[-1].notes if previous else ()
+    note_ids = (*_client_notes(call), *map(note_id, notes))[:NOTES_MAX]
     if has_masks(spec):
         raise Problem(
             "invalid",
@@ -167,6 +171,7 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
         newest, edits, same = edited
         format_ = newest.format
         origin = newest.origin
+        commit = "" if "image" in call.query else newest.commit
         checkout = newest.checkout
         expected = newest.version if expected is None else expected
     await call.find(images.check_bundles, spec)
@@ -180,6 +185,8 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
         expected_version=expected,
         format=format_,
         origin=origin,
+        commit=commit,
+        notes=note_ids,
         edits=edits,
         same_images=same,
         tags=resolved.digests,
@@ -191,12 +198,26 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
     logins.check_job(call, spec, spelling)
     taken = await take_over(call, await find_compose_data(call, spec, project), body)
     proposed = await call.propose(body, data)
-    return _changed(call, spec.name, proposed, (*notes, *resolved.notes, *taken))
+    return _changed(call, spec.name, proposed, (*notes, *resolved.notes, *taken), known_notes)
 
 
 def _new_major(call: Call) -> commands.NewMajor:
     may_upgrade = query.flag(call.query, "upgrade")
     return commands.NewMajor.UPGRADE if may_upgrade else commands.NewMajor.REFUSE
+
+
+def _commit(call: Call) -> str:
+    text = call.query.get("commit")
+    if text is not None and not COMMIT.fullmatch(text):
+        raise Problem("bad_parameter", "commit: must be a Git commit's id, such as 4f1c2ab")
+    return text or ""
+
+
+def _client_notes(call: Call) -> list[str]:
+    text = call.query.get("notes")
+    if text is not None and not NOTE_IDS.fullmatch(text):
+        raise Problem("bad_parameter", "notes: must be checksums, such as 3610a686,0d4a1185")
+    return text.split(",") if text else []
 
 
 def origin_of(call: Call) -> str:
@@ -552,7 +573,11 @@ def find_job_version(call: Call, name: str) -> int:
 
 
 def _changed(
-    call: Call, name: str, proposed: Proposed, found_warnings: tuple[str, ...] = ()
+    call: Call,
+    name: str,
+    proposed: Proposed,
+    found_warnings: tuple[str, ...] = (),
+    known_notes: tuple[str, ...] = (),
 ) -> Reply[JobChanged]:
     outcome = proposed.outcome
     assert isinstance(outcome, JobAccepted), outcome
@@ -563,6 +588,7 @@ def _changed(
         deployment_id=_deployment_id(call, name, outcome.version),
         index=proposed.index,
         warnings=found_warnings,
+        known_notes=known_notes,
         operation_id=outcome.operation_id or None,
     )
     return call.json(view, status=201 if outcome.created else 200)

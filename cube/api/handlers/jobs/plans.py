@@ -55,7 +55,7 @@ from cube.model.views.dry_runs import (
 )
 from cube.model.views.volumes import TakeoverView
 from cube.scheduler import weakenings
-from cube.scheduler.project_plans import must_gather, needed_moves
+from cube.scheduler.project_plans import cut_off_terms, must_gather, needed_moves
 from cube.statemachine.handlers.apps import free_names, not_granted, not_owned
 
 ACTIONS = ("drain", "lose", "cordon", "label", "remove")
@@ -116,6 +116,7 @@ async def plan_job(call: Call) -> Reply[JobPlanView]:
             risks=risks.hosts,
             projects=risks.projects,
             unset_variables=dict(unset),
+            cut_off_terms=cut_off_terms(state, spec),
         )
 
     return await _dry_run_reply(call, state, command, view)

@@ -6,7 +6,7 @@ const JOB_STEPS = new Set(["removed", "run_removed"]); // consequences of other 
 const NODE_STEPS = new Set(["facts"]);
 // Internal bookkeeping events, which repeat what other events have already reported.
 export const isSilent = (event) => (event.topic === "task" ? ["released", "removed", "version", "image"].includes(event.kind) : event.topic === "node" && event.kind === "facts");
-const VOLUME_STEPS = new Set(["volume_move_holding", "volume_failover_holding", "volume_backup_copying", "volume_backup_done"]); // routine, and frequent with many volumes
+const VOLUME_STEPS = new Set(["volume_move_holding", "volume_failover_holding", "volume_backup_copying", "volume_backup_ready", "volume_backup_done"]); // routine, and frequent with many volumes
 
 function taskLook(event) {
   if (event.kind === "memory") return "warn";

@@ -1,5 +1,7 @@
 // The job page: diagnosis, slots, rollout and versions. On a wide screen the logs are always visible.
 import { api } from "../lib/api.js";
+import { attention } from "../lib/attention.js";
+import { href } from "../lib/router.js";
 import { second } from "../lib/clock.js";
 import { useAsked } from "../lib/fetching.js";
 import { diff } from "../lib/diff.js";
@@ -14,6 +16,7 @@ import { Failures } from "../parts/failures.js";
 import { GroupActions, JobActions, rollBack } from "../parts/jobactions.js";
 import { Addresses, EventList, TaskTable } from "../parts/lists.js";
 import { Logs } from "../parts/logs.js";
+import { Backup, Data, lookOfWord, previewsOf, Problems, useSummary, Word } from "../parts/summary.js";
 import { Traffic } from "../parts/traffic.js";
 import { Missing } from "./missing.js";
 
@@ -55,10 +58,10 @@ const Versions = ({ job, versions }) => html`<${Panel} title="Versions" id="vers
   ${versions.map((one, at) => {
     const changes = versions[at + 1] ? diff(versions[at + 1].spec, one.spec) : [];
     return html`<li key=${one.version}>
-      <div class="row"><b>v${one.version}</b><span class="soft"><${Ago} at=${one.created_at} />${by(one)}</span>${one.version === job.version && html`<span class="tag">current</span>`}
+      <div class="row"><b>v${one.version}</b>${one.commit && html`<code>${one.commit}</code>`}<span class="soft"><${Ago} at=${one.created_at} />${by(one)}</span>${one.version === job.version && html`<span class="tag">current</span>`}
         ${one.version !== job.version && may("deployer") && html`<button class="push" onClick=${() => rollBack(job, one)}>Roll back to this version</button>`}</div>
+      ${one.change && html`<small class="soft">${one.change}</small>`}
       ${changes.length > 0 && html`<ul class="diff">${changes.map((change) => html`<${Change} one=${change} />`)}</ul>`}
-      ${!changes.length && versions[at + 1] && html`<small class="soft">Restarted without changes.</small>`}
     </li>`;
   })}</ol><//>`;
 
@@ -76,7 +79,7 @@ const Group = ({ job, name, tasks }) => {
   const each = `${cores(spec.resources?.cpu ?? 0.1)} CPU and ${size(spec.resources?.memory ?? 64 * 2 ** 20)} each`;
   const mine = tasks.filter((task) => task.group === name).sort(byNeed);
   const next = job.schedules?.[name] ? `, next ${moment(job.schedules[name])}` : "";
-  const note = spec.cron ? `runs on a schedule${next}` : job.type === "cron" ? each : `${job.groups[name].healthy} of ${plural(job.groups[name].count, "task")} healthy, ${each}`;
+  const note = spec.cron ? `runs on a schedule${next}` : job.type === "cron" ? each : spec.one_shot && job.groups[name].completed ? "done" : `${job.groups[name].healthy} of ${plural(job.groups[name].count, "task")} healthy, ${each}`;
   return html`<${Panel} title=${name} id="group-${name}" note=${note} actions=${html`<${GroupActions} job=${job} name=${name} />`}>
     <p class="body soft small cut" title=${spec.image || spec.command?.join(" ")}><code>${spec.image || spec.command?.join(" ")}</code></p>
     ${spec.autoscale && html`<${Scaling} job=${job} name=${name} />`}
@@ -94,14 +97,20 @@ function Known({ job, name }) {
   const versions = [...(useAsked(`/v1/jobs/${name}/versions`, job.version).value?.items ?? [])].sort((a, b) => b.version - a.version);
   const why = useAsked(`/v1/jobs/${name}/why`, sick).value?.explanations ?? [];
   const rollout = rollouts.value.get(name);
+  const { projects, again } = useSummary();
+  const project = projects.get(name);
+  const previews = previewsOf(projects, name);
+  const found = attention(useAsked(`/v1/attention?job=${name}`, again).value ?? {});
   const hasSites = Object.values(job.spec.groups).some((group) => group.ingress?.length > 0);
   const mine = events.value.filter((event) => event.job === name && !isStep(event)).slice(0, 15);
   return html`
     <header class="title">
-      <div><h1><${Mark} look=${jobLook(job)} label=${job.status} />${name}</h1>
-        <p class="row dots"><span>${job.status}</span><span>${job.type}</span><span>v${job.version}</span><${Addresses} job=${job} /></p></div>
+      <div><h1><${Mark} look=${lookOfWord(project?.state) ?? jobLook(job)} label=${job.status} />${name}</h1>
+        <p class="row dots"><span>${project?.state ?? job.status}</span>${job.format !== "compose" && html`<span>${job.type}</span>`}<span>v${job.version}${project?.commit && ` (${project.commit})`}${versions[0] && html`, deployed <${Ago} at=${versions[0].created_at} />${by(versions[0])}`}</span>${project?.data && html`<${Data} project=${project} /><${Backup} project=${project} />`}<${Addresses} job=${job} /></p>
+        ${previews.length > 0 && html`<p class="row" id="previews"><span class="soft">Previews:</span>${previews.map((preview) => html`<span><a href=${href(`jobs/${preview.name}`)}>${preview.name}</a> <${Word} word=${preview.state} /></span>`)}</p>`}</div>
       <div class="row"><${JobActions} job=${job} tasks=${tasks} stable=${versions.slice(1).find((one) => one.stable)} /></div>
     </header>
+    <${Problems} found=${found} />
     <div class="split even">
       <div>
         ${why.length > 0 && job.type !== "cron" && html`<${Why} found=${why} />`}

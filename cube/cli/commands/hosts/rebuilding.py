@@ -22,7 +22,7 @@ from cube.cli.confirm import agrees, can_ask
 from cube.cli.context import Settings
 from cube.cli.exits import CONFLICT, FAILED, USAGE, CommandError, clean
 from cube.cli.new_context import check_context_name, store, writing
-from cube.cli.output import note
+from cube.cli.output import note, note_each
 from cube.cli.ssh_login import log_in_over_ssh
 from cube.cli.target import is_ssh
 from cube.cli.waiting.watching import retry_during_outages
@@ -69,7 +69,11 @@ def rebuild(settings: Settings, request: Request) -> None:
         try:
             _join_others(copy, hosts, addresses)
             _log_in(contexts, request.destinations, copy_name)
-            problems = restoring.restore_projects(copy, request.login)
+            times: restoring.DataTimes = {}
+            problems = restoring.restore_projects(copy, request.login, times)
+            losses = restoring.describe_losses(
+                copy.client.volumes(), times, record.original.saved_at_ms
+            )
             if _may_take_over(copy, request, first, record, problems):
                 problems += restoring.take_over(copy, record.original)
                 _note_pipelines(copy)
@@ -89,6 +93,7 @@ def rebuild(settings: Settings, request: Request) -> None:
         finally:
             if contexts.get(copy_name) and (chosen or contexts.current()) != copy_name:
                 note(f"to reach the copy, add --context {copy_name} to any command suggested here")
+    note_each(losses)
     if problems:
         why = "\n".join(": ".join(filter(None, (error.what, error.why))) for error in problems)
         hints = dict.fromkeys(

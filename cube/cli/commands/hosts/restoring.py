@@ -6,7 +6,8 @@ Failures are returned instead of raised, so that one project cannot keep the oth
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
+from datetime import UTC, datetime
 
 from cube.cli.backup_time import local_time
 from cube.cli.commands.cluster.backup_password import CHECK_TIMEOUT_S
@@ -22,12 +23,16 @@ from cube.client.client import Client
 from cube.client.errors import ApiProblem
 from cube.data.explain.failures import volumes_named
 from cube.model.storage.repository import CREDENTIALS_SECRET, PASSWORD_SECRET, is_credential_key
+from cube.model.units import listed
 from cube.model.views.dns import DnsStatus
 from cube.model.views.health import shortfalls_of
 from cube.model.views.volumes import OperationView, RestorePlan, VolumeView
 
 SERVICES_TIMEOUT_S = 300.0
 DNS_TIMEOUT_S = 180.0
+NAMES_SHOWN_MAX = 5
+
+DataTimes = dict[str, str | None]  # the instant of each volume's data, by its name
 
 
 @contextlib.contextmanager
@@ -43,12 +48,15 @@ def _collecting(problems: list[CommandError], what: str, hint: str = "") -> Iter
         problems.append(CommandError(FAILED, what, error.why or error.what, hints))
 
 
-def restore_projects(settings: Settings, login: Login) -> list[CommandError]:
-    """Restore all lost volumes, wait for the services, and return what went wrong."""
+def restore_projects(settings: Settings, login: Login, times: DataTimes) -> list[CommandError]:
+    """Restore all lost volumes, wait for the services, and return what went wrong.
+
+    The instant of each restored volume is added to `times`.
+    """
     client = settings.client
     _use_repository(settings, login)
     client.start_rebalance()  # tasks without data started while there was only one node
-    problems = restore_volumes(settings)
+    problems = restore_volumes(settings, times)
     waiting = {volume.job for volume in client.volumes() if volume.lost}
 
     def shortfalls() -> list[str]:
@@ -85,7 +93,7 @@ def _use_repository(settings: Settings, login: Login) -> None:
             client.change_settings(change)
 
 
-def restore_volumes(settings: Settings) -> list[CommandError]:
+def restore_volumes(settings: Settings, times: DataTimes) -> list[CommandError]:
     """Restore each lost volume set to its newest instant, and return the failures.
 
     Restoring a whole project instead would take its database back to the time of its files.
@@ -94,6 +102,9 @@ def restore_volumes(settings: Settings) -> list[CommandError]:
     problems: list[CommandError] = []
     handled: set[tuple[str, str]] = set()
     outdated: set[str] = set()  # the jobs whose data lacks a migration
+    for earlier in client.volume_operations():
+        if earlier.kind == "restore" and earlier.source_removed and earlier.step == "done":
+            times |= dict.fromkeys(earlier.volumes, _time_of(client, earlier))
     # The scheduler replaces unchanged copies of a project's files by itself.
     lost = [volume for volume in client.volumes() if volume.lost and not volume.unchanged]
     # Databases come first, because the other services need them to start.
@@ -111,6 +122,7 @@ def restore_volumes(settings: Settings) -> list[CommandError]:
                 operation, at = _start_restore(client, volume)
                 handled.update((name, volume.node_id) for name in operation.volumes)
                 wait_for(settings, operation)
+                times |= dict.fromkeys(operation.volumes, at)
             if _has_migrated_since(client, volume.job, at):
                 outdated.add(volume.job)
     for job in sorted(outdated):
@@ -123,14 +135,53 @@ def restore_volumes(settings: Settings) -> list[CommandError]:
 def _start_restore(client: Client, volume: VolumeView) -> tuple[OperationView, str | None]:
     """Return the operation that restores the volume, and the time of the data that it restores."""
     if volume.operation:  # an interrupted run has started it
-        at = volume.backup.at if volume.backup else None
-        return client.volume_operation(volume.operation), at
+        operation = client.volume_operation(volume.operation)
+        return operation, _time_of(client, operation)
     plan = _plan_newest(client, volume)
     at = plan.until or plan.backup.at
     note(f"restoring {clean(volumes_named(plan.volumes))} as of {local_time(at)} ({age(at)} ago)")
     for warning in plan.warnings:
         note(f"  warning: {clean(warning)}")
     return client.restore_volume(volume.name, plan), at
+
+
+def _time_of(client: Client, restore: OperationView) -> str | None:
+    """Return the instant of the data that an earlier run's restore has read, if it is known."""
+    if restore.until:
+        return restore.until
+    with contextlib.suppress(ApiProblem):
+        backups = client.volume_history(restore.volumes[0]).backups
+        return next((backup.at for backup in backups if backup.snapshot == restore.snapshot), None)
+    return None
+
+
+def describe_losses(volumes: Iterable[VolumeView], times: DataTimes, saved_at_ms: int) -> list[str]:
+    """Return lines that say how old each project's data is, compared with the disaster.
+
+    Nothing records the disaster itself, so the cluster's last upload stands in for it.
+    """
+    instants = {name: datetime.fromisoformat(at) for name, at in times.items() if at}
+    last = max([datetime.fromtimestamp(saved_at_ms / 1000, UTC), *instants.values()])
+    names: dict[tuple[str, str], set[str]] = {}
+    for volume in volumes:
+        if volume.lost and not volume.unchanged:
+            fate = "not restored"
+        elif at := times.get(volume.name):
+            fate = f"as of {local_time(at)}, {age(at, last)} before that; later writes are lost"
+        elif volume.name in times:
+            fate = f"restored earlier; see cube volume history {volume.name}"
+        else:
+            continue
+        names.setdefault((volume.job, fate), set()).add(volume.target or volume.name)
+    lines = [
+        f"  {job} ({listed(sorted(names[job, fate]), NAMES_SHOWN_MAX)}): {fate}"
+        for job, fate in sorted(names)
+    ]
+    at = last.isoformat()
+    heading = (
+        f"the original cluster was last known to be running at {local_time(at)} ({age(at)} ago)"
+    )
+    return [heading, *lines] if lines else []
 
 
 def _has_migrated_since(client: Client, name: str, at: str | None) -> bool:

@@ -86,7 +86,7 @@ def confirm_edit(client: Client, job: JobView, tree: Mapping[str, object], *, ye
 
 
 def check_databases(client: Client, job: JobView) -> list[str]:
-    """Return a status line for each protected database, without waiting for seeding.
+    """Return a warning for each database whose standby has a problem, without waiting for seeding.
 
     Raise CommandError if a database's primary node finds the server unsuitable for streaming.
     """
@@ -106,7 +106,8 @@ def check_databases(client: Client, job: JobView) -> list[str]:
             raise CommandError(
                 FAILED, what, standby.reason or standby.problem, f"cube status {job.name}"
             )
-    return list(dict.fromkeys(clean(_describe(*item)) for item in standbys.items()))
+    warnings = (clean(_describe(*item)) for item in standbys.items())
+    return list(dict.fromkeys(filter(None, warnings)))
 
 
 def _standbys(client: Client, job: str) -> dict[str, StandbyView]:
@@ -126,9 +127,4 @@ def _describe(name: str, standby: StandbyView) -> str:
         return f"warning: {standby.reason}"
     if standby.problem:
         return f"warning: the standby of volume {name} has a problem: {standby.problem}"
-    if standby.in_sync:
-        return f"the standby of volume {name} on {standby.node} is in sync"
-    return (
-        f"note: volume {name} is unprotected until cube volume ls shows its standby in sync "
-        f"({standby.reason})"
-    )
+    return ""

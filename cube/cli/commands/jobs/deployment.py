@@ -63,7 +63,7 @@ def rollback(
     number = None if version is None else version_number(version, job_name)
     client = settings.client
     if not yes and (warnings := _rollback_warnings(client.versions(job_name), number)):
-        confirm(f"roll back job {job_name}{settings.at_cluster}", warnings, yes=yes)
+        confirm(f"roll back {job_name}{settings.at_cluster}", warnings, yes=yes)
     started_at = time.monotonic()
     changed = client.roll_back(job_name, number)
     verb = "is a copy of " + ("an older version" if number is None else f"v{number}")

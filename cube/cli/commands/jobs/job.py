@@ -16,9 +16,9 @@ from cube.cli.commands.jobs.purge import belongings_of, kept_lines, purge
 from cube.cli.commands.jobs.run import follow
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command, group
-from cube.cli.exits import TIMED_OUT, USAGE, CommandError
-from cube.cli.files.job_files import job_files, read_spec, resolve_job_files
-from cube.cli.job_state import stop_s
+from cube.cli.exits import TIMED_OUT, USAGE, CommandError, clean
+from cube.cli.files.job_files import JobFiles, job_files, read_spec, resolve_job_files
+from cube.cli.job_state import spelling_of, stop_s
 from cube.cli.names import find_group, find_job, job_or_task, names_group
 from cube.cli.output import (
     Style,
@@ -26,6 +26,7 @@ from cube.cli.output import (
     age,
     listing,
     note,
+    note_each,
     out,
     print_json_result,
     raw,
@@ -35,10 +36,14 @@ from cube.cli.output import (
 from cube.cli.waiting.rollout import lost_tasks, tasks_gone, wait_until
 from cube.cli.waiting.watching import retry_during_outages
 from cube.client.client import Client
+from cube.client.errors import ApiProblem, ClientError
 from cube.jobfile.update import GroupUpdate, updated
+from cube.model.spelling import COMPOSE_FILE, JOB_FILE
 from cube.model.units import listed, plural, whole_number
 from cube.model.views.jobs import JobVersionView, JobView
 from cube.model.views.nodes import DriverView
+
+VALIDATE_TIMEOUT_S = 10.0
 
 QUIET_S = 2.0  # print a message if a wait takes longer than this
 # extra time added to stop_timeout, to allow for Docker Engine delays and unresponsive nodes
@@ -95,7 +100,7 @@ def _target(client: Client, name: str, count: int) -> tuple[JobView, str, int]:
     if len(groups) != 1:
         raise CommandError(
             USAGE,
-            f"{name} has {len(groups)} groups; choose one",
+            f"{name} has {len(groups)} {spelling_of(found).group_noun}s; choose one",
             hint="\n".join(f"cube scale {name}/{g}={count}" for g in groups),
         )
     return found, groups[0], count
@@ -200,10 +205,11 @@ def rm(settings: Settings, job_name: str, is_purge: bool, yes: bool, detach: boo
     client = settings.client
     view = client.job(job_name)
     running = plural(sum(group.running for group in view.groups.values()), "running task")
-    confirm(f"remove job {job_name}{settings.at_cluster} and stop its {running}", yes=yes)
+    what = f"{spelling_of(view).job_noun} {job_name}"
+    confirm(f"remove {what}{settings.at_cluster} and stop its {running}", yes=yes)
     left = belongings_of(client, job_name)
     print_json_result(settings, client.delete_job(job_name))
-    note(f"removed job {job_name}")
+    note(f"removed {what}")
     for line in kept_lines(left):
         note(line)
     if not detach:
@@ -271,7 +277,10 @@ def print_jobs(settings: Settings, jobs: list[JobView]) -> None:
         count = sum(group.count for group in groups)
         healthy = sum(group.healthy for group in groups)
         done = sum(group.completed for group in groups)
-        progress = f"{done}/{count} complete" if found.type == "batch" else f"{healthy}/{count}"
+        is_up = found.status == "running"  # its completed tasks were then meant to end
+        progress = f"{healthy + done if is_up else healthy}/{count}"
+        if found.type == "batch":
+            progress = f"{done}/{count} complete"
         if found.type == "cron":
             progress = f"next in {until(found.next_run_at)}" if found.next_run_at else "–"
         rows.append(
@@ -307,10 +316,21 @@ def job_versions(settings: Settings, job_name: str) -> None:
         return
     versions = settings.client.versions(job_name)
     rows = [
-        [f"v{item.version}", age(item.created_at), "yes" if item.stable else "–", _author(item)]
+        [
+            f"v{item.version}",
+            age(item.created_at),
+            "yes" if item.stable else "–",
+            item.commit or "–",
+            clean(item.change) or "–",
+            _author(item),
+        ]
         for item in versions
     ]
-    table(["VERSION", "AGE", "WAS HEALTHY", "BY"], sorted(rows, key=lambda row: -int(row[0][1:])))
+    table(
+        ["VERSION", "AGE", "WAS HEALTHY", "COMMIT", "CHANGE", "BY"],
+        sorted(rows, key=lambda row: -int(row[0][1:])),
+        idle={"COMMIT": "–"},
+    )
     note(f"next: cube rollback {job_name} [VERSION]")
 
 
@@ -331,15 +351,35 @@ def job_validate(
     profiles: tuple[str, ...],
     project: str | None,
 ) -> None:
-    """Check a compose file or job file and report all errors. Works without an agent."""
+    """Check a compose file or job file and report all errors.
+
+    If the cluster responds, also give the warnings that cube plan would.
+    """
     files = resolve_job_files(words, filenames, format_, profiles, "job validate", project)
-    spec = read_spec(files)
+    spec, notes = read_spec(files)
+    note_each([*notes, *_cluster_warnings(settings, files)])
     if settings.output == "json":
         raw(json.dumps({"valid": True, "name": spec.name, "groups": sorted(spec.groups)}).encode())
-    groups = plural(len(spec.groups), "group")
+    spelling = COMPOSE_FILE if files.are_compose else JOB_FILE
+    groups = plural(len(spec.groups), spelling.group_noun)
     file_names = " with ".join(files.names)
     verb = "is" if len(files.names) == 1 else "are"
-    note(f"{file_names} {verb} valid: job {spec.name}, {groups}. next: cube run {files.words()}")
+    what = f"{spelling.job_noun} {spec.name}, {groups}"
+    note(f"{file_names} {verb} valid: {what}. next: cube plan {files.words()}")
+
+
+def _cluster_warnings(settings: Settings, files: JobFiles) -> list[str]:
+    from cube.cli.commands.jobs.plan import plan_files
+
+    if "-" not in files.names:  # standard input cannot be read again
+        try:
+            with settings.another_client(VALIDATE_TIMEOUT_S) as client:
+                return plan_files(client, files).notes
+        except ApiProblem as problem:
+            return [f"warning: the cluster would refuse it: {clean(problem.detail)}"]
+        except (ClientError, CommandError):
+            pass
+    return ["note: not checked against a cluster, which may find more"]
 
 
 @command("convert")
@@ -355,7 +395,8 @@ def job_convert(
 ) -> None:
     """Convert compose files or a JSON job to a job file. Works without an agent."""
     files = resolve_job_files(words, filenames, format_, profiles, "job convert", project)
-    spec = read_spec(files, show_all_notes=True)
+    spec, notes = read_spec(files, show_all_notes=True)
+    note_each(notes)
     if settings.output == "json":
         from cube.jobfile.render import render
 

@@ -8,7 +8,7 @@ import os
 import re
 import shlex
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import click
 from msgspec.structs import replace
@@ -20,6 +20,7 @@ from cube.cli.exits import FAILED, NOT_FOUND, OK, UNPLACED, USAGE, CommandError,
 from cube.cli.explanations import print_explanations
 from cube.cli.files.job_files import (
     JobFiles,
+    ReadJob,
     default_compose_command,
     job_files,
     read_job,
@@ -33,9 +34,11 @@ from cube.cli.forecasts import (
     read_projects,
     risk_lines,
 )
-from cube.cli.job_state import from_cluster
-from cube.cli.output import Style, note, out, print_json_result, table
+from cube.cli.job_state import from_cluster, spelling_of
+from cube.cli.output import Style, note_each, out, print_json_result, table
 from cube.client.base import JSON
+from cube.client.client import Client
+from cube.model.spelling import JOB_FILE, Spelling
 from cube.model.units import exact_duration, exact_size, plural
 from cube.model.views.dry_runs import (
     ChangeView,
@@ -115,27 +118,41 @@ def _reject_mistyped_action(words: Sequence[str]) -> None:
         raise CommandError(NOT_FOUND, f"no such file: {words[0]}", hint=hint)
 
 
-def _plan_job(settings: Settings, files: JobFiles) -> int:
-    read = read_job(files, settings.client)
+class FilePlan(NamedTuple):
+    """The plan for a job's files, with all notes and warnings about them."""
+
+    read: ReadJob
+    view: JobPlanView
+    notes: list[str]
+    needs_consent: bool
+
+
+def plan_files(client: Client, files: JobFiles) -> FilePlan:
+    read = read_job(files, client)
     # The plan reports Docker Compose's data itself, even if it cannot be taken over.
     new = submission_of(files, read, is_built=bool(read.builds))._replace(project="")
-    _, values, loss, _ = review(settings.client, new)
-    job_plan = settings.client.plan_job(
+    _, values, loss, _ = review(client, new)
+    view = client.plan_job(
         read.data, read.content_type, plan_to_store(values), project=read.project
     )
-    for sentence in () if loss is None else loss.sentences:
-        if sentence not in job_plan.warnings:  # `_show` prints those
-            note(clean(f"warning: {sentence}"))
+    warnings = (*view.warnings, *(loss.sentences if loss else ()))
+    notes = [*read.notes, *(clean(f"warning: {warning}") for warning in warnings)]
+    return FilePlan(read, view, notes, bool(loss or view.adopts))
+
+
+def _plan_job(settings: Settings, files: JobFiles) -> int:
+    read, view, notes, needs_consent = plan_files(settings.client, files)
     if read.builds:
         services = ", ".join(name for item in read.builds for name in item.services)
-        note(
-            f"not in this plan: cube run --build also replaces {services} if the build produces "
-            "a different image"
-        )
-    options = "" if loss is None and not job_plan.adopts else "--yes "
+        built = f"cube run --build also replaces {services} if the build produces a different image"
+        notes = [f"not in this plan: {built}", *notes] if view.version else notes
+    options = "--yes " if needs_consent else ""
     options += "--build " if read.builds else ""
-    apply_command = f"cube run {options}--check-version {job_plan.version} {files.words()}"
-    return _show(settings, job_plan, apply_command, read.format_, read.spec)
+    apply_command = f"cube run {options}--check-version {view.version} {files.words()}"
+    spelling = read.spec.spelling(read.format_) if read.spec else JOB_FILE
+    code = _show(settings, view, apply_command, spelling, read.spec)
+    note_each(notes)
+    return code
 
 
 def plan_update(settings: Settings, job: JobView, data: bytes, words: str, image: str = "") -> int:
@@ -145,14 +162,16 @@ def plan_update(settings: Settings, job: JobView, data: bytes, words: str, image
     """
     found = settings.client.plan_job(data, JSON, is_update=True, image=image)
     apply_command = f"cube update --check-version {found.version} {words}"
-    return _show(settings, found, apply_command, job.format)
+    code = _show(settings, found, apply_command, spelling_of(job))
+    note_each(f"warning: {warning}" for warning in found.warnings)
+    return code
 
 
 def _show(
     settings: Settings,
     found: JobPlanView,
     again: str,
-    format_: str,
+    spelling: Spelling,
     spec: JobSpec | None = None,
 ) -> int:
     """Print a job plan and return the exit code. `again` is the command that applies the plan."""
@@ -161,22 +180,12 @@ def _show(
     code = FAILED if found.changed or groups else OK
     if settings.output == "json":
         return code
-    for warning in found.warnings:
-        note(f"warning: {warning}")
     style = Style(settings)
-    _print_title(found)
-    changes: Sequence[ChangeView] = found.changes
-    if format_ == "compose":
-        from cube.cli.commands.jobs.plan_compose import compose_changes
-
-        changes = compose_changes(changes, spec)
-    _print_changes(style, _public(changes))
-    if found.cluster_images:
-        out(from_cluster(found.cluster_images))
-    if any(_has_changes(group) or group.unplaced for group in found.groups.values()):
-        out()
-        _print_groups(style, found.groups, "SERVICE" if format_ == "compose" else "GROUP")
-    _print_moves(style, found.moves, "")
+    _print_title(found, spelling)
+    if spelling.is_compose and settings.output != "wide":
+        _print_services(style, found, spelling, spec)
+    else:
+        _print_details(style, found, spelling, spec)
     if found.explanations:
         out()
         print_explanations(found.explanations, out)
@@ -195,9 +204,40 @@ def _show(
         out(f"next: cube status {found.name}")
         return code
     out()
-    out("to apply exactly this plan (exits with 5 if the job has changed since):")
+    out(f"to apply exactly this plan (exits with 5 if {found.name} has changed since):")
     out(f"  {again}")
     return code
+
+
+def _print_services(
+    style: Style, found: JobPlanView, spelling: Spelling, spec: JobSpec | None
+) -> None:
+    """Print a line for each service, and then the keys that change in those that remain."""
+    from cube.cli.commands.jobs.plan_compose import compose_changes, service_effects
+
+    for line in service_effects(found, spelling) if found.changed or found.moves else ():
+        out(f"  {line}")
+    if found.version:
+        _print_changes(style, _public(compose_changes(found.changes, spec, is_brief=True)))
+
+
+def _print_details(
+    style: Style, found: JobPlanView, spelling: Spelling, spec: JobSpec | None
+) -> None:
+    changes: Sequence[ChangeView] = found.changes
+    if spelling.is_compose:
+        from cube.cli.commands.jobs.plan_compose import compose_changes
+
+        changes = compose_changes(changes, spec)
+    _print_changes(style, _public(changes))
+    if found.cluster_images:
+        out(from_cluster(found.cluster_images))
+    if any(_has_changes(group) or group.unplaced for group in found.groups.values()):
+        out()
+        _print_groups(style, found.groups, spelling.group_noun.upper())
+    _print_moves(style, found.moves, "")
+    if found.cut_off_terms:
+        out(found.cut_off_terms)
 
 
 def _public(changes: Sequence[ChangeView]) -> tuple[ChangeView, ...]:
@@ -263,15 +303,16 @@ def _has_changes(group: GroupEffectView) -> bool:
     return bool(group.create or group.stop or group.update_in_place or group.replace)
 
 
-def _print_title(found: JobPlanView) -> None:
+def _print_title(found: JobPlanView, spelling: Spelling) -> None:
+    name = f"{spelling.job_noun} {found.name}"
     if found.version == 0:
-        out(f"job {found.name} is new:")
+        out(f"{name} is new:")
     elif not found.changed:
-        out(f"job {found.name} v{found.version} already matches the file")
+        out(f"{name} v{found.version} already matches the file")
     elif not found.changes:
-        out(f"job {found.name} v{found.version} would be started again")
+        out(f"{name} v{found.version} would be started again")
     else:
-        out(f"job {found.name} v{found.version} → v{found.version + 1}:")
+        out(f"{name} v{found.version} → v{found.version + 1}:")
 
 
 def _print_changes(style: Style, changes: Sequence[ChangeView]) -> None:
@@ -366,11 +407,11 @@ def _print_rows(style: Style, rows: Sequence[tuple[str, MoveView]]) -> None:
         return
     out()
     table(
-        ["SLOT", "FROM", "TO"],
+        ["TASK", "FROM", "TO"],
         [
             [name, move.came_from or "–", move.node or style.paint("–", "red")]
             for name, move in rows[:ROWS_SHOWN]
         ],
     )
     if len(rows) > ROWS_SHOWN:
-        out(f"… and {plural(len(rows) - ROWS_SHOWN, 'more slot')}; use -o json to see them all")
+        out(f"… and {plural(len(rows) - ROWS_SHOWN, 'more task')}; use -o json to see them all")

@@ -12,8 +12,11 @@ from msgspec.structs import replace
 from cube.model.job import PIDS_MAX, RESTARTS_UNLIMITED, JobSpec
 from cube.model.security.redaction import HIDDEN, hide_values
 from cube.model.security.variables import confidential_values, may_be_password
-from cube.model.views.dry_runs import ChangeView
+from cube.model.spelling import Spelling
+from cube.model.units import listed, plural
+from cube.model.views.dry_runs import ChangeView, JobPlanView
 
+HOSTS_SHOWN_MAX = 5
 # A job and a service get these values if the compose file does not set them.
 _JOB_DEFAULTS = {"type": "service"}
 _SERVICE_DEFAULTS = {
@@ -49,18 +52,39 @@ _PORT_FIELDS = ("address", "count", "host", "protocol", "publish", "target")
 _MAY_HOLD_PASSWORD = re.compile(r"command|entrypoint|checks|docker\.(labels|post_start|pre_stop)")
 
 
-def compose_changes(changes: Sequence[ChangeView], spec: JobSpec | None) -> list[ChangeView]:
+def service_effects(plan: JobPlanView, spelling: Spelling) -> Iterator[str]:
+    """Yield a line that says what happens to each service's containers."""
+    width = max((len(spelling.service(name)) for name in plan.groups), default=0)
+    for name, effect in plan.groups.items():
+        hosts = sorted({move.node for move in plan.moves if move.group == name and move.node})
+        counts = {"stop": effect.stop, "replace": effect.replace, "start": effect.create}
+        text = ", ".join(
+            f"{verb} {plural(count, 'container')}" for verb, count in counts.items() if count
+        )
+        if text and hosts:
+            text += f" on {listed(hosts, HOSTS_SHOWN_MAX)}"
+        if effect.unplaced:
+            text += f"{text and '; '}no host for {plural(effect.unplaced, 'container')}"
+        is_edited = any(_split(change.path)[0] == name for change in plan.changes)
+        text = text or ("changed without a restart" if is_edited else "unchanged")
+        yield f"{spelling.service(name):<{width}}  {text}"
+
+
+def compose_changes(
+    changes: Sequence[ChangeView], spec: JobSpec | None, *, is_brief: bool = False
+) -> list[ChangeView]:
     """Return the changes in a compose file's notation, without implied values or passwords.
 
     `spec` is the new version of the job, if it is known.
+    `is_brief` leaves out the services that are added or removed as a whole.
     """
     passwords = _passwords(changes, spec)
     by_path = {change.path: change for change in changes}
     rows: list[ChangeView] = []
     for change in changes:
-        if _is_implied(change, by_path):
-            continue
         group, key = _split(change.path)
+        if _is_implied(change, by_path) or (is_brief and _is_whole(group, by_path)):
+            continue
         label = change.compose_key or change.path
         old, new = (_masked(key, value, passwords[group]) for value in (change.old, change.new))
         row = ChangeView(change.path, old, new, label)
@@ -89,6 +113,10 @@ def _only_value(change: ChangeView | None) -> Any:
     return change.old if change.new is None else change.new
 
 
+def _is_whole(group: str, by_path: Mapping[str, ChangeView]) -> bool:
+    return _only_value(by_path.get(f"groups.{group}.driver")) is not None
+
+
 def _is_implied(change: ChangeView, by_path: Mapping[str, ChangeView]) -> bool:
     """Return True for a default of a job or a service that is added or removed as a whole."""
     group, key = _split(change.path)
@@ -97,7 +125,7 @@ def _is_implied(change: ChangeView, by_path: Mapping[str, ChangeView]) -> bool:
         return False
     if not group:
         return change.path == "name" or _JOB_DEFAULTS.get(change.path) == value
-    is_whole = _only_value(by_path.get(f"groups.{group}.driver")) is not None
+    is_whole = _is_whole(group, by_path)
     return is_whole and _SERVICE_DEFAULTS.get(key) == value
 
 

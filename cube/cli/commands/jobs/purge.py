@@ -10,6 +10,7 @@ import msgspec
 from cube.cli.confirm import confirm
 from cube.cli.context import Settings
 from cube.cli.exits import FAILED, CommandError, clean
+from cube.cli.job_state import spelling_of
 from cube.cli.output import note, raw
 from cube.cli.waiting.rollout import wait_until
 from cube.client.client import Client
@@ -62,7 +63,7 @@ def purge(settings: Settings, name: str, wait: Callable[[JobView | None], None],
         lines = [f"  {item.label}{item.note and f': {item.note}'}" for item in doomed]
         if job is not None:
             running = plural(sum(group.running for group in job.groups.values()), "running task")
-            lines.insert(0, f"  job {name} and its {running}")
+            lines.insert(0, f"  {spelling_of(job).job_noun} {name} and its {running}")
         consequences = ["the following will be permanently deleted:", *lines, *kept_lines(kept)]
         confirm(f"purge {name}{settings.at_cluster}", consequences, yes=yes)
     removed, failed = _remove(client, name, found.version, doomed, kept, lambda: wait(job))
@@ -102,7 +103,7 @@ def _remove(
         return removed, 0
     purged = client.purge_job(name, version, [item.key for item in doomed])
     if version:
-        note(f"removed job {name}")
+        note(f"removed {name}")
     for item in doomed:
         if item.kind != "volume":
             record(item, "something else now uses it" if item.key in purged.kept else "")

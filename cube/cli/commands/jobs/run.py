@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import json
 import shlex
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import click
+from msgspec.structs import replace
 
 from cube.cli.app_addresses import print_answers
 from cube.cli.commands.jobs.databases import check_databases, wait_for_upgrade
@@ -38,14 +40,15 @@ from cube.cli.files.job_files import (
     resolve_job_files,
 )
 from cube.cli.forecasts import note_risks
-from cube.cli.job_state import from_cluster, has_volumes, spec_of
+from cube.cli.job_state import from_cluster, has_volumes, spec_of, spelling_of
 from cube.cli.next_runs import next_run, note_schedules
-from cube.cli.output import note, out, raw
+from cube.cli.output import note, note_each, out, raw
+from cube.cli.waiting.progress import still
 from cube.cli.waiting.rollout import Watch
 from cube.cli.waiting.watching import display, retry_during_outages
 from cube.client.client import Client
 from cube.model.diagnostics.explain import Obstacle
-from cube.model.origin import COMMAND
+from cube.model.origin import COMMAND, note_id
 from cube.model.views.jobs import JobChanged, JobView
 from cube.model.views.volumes import TakeoverView
 
@@ -136,15 +139,34 @@ def run_command(
         again = f"cube run --yes {trust}{'--build ' if is_built else ''}{files.words()}"
         prepare = functools.partial(_prepare, settings, files, read, new, again, yes=yes)
     new = new._replace(trust_roles=",".join(trust_roles))
-    consent = None if yes else functools.partial(ask, again=again)
-    changed = submit(client, new, check_version, consent, prepare)
-    offer = functools.partial(offer_upgrade, client, new, changed.version, again, yes=yes)
-    changed = wait_for_upgrade(settings, changed, offer)
+    consent = None if yes else functools.partial(ask, again=again, notes=new.notes)
+    with _on_failure(new.notes):
+        changed = submit(client, new, check_version, consent, prepare)
+        offer = functools.partial(offer_upgrade, client, new, changed.version, again, yes=yes)
+        changed = wait_for_upgrade(settings, changed, offer)
     if directory:
         note(directory)
     if detach:
         note_risks(client, changed.name)
-    follow(settings, client, changed, "submitted", began=time.monotonic(), detach=detach)
+    follow(
+        settings,
+        client,
+        changed,
+        "submitted",
+        began=time.monotonic(),
+        detach=detach,
+        notes=new.notes,
+    )
+
+
+@contextlib.contextmanager
+def _on_failure(notes: Iterable[str]) -> Iterator[None]:
+    """Print the notes if the block fails, because even an old one may explain why."""
+    try:
+        yield
+    except BaseException:
+        note_each(notes)
+        raise
 
 
 def _prepare(
@@ -168,7 +190,8 @@ def _prepare(
     if read.to_send:
         from cube.cli.images.bundles import send_bundles
 
-        send_bundles(settings.client, read.to_send)
+        with still("sending files"):
+            send_bundles(settings.client, read.to_send)
     for move in moves:
         from cube.cli.commands.volumes.progress import wait_for
 
@@ -295,33 +318,55 @@ def follow(
     began: float,
     detach: bool,
     is_new: bool = True,
+    notes: Sequence[str] = (),
 ) -> None:
     """Show progress until the deployment succeeds or the batch job completes.
 
-    `is_new` is False if the version existed before. Raise CommandError if the deployment or job
-    fails.
+    `is_new` is False if the version existed before. `notes` and the agent's warnings come last,
+    unless the previous deploy has given them. Raise CommandError if the deployment or job fails.
     """
+    lines = {note_id(line): line for line in notes}
+    lines |= {note_id(text): f"warning: {text}" for text in changed.warnings}
+    news = [line for id_, line in lines.items() if id_ not in changed.known_notes]
+    with _on_failure(lines.values()):
+        commands = _watch(settings, client, changed, verb, began, detach=detach, is_new=is_new)
+    note_each(news)
+    if commands:
+        note(f"next: {commands}")
+
+
+def _watch(
+    settings: Settings,
+    client: Client,
+    changed: JobChanged,
+    verb: str,
+    began: float,
+    *,
+    detach: bool,
+    is_new: bool,
+) -> str:
+    """Show the progress and the result of a change, and return the commands to suggest."""
     changed = wait_for_upgrade(settings, changed)
     settings.report.change(changed)
     view = client.job(changed.name)
-    for warning in changed.warnings:
-        note(f"warning: {warning}")
+    spelling = spelling_of(view)
     if not changed.changed:
         note(f"{changed.name} v{changed.version} is unchanged")
     else:
-        how = "" if detach else "; Ctrl-C stops watching but leaves the job running"
+        how = (
+            "" if detach else f"; Ctrl-C stops watching but leaves the {spelling.job_noun} running"
+        )
         note(f"{changed.name} v{changed.version} {verb}{how}")
-        if view.cluster_images:
+        if view.cluster_images and (view.version == 1 or not spelling.is_compose):
             note(from_cluster(view.cluster_images))
     if view.type == "cron" and (changed.changed or not detach):
         # A cron job runs on its schedule, so there is nothing to wait for.
-        _print_result(settings, client, changed.name, next_run(view))
-        return
+        _print_result(settings, client, view, next_run(view))
+        return ""
     if detach:
-        _print_result(settings, client, changed.name, "", "detached")
-        note(f"next: cube status {changed.name}")
-        return
-    shown = display(settings)
+        _print_result(settings, client, view, "", "detached")
+        return f"cube status {changed.name}"
+    shown = display(settings, spelling)
     retry_during_outages(settings, client, shown.pause)
     watch = Watch(
         client=client,
@@ -341,10 +386,9 @@ def follow(
     elapsed_s = time.monotonic() - began
     if watch.awaits_promotion:
         message = f"canaries of {job.name} v{job.version} are healthy; promote them to continue"
-        _print_result(settings, client, job.name, message, "waiting")
+        _print_result(settings, client, job, message, "waiting")
         name = changed.deployment_id
-        note(f"next: cube deployment promote {name}   cube deployment fail {name}")
-        return
+        return f"cube deployment promote {name}   cube deployment fail {name}"
     if job.type == "batch":
         message = f"{job.name} v{job.version} completed in {elapsed_s:.1f}s"
     elif job.schedules.keys() == job.groups.keys():
@@ -354,13 +398,15 @@ def follow(
         state = "running" if is_active else "done"
         message = f"{job.name} v{job.version} is {state}: {watch.summary} ({elapsed_s:.1f}s)"
     _conclude(settings, client, job, message, is_submitted=verb == "submitted")
+    return f"cube ps {job.name}   cube logs {job.name}   cube status {job.name}"
 
 
 def _conclude(
     settings: Settings, client: Client, job: JobView, message: str, *, is_submitted: bool
 ) -> None:
-    databases = check_databases(client, job) if is_submitted else []
-    _print_result(settings, client, job.name, message)
+    with still("checking the databases"):
+        databases = check_databases(client, job) if is_submitted else []
+    _print_result(settings, client, job, message)
     note_schedules(job)
     _note_kept_data(client, job)
     _offer_volume_moves(client, job)
@@ -368,15 +414,19 @@ def _conclude(
         note(line)
     if is_submitted:
         note_risks(client, job.name)
-    note(f"next: cube ps {job.name}   cube logs {job.name}   cube status {job.name}")
 
 
 def _note_kept_data(client: Client, job: JobView) -> None:
-    """Name the groups that keep data in volumes which their file does not name."""
+    """Name the groups that have begun to keep data in volumes which their file does not name."""
     if not any(spec_of(job, name).get("image") for name in job.groups):
         return
-    volumes = (one for one in client.volumes() if one.job == job.name and one.target and one.tasks)
-    if kept := sorted({f"{one.group} ({one.target})" for one in volumes}):
+    volumes = [one for one in client.volumes() if one.job == job.name and one.target and one.tasks]
+    versions = client.versions(job.name) if volumes else ()
+    # A node may notice the data only after the deploy that created it has ended.
+    since = min((version.created_at or "" for version in versions[-2:]), default="")
+    new = (volume for volume in volumes if (volume.created_at or "") >= since)
+    service = spelling_of(job).service
+    if kept := sorted({f"{service(volume.group)} ({volume.target})" for volume in new}):
         key = "x-cube: {disposable: true}" if job.format == "compose" else "disposable = true"
         note(f"note: Cube keeps the data of {', '.join(kept)} in volumes; for a cache, set {key}")
 
@@ -395,9 +445,10 @@ def _offer_volume_moves(client: Client, job: JobView) -> None:
 
 
 def _print_result(
-    settings: Settings, client: Client, name: str, message: str, result: str = "done"
+    settings: Settings, client: Client, job: JobView, message: str, result: str = "done"
 ) -> None:
     """Print the result and the addresses at which the job can be reached."""
+    name = job.name
     services = client.services(name) if settings.output != "name" else []
     if settings.output == "json":
         urls = [endpoint.url for service in services for endpoint in service.answers]
@@ -409,6 +460,8 @@ def _print_result(
     if settings.output == "name":
         out(name)
     else:
+        written = spelling_of(job).service
+        services = [replace(service, group=written(service.group)) for service in services]
         print_answers(services, note, f"cube service ls {name}")
 
 

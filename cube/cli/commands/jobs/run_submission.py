@@ -8,18 +8,20 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from cube.cli.confirm import can_ask, confirm
 from cube.cli.exits import CONFLICT, CommandError, clean
 from cube.cli.files.job_files import FORMATS, JobFiles, ReadJob
-from cube.cli.files.origin import origin_of
+from cube.cli.files.origin import directory_of, origin_of
 from cube.cli.files.stored_values import PendingValue, compare, overwritten, store
-from cube.cli.job_state import spec_of
-from cube.cli.output import note
+from cube.cli.job_state import spec_of, spelling_of
+from cube.cli.output import note, note_each
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
-from cube.model.origin import origins_differ
+from cube.model.origin import NOTES_MAX, note_id, origins_differ
+from cube.model.spelling import Spelling
 from cube.model.views.jobs import JobChanged, JobView
 from cube.model.views.volumes import TakeoverView
 
@@ -57,10 +59,19 @@ class Submission(NamedTuple):
     to_send: tuple[BundleToSend, ...] = ()
     deletions: tuple[str, ...] = ()  # see ReadJob
     trust_roles: str = ""
+    commit: str = ""
+    notes: tuple[str, ...] = ()  # see ReadJob
+
+    @property
+    def note_ids(self) -> list[str]:
+        return [note_id(line) for line in self.notes[:NOTES_MAX]]
 
 
 def submission_of(files: JobFiles, read: ReadJob, *, is_built: bool) -> Submission:
-    origin = origin_of(files.names[0], is_compose=files.are_compose)
+    from cube.cli.files.tracked_files import commit_of
+
+    first = files.names[0]
+    origin = origin_of(first, is_compose=files.are_compose)
     return Submission(
         read.data,
         read.content_type,
@@ -71,6 +82,8 @@ def submission_of(files: JobFiles, read: ReadJob, *, is_built: bool) -> Submissi
         project=read.project,
         to_send=read.to_send,
         deletions=read.deletions,
+        notes=read.notes,
+        commit="" if first == "-" else commit_of(directory_of(first).resolve() / Path(first).name),
     )
 
 
@@ -123,14 +136,22 @@ def review(client: Client, new: Submission) -> Review:
         local += tuple(copy_conflicts(client, old, spec, values, new.to_send))
     if job is None:
         local = (*found.losses, *local)
-        action = f"deploy job {tree.get('name')}" if found.weakenings else "replace these values"
+        action = (
+            f"deploy {Spelling(new.format_).job_noun} {tree.get('name')}"
+            if found.weakenings
+            else "replace these values"
+        )
         loss = Loss(action, local) if local else None
         return Review(0, values, loss, found.takeover)
     if not new.is_named and not is_finished(job) and (program := _other_program(job.spec, tree)):
         mistaken += (f"the existing job runs {program}, and no --name was given",)
     sentences = (*mistaken, *found.losses, *local)
     instead = tuple(_alternative_commands(job, new)) if mistaken else ()
-    loss = Loss(f"replace job {job.name}", sentences, instead) if sentences else None
+    loss = (
+        Loss(f"replace {spelling_of(job).job_noun} {job.name}", sentences, instead)
+        if sentences
+        else None
+    )
     return Review(job.version, values, loss, found.takeover)
 
 
@@ -180,11 +201,13 @@ def _spec_of(tree: Mapping[str, object]) -> JobSpec | None:
         return None
 
 
-def ask(loss: Loss, again: str) -> None:
+def ask(loss: Loss, again: str, notes: Sequence[str] = ()) -> None:
     """Ask the user to confirm a destructive change, and raise CommandError if they decline.
 
-    `again` is the equivalent command that skips the confirmation.
+    `again` is the equivalent command that skips the confirmation. `notes` about the file come
+    first, because they may explain the change.
     """
+    note_each(notes if can_ask() else ())
     hint = "\n".join([*loss.instead, f"{again}    to replace it"])
     shown = loss.instead if can_ask() else ()
     confirm(loss.action, [*loss.sentences, *shown], yes=False, hint=hint)
@@ -194,7 +217,7 @@ def ask_about_mistyped(found: TakeoverView | None, again: str, *, yes: bool) -> 
     """Ask before a volume starts empty although its data seems to be under a similar name."""
     if found is not None and found.mistyped:
         action = f"start with empty volumes: {', '.join(found.mistyped)}"
-        hint = f"{again}    if that data is not for this job"
+        hint = f"{again}    if that data is meant for something else"
         confirm(action, list(found.mistyped.values()), yes=yes, hint=hint)
 
 
@@ -236,7 +259,7 @@ def ask_for_compose_data(
     if found.volumes:
         hint = (
             f"{again}    to use the data\n"
-            "the same command with --project NAME    to start a separate job with empty volumes"
+            "the same command with --project NAME    to start a separate project with empty volumes"
         )
         lines = [*found.sentences, *(f"warning: {one}" for one in found.warnings)]
         confirm("use this data and let Cube manage it from now on", lines, yes=yes, hint=hint)
@@ -252,7 +275,7 @@ def _alternative_commands(job: JobView, new: Submission) -> list[str]:
         if not origins_differ(job.origin, new.origin):
             return []
         if new.format_ == "compose":
-            return ["the same command with --project NAME    to run it as another job"]
+            return ["the same command with --project NAME    to run it as another project"]
         return ['name = "NAME" at the top of the file    to run it as another job']
     driver = "docker" if words.startswith("--image") else "process"
     fitting = [name for name in job.groups if spec_of(job, name).get("driver") == driver]
@@ -308,6 +331,8 @@ def submit(
             project=new.project,
             adopt=adopt,
             trust_roles=new.trust_roles,
+            commit=new.commit,
+            note_ids=new.note_ids,
         )
 
     return retry_on_conflict(read_and_write, expected)
@@ -336,6 +361,8 @@ def offer_upgrade(
         project=new.project,
         upgrade=True,
         trust_roles=new.trust_roles,
+        commit=new.commit,
+        note_ids=new.note_ids,
     )
 
 

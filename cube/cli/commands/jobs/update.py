@@ -14,7 +14,8 @@ from cube.cli.commands.jobs.run_submission import retry_on_conflict
 from cube.cli.confirm import yes_option
 from cube.cli.context import Settings, command
 from cube.cli.exits import NOT_FOUND, USAGE, CommandError
-from cube.cli.job_state import spec_of
+from cube.cli.job_state import spec_of, spelling_of
+from cube.cli.names import group_named
 from cube.cli.output import note
 from cube.client.client import Client
 from cube.jobfile.update import GroupUpdate, updated
@@ -144,11 +145,14 @@ def _target(client: Client, text: str, change: GroupUpdate) -> tuple[JobView, st
         raise CommandError(USAGE, what, hint=f"cube update {corrected}")
     view = client.job(name)
     groups = sorted(view.groups)
+    group = group_named(view, group)
     if not group and len(groups) == 1:
         group = groups[0]
     if group not in groups:
-        what = f"job {name} has {len(groups)} groups; choose one"
-        what = f"job {name} has no group {group}" if group else what
+        spelling = spelling_of(view)
+        noun = spelling.group_noun
+        fault = f"no {noun} {group}" if group else f"{len(groups)} {noun}s; choose one"
+        what = f"{spelling.job_noun} {name} has {fault}"
         each = [shlex.join([f"{name}/{group_name}", *_options(change)]) for group_name in groups]
         hint = "\n".join(f"cube update {words}" for words in each)
         raise CommandError(NOT_FOUND if group else USAGE, what, hint=hint)

@@ -10,6 +10,7 @@ import click
 from cube.cli.commands.tasks.exec import converse, order_for, session_options
 from cube.cli.context import Settings, command
 from cube.cli.exits import USAGE, CommandError
+from cube.cli.job_state import spelling_of
 from cube.cli.names import find_group, find_job, names_group
 from cube.cli.output import note, out, print_json_result
 from cube.client.client import Client
@@ -86,7 +87,12 @@ def _group_of(client: Client, name: str) -> tuple[str, str]:
     first, *others = view.groups
     if others:
         hint = f"cube task run {name}/{first} -- COMMAND"
-        raise CommandError(USAGE, f"{name} has several groups", ", ".join(view.groups), hint)
+        raise CommandError(
+            USAGE,
+            f"{name} has several {spelling_of(view).group_noun}s",
+            ", ".join(view.groups),
+            hint,
+        )
     return view.name, first
 
 

@@ -16,6 +16,7 @@ import click
 from cube.cli.context import Settings, command
 from cube.cli.errors import to_command_error
 from cube.cli.exits import CONFLICT, USAGE, CommandError
+from cube.cli.job_state import spelling_of
 from cube.cli.names import find_group, job_of, names_group
 from cube.cli.output import note, out
 from cube.client.client import Client
@@ -96,11 +97,12 @@ def _target_of(client: Client, name: str, texts: tuple[str, ...]) -> str:
     job_name, task_id = job_of(client, name)
     if task_id is not None:
         return client.task(task_id).name
-    groups = list(client.job(job_name).groups)
+    job = client.job(job_name)
+    groups = list(job.groups)
     if len(groups) > 1:
         raise CommandError(
             USAGE,
-            f"{job_name} has {len(groups)} groups; choose one",
+            f"{job_name} has {len(groups)} {spelling_of(job).group_noun}s; choose one",
             ", ".join(groups),
             f"cube port-forward {job_name}/{groups[0]} {' '.join(texts)}",
         )

@@ -12,7 +12,7 @@ from cube.cli.explanations import print_explanations
 from cube.cli.job_state import display_state, serves
 from cube.cli.names import find_group, job_of, names_group
 from cube.cli.output import Style, age, out, raw, table
-from cube.cli.problems import print_problems, print_with_problems, without_repeats
+from cube.cli.problems import print_findings, print_with_problems, without_repeats
 from cube.model.autoscaling import ScaleReason
 from cube.model.diagnostics.explain import ExplanationKind
 from cube.model.finding_records import FindingCode
@@ -53,7 +53,7 @@ def why(settings: Settings, name: str | None) -> None:
     if has_no_problems and task_id is None:
         out(_status_line(settings, found, answer.status))
     if task_id is None:
-        print_problems(without_repeats(problems, explanations), f"cube why {job}")
+        print_findings(without_repeats(problems, explanations), f"cube why {job}")
     print_explanations(explanations, out)
     for scaling in answer.autoscaling if task_id is None else ():
         _print_scaling(job, scaling)
@@ -66,7 +66,7 @@ def _print_all(settings: Settings) -> None:
         raw(settings.client.read_raw("/v1/attention"))
         return
     problems = settings.client.attention()
-    print_problems(without_repeats(problems), "cube why")
+    print_findings(without_repeats(problems), "cube why")
     if all(one.expected for one in problems.items):
         out("nothing needs attention")
 

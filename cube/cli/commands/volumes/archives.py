@@ -82,7 +82,7 @@ def volume_import(settings: Settings, name: str, path: str, node_name: str, yes:
     if plan.consequences:
         note(f"imported {what}; its previous data was set aside. to undo: cube volume undo {name}")
     else:
-        note(f"imported {what}. next: run a job that mounts it")
+        note(f"imported {what}. next: deploy the file that mounts it")
 
 
 def _upload(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import datetime
 import math
 from collections.abc import Iterator
 
@@ -207,6 +208,26 @@ def volume_restore(
         note(f"restored {what}; volume {lost[0]} is lost too. next: cube volume restore {lost[0]}")
     else:
         note(f"restored {what}. next: cube volume history {plan.project or plan.volumes[0]}")
+    if not as_name:
+        note(_describe_loss(settings, plan))
+
+
+def _describe_loss(settings: Settings, plan: RestorePlan) -> str:
+    """Say from when the restored data is, and how much has been given up."""
+    at = plan.until or plan.backup.at
+    data = f"the data is as of {local_time(at)}"
+    if plan.source_status == "ready":
+        undo = f"cube volume undo {plan.project or plan.volumes[0]}"
+        return (
+            f"{data}; the writes of the last {age(at)} were set aside, and {undo} brings them back"
+        )
+    if plan.source_status == "removed":
+        return f"{data} ({age(at)} ago); later writes were lost with {plan.source}"
+    sources = (node for node in settings.client.nodes() if node.name in plan.source.split(", "))
+    when = f"{age(at)} ago"
+    if seen_at := max((node.last_seen_at or "" for node in sources), default=""):
+        when = f"{age(at, datetime.datetime.fromisoformat(seen_at))} before the failure"
+    return f"{data}, {when}; later writes are only on {plan.source}"
 
 
 def _other_lost_volumes(settings: Settings, plan: RestorePlan) -> list[str]:

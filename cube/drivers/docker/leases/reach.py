@@ -15,7 +15,7 @@ from cube.drivers.process.wire import READ_BYTES, Order, first, ignoring
 
 REQUEST_TIMEOUT_S = 30.0
 RESPONSE_BYTES_MAX = 4 << 20
-RESTART_MARK = ".after-"  # see labels.restarting_name
+RESTART_MARK = "_after-"  # see labels.restarting_name
 RESTART_DUE = "restart due"  # the status of an exited container that has that mark in its name
 GONE = "gone"  # the status of a container that the engine does not know
 NO_ENGINE = "no engine"  # the status of any container while nothing listens at the engine's address

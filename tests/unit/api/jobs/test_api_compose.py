@@ -241,4 +241,6 @@ async def test_checkout_is_recorded_without_a_new_version_and_survives_an_edit()
             await read(response, 422)
         for path in ("/v1/jobs/prepare", "/v1/jobs/plan"):
             found = await post_project(api, path, 200, compose=file)
-            assert "PW is not set, so the job would lose values that it has now" in found["losses"]
+            assert (
+                "PW is not set, so the project would lose values that it has now" in found["losses"]
+            )

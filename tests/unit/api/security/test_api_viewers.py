@@ -495,7 +495,7 @@ def test_mounted_file_is_confidential_if_it_holds_variables(
 async def test_plan_tells_a_viewer_what_it_has_not_compared(tmp_path: Path) -> None:
     async with deployed(tmp_path) as (_, run):
         _, text = await run("plan compose.yaml")
-        assert "job pay v1 already matches the file" in text
+        assert "project pay v1 already matches the file" in text
         assert "a viewer's plan does not compare the values of variables" in text
         assert "config pay_whole too, if the value has changed" in text
 

@@ -57,7 +57,7 @@ async def restore(shop: Shop) -> list[CommandError]:
     async with shop.api() as api:
         with contextlib.closing(Settings()) as settings:
             settings.take(addr=f"http://{api.address}")
-            return await asyncio.to_thread(restoring.restore_volumes, settings)
+            return await asyncio.to_thread(restoring.restore_volumes, settings, {})
 
 
 @pytest.mark.parametrize("is_recreated", [False, True])
@@ -132,7 +132,7 @@ async def test_rebuild_waits_only_for_productions_services(
     async with shop.api() as api:
         with contextlib.closing(Settings()) as settings:
             settings.take(addr=f"http://{api.address}")
-            await asyncio.to_thread(restoring.restore_projects, settings, Mock())
+            await asyncio.to_thread(restoring.restore_projects, settings, Mock(), {})
     assert bool(awaited) != is_preview
 
 
@@ -249,3 +249,22 @@ def test_rebuild_without_a_terminal_is_refused_before_any_host_is_contacted() ->
     )
     assert done.code == 2
     assert "--drill" in done.err
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+async def test_rebuild_says_how_old_the_data_was_at_the_disaster(
+    shop: Shop, is_resumed: bool
+) -> None:
+    if is_resumed:
+        await restore(shop)
+    times: restoring.DataTimes = {}
+    async with shop.api() as api:
+        with contextlib.closing(Settings()) as settings:
+            settings.take(addr=f"http://{api.address}")
+            await asyncio.to_thread(restoring.restore_volumes, settings, times)
+            volumes = await asyncio.to_thread(settings.client.volumes)
+    volumes = [replace(volume, lost=volume.name == DB) for volume in volumes]
+    # The files were backed up at 20 s.
+    _, files, database = restoring.describe_losses(volumes, times, shop.origin_ms + 320_000)
+    assert files.startswith(f"  shop ({FILES}): as of ") and ", 5m before that" in files
+    assert database == f"  shop ({DB}): not restored"

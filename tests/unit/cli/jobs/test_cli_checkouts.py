@@ -90,7 +90,7 @@ async def test_checkout_without_dotenv_needs_consent_once_and_shows_no_value(pro
         refused = await run(api, project)
         assert refused.code == USAGE
         for done in (refused, await cube(api, "plan", "compose.yaml", cwd=project)):
-            assert "SHOP_PASSWORD is not set, so the job would lose" in done.err
+            assert "SHOP_PASSWORD is not set, so the project would lose" in done.err
             assert "hunter2" not in done.out + done.err
         assert (await run(api, project, "--yes")).code == OK
         (project / "compose.yaml").write_text(FILE.replace("image: web", "image: web:2"))

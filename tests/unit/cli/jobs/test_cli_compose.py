@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shlex
+import shutil
 import subprocess
 import sys
 from importlib.resources import files
@@ -148,8 +149,8 @@ def test_compose_files_are_merged_in_command_line_order(tmp_path: Path) -> None:
     alone = parse_toml(cube_alone("job", "convert", "compose.yaml", cwd=tmp_path).out.encode())
     assert alone.groups["web"].env == {"A": "2", "HOME_OF_CALLER": "x"}, "none is read unseen"
     validated = cube_alone("job", "validate", *named, cwd=tmp_path)
-    assert "are valid: job " in validated.err
-    assert "next: cube run -f compose.yaml -f compose.override.yaml" in validated.err
+    assert "are valid: project " in validated.err
+    assert "next: cube plan -f compose.yaml -f compose.override.yaml" in validated.err
     piped = cube_alone(
         "job", "convert", *named[:2], "-f", "-", "--format", "compose", cwd=tmp_path, stdin=OVERRIDE
     )
@@ -215,13 +216,13 @@ async def test_run_and_plan_commands_send_the_same_job(tmp_path: Path) -> None:
     async with served() as api:
         planned = await cube(api, "plan", str(EXAMPLE))
         assert planned.code == 1, planned.err
-        assert planned.out.startswith("job blog is new:")
+        assert planned.out.startswith("project blog is new:")
         assert f"cube run --check-version 0 {shlex.quote(str(EXAMPLE))}" in planned.out
         done = await cube(api, "run", "--detach", str(EXAMPLE))
         assert done.code == 0, done.err
         assert "warning" not in done.err
         assert "blog v1 submitted" in done.err
-        assert (await cube(api, "plan", str(EXAMPLE))).out.startswith("job blog v1 ")
+        assert (await cube(api, "plan", str(EXAMPLE))).out.startswith("project blog v1 ")
         over = tmp_path / "over.yaml"
         over.write_text("services: { web: { deploy: { replicas: 5 } } }")
         planned = await cube(api, "plan", "-f", str(EXAMPLE), "-f", str(over), "--profile", "a")
@@ -234,11 +235,12 @@ async def test_run_and_plan_commands_send_the_same_job(tmp_path: Path) -> None:
 
 def test_yaml_library_is_imported_only_when_a_compose_file_is_read(tmp_path: Path) -> None:
     file = project(tmp_path)
+    hello = str(shutil.copy(EXAMPLE.with_name("hello.toml"), tmp_path))
     for arguments, expected in (
         (["ps"], False),
         (["--help"], False),
-        (["run", str(EXAMPLE.with_name("hello.toml"))], False),
-        (["job", "validate", str(EXAMPLE.with_name("hello.toml"))], False),
+        (["run", hello], False),
+        (["job", "validate", hello], False),
         (["job", "validate", str(file)], True),
     ):
         done = subprocess.run(
@@ -258,7 +260,9 @@ def test_paths_that_become_volumes_and_an_unread_override_are_notes(tmp_path: Pa
     file.with_suffix(".override.yaml").write_text("services: {}")
     for verb in ("validate", "convert"):
         done = cube_alone("job", verb, str(file), cwd=tmp_path)
-        volumes, override = (line for line in done.err.splitlines() if line.startswith("note: "))
+        volumes, override, *_ = (
+            line for line in done.err.splitlines() if line.startswith("note: ")
+        )
         assert '"a", "b"' in volumes
         assert "override.yaml is ignored" in override
         assert "warning" not in done.err

@@ -44,7 +44,7 @@ def rows(plan: str) -> set[str]:
 
 async def test_plan_of_a_new_project_shows_only_what_the_file_says(tmp_path: Path) -> None:
     async with served() as api:
-        plan = (await cube(api, "plan", "compose.yaml", cwd=write(tmp_path))).out
+        plan = (await cube(api, "plan", "-o", "wide", "compose.yaml", cwd=write(tmp_path))).out
         as_json = (await cube(api, "plan", "-o", "json", "compose.yaml", cwd=tmp_path)).out
     assert rows(plan) == {
         "+ services.db.environment.POSTGRES_PASSWORD (hidden)",

@@ -193,5 +193,5 @@ async def test_viewer_cannot_test_a_guess_at_a_removed_projects_password(tmp_pat
             tree = project(f"POSTGRES_PASSWORD={guess}")
             (tmp_path / "compose.yaml").write_text(json.dumps(tree))
             answers.append(await cube(api, "plan compose.yaml", cwd=tmp_path, CUBE_TOKEN=token))
-    assert "job shop is new" in answers[0].out
+    assert "project shop is new" in answers[0].out
     assert answers[0].err == answers[1].err

@@ -314,7 +314,7 @@ def test_run_command_fails_when_deployment_is_rolled_back_superseded_or_paused(
 @pytest.mark.parametrize(
     ("changes", "expected"),
     [
-        ({}, "rolling out v2: 2 of 6"),
+        ({}, "rolling out v2: 2 of 6 tasks updated"),
         ({"status": "paused"}, "rollout of v2 is paused: 2 of 6"),
         ({"awaits_promotion": True}, "canaries of v2 are healthy and awaiting promotion: 2 of 6"),
         ({"status": "successful"}, ""),

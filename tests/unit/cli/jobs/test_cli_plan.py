@@ -60,11 +60,11 @@ async def test_plan_of_a_new_job_shows_settings_and_placements(tmp_path: Path) -
             "GROUP  CREATE  REPLACE  IN PLACE  STOP  UNPLACED",
             "web    2       –        –         –     –",
             "",
-            "SLOT   FROM  TO",
+            "TASK   FROM  TO",
             "web.0  –     n1",
             "web.1  –     n2",
             "",
-            "to apply exactly this plan (exits with 5 if the job has changed since):",
+            "to apply exactly this plan (exits with 5 if shop has changed since):",
             f"  cube run --check-version 0 {file}",
         ]
 
@@ -87,7 +87,7 @@ async def test_plan_command_shows_the_diff_between_the_running_job_and_the_job_f
             "GROUP  CREATE  REPLACE  IN PLACE  STOP  UNPLACED",
             "web    –       1        –         1     –",
             "",
-            "SLOT   FROM  TO",
+            "TASK   FROM  TO",
             "web.0  n1    n1",
         ]
         assert out[-1].startswith("  cube run --check-version 1 ")
@@ -143,7 +143,7 @@ async def test_plan_command_previews_draining_or_losing_a_node(tmp_path: Path) -
             [
                 "draining n1 would change 1 job:",
                 "",
-                "SLOT        FROM  TO",
+                "TASK        FROM  TO",
                 "shop.web.0  n1    n2",
                 "shop.web.1  n1    n2",
                 "all affected tasks fit on other nodes",

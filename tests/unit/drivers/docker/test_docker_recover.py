@@ -44,7 +44,7 @@ class Engine:
 
     def containers(self, **_: object) -> list[dict[str, Any]]:
         return [
-            {"Id": task, "Names": ["/" + container_name(TaskId(task), 1)], "State": state,
+            {"Id": task, "Names": ["/" + container_name("", TaskId(task), 1)], "State": state,
              "Labels": {**MARKS, "cube.task": task}}
             for task, state in self.states.items()
         ]  # fmt: skip
