@@ -597,7 +597,10 @@ def _describe_switch(state: ClusterState, watched: WatchedSet, now_ms: int) -> s
 
 
 def _cause_of_lag(state: ClusterState, watched: WatchedSet) -> str:
-    """Return the failure of the standby's nodes, or the one after which it is being set up."""
+    """Return the key of the host failure that explains why a standby is behind, or "".
+
+    That is a failure of either of its hosts, or the one that caused the last failover.
+    """
     source = watched.volume_set.node_id
     nodes = [source, watched.standby.target] if watched.standby else [source]
     if watched.status in (StandbyStatus.STARTING, StandbyStatus.NO_NODE):

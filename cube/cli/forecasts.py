@@ -17,6 +17,7 @@ from cube.model.views.forecast import (
     STAYS_UP,
     GroupForecastView,
     HostForecastView,
+    JobForecastView,
     ProjectView,
 )
 
@@ -74,24 +75,26 @@ def print_host(style: Style, host: HostForecastView, projects: Sequence[ProjectV
         out(f"  {label}  {clean(f'{site.name}: {site.reason}')}")
     for fix in dict.fromkeys(site.fix for site in sites.values() if site.fix):
         out(f"{'':14}fix: {clean(fix)}")
-    groups = [(job.job, group) for job in host.jobs for group in job.groups]
+    groups = [(job, group) for job in host.jobs for group in job.groups]
     for outcome in (STAYS_DOWN, COMES_BACK, STAYS_UP):
         for job, group in groups:
             if group.outcome == outcome and (outcome != STAYS_UP or group.reason):
                 line(outcome, describe_group(job, group))
-                if group.fix not in ("", host.quorum_fix) and (job, group.fix) not in given:
+                if group.fix not in ("", host.quorum_fix) and (job.job, group.fix) not in given:
                     out(f"{'':14}fix: {clean(group.fix)}")
-    plain = [
-        f"{job}/{one.group}" for job, one in groups if one.outcome == STAYS_UP and not one.reason
-    ]
+    plain = [_name(job, one) for job, one in groups if one.outcome == STAYS_UP and not one.reason]
     if plain:
         line(STAYS_UP, listed(plain, NAMES_SHOWN_MAX))
     elif not groups and host.keeps_quorum:
         out("  nothing is affected")
 
 
-def describe_group(job: str, group: GroupForecastView) -> str:
-    text = f"{job}/{group.group}"
+def _name(job: JobForecastView, group: GroupForecastView) -> str:
+    return f"{job.job}/{job.services.get(group.group, group.group)}"
+
+
+def describe_group(job: JobForecastView, group: GroupForecastView) -> str:
+    text = _name(job, group)
     if group.outcome == COMES_BACK:
         text += f" after about {format_duration(max(1000, group.back_after_ms))}"
     if group.loses_ms is not None:
@@ -152,7 +155,7 @@ def risk_lines(
         for one in job.peers
     ]
     lines += [
-        _with_fix(f"if {host.node} dies, {job.job}/{one.group} stays down: {one.reason}", one.fix)
+        _with_fix(f"if {host.node} dies, {_name(job, one)} stays down: {one.reason}", one.fix)
         for host in hosts
         for job in host.jobs
         for one in job.groups

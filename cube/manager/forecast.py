@@ -193,7 +193,9 @@ def _is_failing(task: Task) -> bool:
 
 def _job_view(job: Job, groups: Collection[GroupForecastView]) -> JobForecastView:
     outcome = max((group.outcome for group in groups), key=OUTCOMES.index)
-    return JobForecastView(job=job.name, outcome=outcome, groups=tuple(groups))
+    return JobForecastView(
+        job=job.name, outcome=outcome, groups=tuple(groups), services=job.spelling.services()
+    )
 
 
 def _host(

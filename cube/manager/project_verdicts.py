@@ -156,7 +156,8 @@ def verdict(
         for group in fate.groups:
             is_lost = group.outcome == STAYS_DOWN and not group.is_down_already
             if is_lost and group.group not in left_out:
-                text = f" now: if {node} dies, {group.group} stays down: {group.reason}"
+                service = job.spelling.service(group.group)
+                text = f" now: if {node} dies, {service} stays down: {group.reason}"
                 return unprotected(text, group.fix)
     if stuck := [one for one in automatic if (one.node_id, one.names[0]) not in failovers]:
         text = f" now: {_names(state, job, stuck)} would not fail over"

@@ -162,6 +162,10 @@ class Spelling(msgspec.Struct, frozen=True):
                 return alias
         return group
 
+    def services(self) -> dict[str, str]:
+        """Return the written name of each group that has a different one."""
+        return {group: name for group in self.aliases if (name := self.service(group)) != group}
+
 
 JOB_FILE = Spelling()
 COMPOSE_FILE = Spelling(COMPOSE)  # for messages that name no group or volume

@@ -16,7 +16,7 @@ from cube.model.backoff import doubling_ms
 from cube.model.cluster import ClusterState
 from cube.model.commands import Body, RecordDelivery
 from cube.model.errors import OutcomeUnknown, Unavailable
-from cube.model.findings import Finding
+from cube.model.findings import Finding, NodeDown
 from cube.model.notifications import ATTEMPTS_MAX, NotifyTarget, SendFailure
 from cube.model.security.apps import owners
 from cube.notify.core.damping import Damper, without_previews
@@ -112,6 +112,12 @@ class NotifyLoop:
         lost = lost_quorum(state, own_id, status, members, now_ms)
         reports = lost is not None and is_reporter(state, own_id, members)
         self._quorum.step(lost, now_ms, self._clock.monotonic_ms(), reports=reports)
+        own = self._quorum.known
+        is_unsent = all(courier.own_through < own.newest for courier in self._couriers.values())
+        # If only this node was cut off, the others have already said so.
+        is_announced = NodeDown(state.name_of_node(own_id)).record().key in state.notifications.open
+        if status.quorum and own.open and is_unsent and is_announced:
+            self._quorum.withdraw()
 
     async def _announce(self) -> None:
         """Record the problems that have begun or ended in the log."""

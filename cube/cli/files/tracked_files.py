@@ -97,7 +97,10 @@ def commit_of(file: Path) -> str:
 
 
 def _shared_parts(root: Path, git: Path) -> dict[str, Path]:
-    """Return the references and objects of a checkout. Raise ValueError if they are not its own."""
+    """Return the paths of a checkout's Git objects and references, by their names in `.git`.
+
+    Raise ValueError if they belong to another repository, whose commits must not be revealed.
+    """
     shared = git / _read(git / "commondir") if (git / "commondir").is_file() else git
     links = {
         name: (shared / name).resolve() for name in ("objects", "refs", "packed-refs", "shallow")

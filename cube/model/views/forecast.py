@@ -49,6 +49,7 @@ class JobForecastView(msgspec.Struct, frozen=True, kw_only=True):
     job: str
     outcome: str
     groups: tuple[GroupForecastView, ...]
+    services: dict[str, str] = {}  # each group's name in the compose file, where it differs
     peers: tuple[SharedHostView, ...] = ()
     sites: tuple[SiteForecastView, ...] = ()
 

@@ -72,6 +72,7 @@ class JobView(msgspec.Struct, frozen=True, kw_only=True):
     modified_index: int
     digests: dict[str, str] = {}  # resolved digest of each image in this version's spec
     format: str = ""  # `compose` for a compose file; empty for a job file
+    services: dict[str, str] = {}  # each group's name in the compose file, where it differs
     origin: str = ""  # `command`, `api` or `files PROJECT`; empty if unknown
     # paths of the spec fields that `cube update` has changed since the job was submitted
     edits: tuple[str, ...] = ()

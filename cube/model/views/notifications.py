@@ -25,7 +25,8 @@ class FindingView(msgspec.Struct, frozen=True, kw_only=True):
 class IncidentView(msgspec.Struct, frozen=True, kw_only=True):
     """A cause, with a line for each of its consequences.
 
-    `advice` says what a person must do, if the `commands` do not. `since` is set for a dead host.
+    `commands` are the commands to try, and `advice` describes anything else that a person must do.
+    If the cause is a dead host, `since` is the time of its failure.
     """
 
     cause: FindingView

@@ -50,7 +50,7 @@ def _items(notice: Notice) -> Iterator[_Item]:
 
 
 def _rank(item: _Item) -> int:
-    """Put new problems first, then a job's return, then how it came back, and then the rest."""
+    """Return a sort key: new problems, recovered jobs, failovers, recovered nodes, all others."""
     if item.is_over:
         return {FindingCode.JOB_DOWN: 1, FindingCode.NODE_DOWN: 3}.get(item.incident.head.code, 4)
     return 2 if isinstance(item.incident.head, FailedOver) else 0

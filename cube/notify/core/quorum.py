@@ -92,3 +92,7 @@ class QuorumWatch:
             open={finding.key: finding for finding in change.opened},
             notices=(*known.notices, notice)[-NOTICES_MAX:],
         )
+
+    def withdraw(self) -> None:
+        """Forget the open report of a lost quorum, which nobody has received."""
+        self.known = Notifications(notices=self.known.notices[:-1])

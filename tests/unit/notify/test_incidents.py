@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import re
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
@@ -17,12 +19,24 @@ from cube.model.cluster_warnings import Topic
 from cube.model.incidents import CONSEQUENCES_MAX, Incident, grouped
 from cube.model.lifecycle import NodeStatus
 from cube.model.notifications import NO_NOTIFICATIONS
-from cube.model.storage.operations import FailureCode, VolumeFailure
+from cube.model.storage.operations import (
+    AdvanceVolumeOperation,
+    BackupRecord,
+    FailureCode,
+    OperationStep,
+    VolumeFailure,
+    VolumeSettings,
+)
 from cube.model.storage.standbys import AcknowledgeFailover
 from cube.notify.core.damping import Damper
-from tests.support.builders import facts, job_spec
+from cube.ports.volumes import VolumeSnapshot
+from tests.fakes.local_volumes import FakeLocalVolumes
+from tests.fakes.served import served
+from tests.support.builders import START_MS, facts, job_spec
+from tests.support.command_line import cube
 from tests.support.compose_cluster import LINE, VOTERS, ComposeCluster, Tree, service
 from tests.support.jargon import jargon_in
+from tests.support.volume_operations import start
 from tests.unit.cli.test_cli_failover import mark
 from tests.unit.notify.test_notify_loop import Rig
 from tests.unit.notify.test_outages import set_engine
@@ -194,3 +208,34 @@ def test_host_with_many_projects_is_one_problem_that_begins_with_those_that_need
     [incident] = incidents(Rig(world=world))
     assert incident.lines()[0].startswith("shop is down: it stays down")
     assert incident.commands() == ("cube node show a", "cube why shop")
+
+
+async def test_forecast_and_dashboard_get_a_services_name_as_written() -> None:
+    world = ComposeCluster()
+    world.deploy({"web_app": WEB})
+    async with served(world, "a") as api:
+        assert "stays down  shop/web_app: " in (await cube(api, "plan lose")).out
+        [job] = json.loads((await cube(api, "job ls -o json")).out)["items"]
+    assert job["services"] == {"web-app": "web_app"}
+
+
+async def test_advised_restore_from_a_dead_host_works_and_says_what_was_lost(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("cube.cli.commands.volumes.data.wait_for", Mock())
+    rig, home = deployed({"web": WEB}, {})
+    world = rig.world
+    world.do(c.ChangeSettings(volumes=VolumeSettings(repository="s3:host/bucket")))
+    start(world, "backup", home, home, ("shop_uploads",))
+    record = BackupRecord(snapshot="a" * 64, at_ms=world.now_ms)
+    world.do(AdvanceVolumeOperation("first1", OperationStep.DONE, backup=record))
+    at_ms = START_MS - 600_000  # the fake's gossip last saw every node at START_MS
+    backup = VolumeSnapshot(id="a" * 64, at_ms=at_ms, series={"shop_uploads": f"id-{home}"})
+    world.down(home)
+    world.plan()
+    [advice] = re.findall("with cube (volume restore .*)", incidents(rig)[0].lines()[0])
+    async with served(world, min(set("abc") - {home})) as api:
+        api.shared.volumes = FakeLocalVolumes(backups=[backup])
+        done = await cube(api, f"{advice} --yes")
+    assert done.code == 0, done.err
+    assert f"10m before the failure; later writes are only on {home}" in done.err

@@ -167,6 +167,23 @@ async def test_node_that_was_cut_off_reports_its_lost_quorum_as_soon_as_it_is_ba
     assert rig.titles() == ["no quorum, as seen from n1", "resolved: no quorum, as seen from n1"]
 
 
+async def test_node_that_was_announced_as_down_does_not_report_its_lost_quorum_too() -> None:
+    rig = Rig("ops")
+    cut_off = FakeSender()
+    cut_off.failures["ops"] = REFUSED
+    rig.loops[0] = NotifyLoop(rig.views[0], rig.find, cut_off, rig)
+    rig.elect("n3")
+    rig.views[0].leader = None
+    rig.world.down("n1")
+    await rig.wait(200)
+    cut_off.failures.clear()
+    rig.elect("n3")
+    rig.world.down("n1", NodeStatus.READY)
+    await rig.wait(20)
+    assert rig.titles() == ["n1 is down", "resolved: n1 is down"]
+    assert not cut_off.sent
+
+
 async def test_heartbeat_is_sent_every_minute_but_only_with_a_quorum() -> None:
     rig = Rig("alive")
     before = rig.world.state.index
