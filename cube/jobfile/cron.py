@@ -111,8 +111,8 @@ def _is_timezone(name: str) -> bool:
         return True
     try:
         zoneinfo.ZoneInfo(name)
-    # Raised for an unknown time zone, a path traversal attempt or, on some systems, a directory
-    # name.
-    except (KeyError, ValueError, OSError):
+    # Raised for an unknown time zone, a path traversal attempt or, on some systems, the name of a
+    # directory or of a module in the tzdata package.
+    except (KeyError, ValueError, OSError, TypeError):
         return False
     return True

@@ -36,6 +36,7 @@ from cube.scheduler.restart import Next, slot_history
 EARLY_MS_MAX = 3 * 3_600_000
 FAILED_NAMED_MAX = 5  # maximum number of task exit codes listed in the record of a failed run
 _MINUTE_MS = 60_000
+_QUARTER_S = 900  # in every time zone, the clocks change at a multiple of this
 _UTC = datetime.UTC
 
 
@@ -153,11 +154,34 @@ def next_run_ms(job: Job, group: str = "") -> int:
         return 0
 
 
+class _ForwardCronSim(CronSim):
+    """A CronSim that always makes progress.
+
+    cronsim 2.8 rounds local times down, and loops forever if that crosses a change of the clocks,
+    as it does in Pacific/Chatham.
+    """
+
+    _reached_s = 0.0
+
+    def advance_hour(self) -> bool:
+        if self.dt.hour in self.hours:
+            return False
+        self.tick(_QUARTER_S - (self.dt.minute * 60 + self.dt.second) % _QUARTER_S)
+        return True
+
+    def tick(self, seconds: int = 1) -> None:
+        super().tick(seconds)
+        if self.dt.tzinfo is not None:
+            while self.dt.timestamp() <= self._reached_s:
+                super().tick(60)
+            self._reached_s = self.dt.timestamp()
+
+
 def times_after(spec: CronSpec, after_ms: int) -> Iterator[int]:
     """Yield the due times after `after_ms` in ascending order, without duplicates."""
     last_ms = after_ms
     start = datetime.datetime.fromtimestamp(after_ms // 1000, _UTC)
-    for at in CronSim(spec.schedule, start.astimezone(_zone(spec.timezone))):
+    for at in _ForwardCronSim(spec.schedule, start.astimezone(_zone(spec.timezone))):
         at_ms = int(at.timestamp()) * 1000
         # When the clocks go back, one hour occurs twice, and the cronsim library starts with times
         # from the first occurrence of that hour.

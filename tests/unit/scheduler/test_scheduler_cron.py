@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import datetime
+from collections.abc import Sequence
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import pytest
 
+from cube.jobfile.read import parse_tree
 from cube.model import commands as c
 from cube.model.cron_runs import DUE_COUNTED_MAX, RUNS_ACTIVE_MAX, RUNS_KEPT, Run, RunStatus
-from cube.model.job import (
-    CronSpec,
-    JobType,
-    Overlap,
-    ReschedulePolicy,
-)
+from cube.model.errors import BadConfig
+from cube.model.job import CronSpec, JobType, Overlap, ReschedulePolicy
 from cube.model.outcome import Rejected, RunStarted
 from cube.scheduler import cron
 from cube.scheduler.why.explain import explain
@@ -40,6 +39,31 @@ def times(spec: CronSpec, start: str, count: int) -> list[str]:
         if len(found) == count:
             break
     return found
+
+
+@pytest.mark.parametrize(
+    ("schedule", "hours", "minutes"),
+    [("50 */3 * * *", range(0, 24, 3), [50]), ("*/45 3 * * *", [3], [0, 45])],
+)
+@pytest.mark.parametrize("start", ["2027-04-02", "2027-09-24", "2027-10-01"])
+@pytest.mark.parametrize("name", ["Pacific/Chatham", "Australia/Lord_Howe", "America/Santiago"])
+def test_schedule_follows_clocks_that_change_at_odd_times(
+    name: str, start: str, schedule: str, hours: Sequence[int], minutes: list[int]
+) -> None:
+    first = datetime.datetime.fromisoformat(start).replace(tzinfo=UTC)
+    instants = (first + datetime.timedelta(minutes=count) for count in range(5, 3 * 24 * 60, 5))
+    due = [
+        at.isoformat()[:16]
+        for at in instants
+        if (local := at.astimezone(ZoneInfo(name))).hour in hours and local.minute in minutes
+    ]
+    assert times(CronSpec(schedule, name), start, len(due)) == due
+
+
+def test_schedule_gets_past_clocks_that_go_back_across_midnight() -> None:
+    # At 00:01 on that Sunday, the clocks went back to 23:01 on Saturday.
+    spec = CronSpec("*/30 5 * * SUN", "America/St_Johns")
+    assert times(spec, "2006-10-28", 2) == ["2006-10-29T08:30", "2006-10-29T09:00"]
 
 
 @pytest.mark.parametrize(
@@ -429,3 +453,10 @@ def trigger_rejection(cluster: Crontab, name: str) -> str:
     outcome = cluster.do(c.TriggerJob(name))
     assert isinstance(outcome, Rejected)
     return outcome.message
+
+
+@pytest.mark.parametrize("name", ["__init__/x", "Europe", "../UTC"])
+def test_name_of_something_other_than_a_time_zone_is_refused(name: str) -> None:
+    schedule = {"schedule": "0 3 * * *", "timezone": name}
+    with pytest.raises(BadConfig, match="timezone"):
+        parse_tree({"name": "a", "type": "cron", "cron": schedule, "groups": {"g": {"image": "a"}}})
