@@ -8,6 +8,7 @@ its paths or blocks whatever they held. Only a rename does not, so it has a chec
 from __future__ import annotations
 
 import contextlib
+import marshal
 import os
 import stat
 import time
@@ -32,6 +33,7 @@ CHECKPOINT_S = 30.0  # an interrupted first copy loses this much work
 SPACE_CHECK_BYTES = 4 << 20
 ENTRY_BYTES = 4096  # the disk space that an entry may need besides its data
 RECORD_BYTES = 256  # the same for a record that creates no entry
+PATH_COPIES = 3  # a record's paths are also stored in the index, its journal and the copy
 ORDINARY_BYTES_MAX = 1 << 40
 
 
@@ -128,6 +130,7 @@ class Replica:
         blocks = self._within_space(stream.read_sequence(incoming))
         needs_inode = record[0] == stream.PUT and not record[3]
         self._claim(ENTRY_BYTES if needs_inode else RECORD_BYTES)
+        self._claim(PATH_COPIES * len(marshal.dumps(record)))
         if self._is_new:
             self._apply(record, blocks)
             if time.monotonic() > self._checkpoint_at_s:
@@ -152,9 +155,9 @@ class Replica:
                 trial.write(entry._replace(paths=[b"trial"]), lambda _: None)
                 trial.remove(b"trial")
 
-    def _within_space(self, blocks: Iterable[tuple[int, bytes]]) -> Iterator[tuple[int, bytes]]:
+    def _within_space(self, blocks: Iterable[stream.Extent]) -> Iterator[stream.Extent]:
         for offset, data in blocks:
-            self._claim(len(data))
+            self._claim(RECORD_BYTES if isinstance(data, int) else len(data))
             yield offset, data
 
     def _claim(self, size_bytes: int) -> None:
@@ -220,7 +223,7 @@ class Replica:
                 if is_rename:
                     self._checkpoint((number, offset))
 
-    def _apply(self, record: tuple[Any, ...], blocks: Iterator[tuple[int, bytes]]) -> None:
+    def _apply(self, record: tuple[Any, ...], blocks: Iterator[stream.Extent]) -> None:
         match record:
             case stream.REMOVE, path:
                 self._tree.remove(path)
@@ -251,8 +254,17 @@ class Replica:
             os.fsync(directory)
 
 
-def _write_blocks(file: int, blocks: Iterable[tuple[int, bytes]]) -> None:
+def _write_blocks(file: int, blocks: Iterable[stream.Extent]) -> None:
     for offset, data in blocks:
+        if isinstance(data, int):
+            _erase(file, offset, offset + data)
+            continue
         written = 0
         while written < len(data):
             written += os.pwrite(file, data[written:], offset + written)
+
+
+def _erase(file: int, offset: int, end: int) -> None:
+    """Overwrite the data in a range with zeros, without filling its holes."""
+    while (start := files.next_data(file, offset)) is not None and start < end:
+        offset = start + os.pwrite(file, stream.ZERO_PAGE[: end - start], start)

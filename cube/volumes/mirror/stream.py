@@ -6,6 +6,7 @@ A record is a tuple of a kind, a path and the arguments listed below. None ends 
 from __future__ import annotations
 
 import hashlib
+import itertools
 import marshal
 import os
 import stat
@@ -16,18 +17,21 @@ from typing import IO, Any
 from cube.volumes.mirror.files import Entry, next_data
 from cube.volumes.mirror.index import Row, row_of
 
-PUT = "put"  # an Entry, and whether it is changed in place; a sequence of (offset, data) follows
+PUT = "put"  # an Entry, and whether it is changed in place; a sequence of Extents follows
 REMOVE = "remove"
 RENAME = "rename"  # the new path
 ASK = "ask"  # a Row; the receiver replies with the digests of that version's blocks, or None
 
 LARGE_BYTES = 128 << 10  # a larger file is sent as differences, and is not sent while it is busy
 BLOCK_BYTES_MIN = 8192  # a database's page
+ZERO_PAGE = bytes(BLOCK_BYTES_MIN)
 BLOCKS_MAX = 1 << 20  # a huge file has larger blocks, so that its digests fit into memory
 DIGEST_BYTES = 16
 CACHED_DIGESTS_BYTES_MAX = 16 << 20
 CACHED_FILES_MAX = 1_000
 _FORMAT = 4  # of marshal; hosts may have different versions of Python
+
+Extent = tuple[int, bytes | int]  # an offset, and either data or a number of zeros
 
 
 def write(stream: IO[bytes], value: Any) -> int:
@@ -66,6 +70,15 @@ def blocks_of(file: int, size_bytes: int) -> Iterator[bytes]:
             found = next_data(file, offset + step)
             data_offset = size_bytes if found is None else found
         yield block
+
+
+def _extents(offset: int, block: bytes) -> Iterator[Extent]:
+    """Split a block into data and runs of zeros, so that a huge file keeps its small holes."""
+    pages = (block[at : at + BLOCK_BYTES_MIN] for at in range(0, len(block), BLOCK_BYTES_MIN))
+    for is_zero, run in itertools.groupby(pages, ZERO_PAGE.startswith):
+        data = b"".join(run)
+        yield offset, len(data) if is_zero else data
+        offset += len(data)
 
 
 def digest_of(block: bytes) -> bytes:
@@ -114,7 +127,9 @@ class RemoteCopy:
             )
             if not is_present:
                 offset = number * step
-                self._send((offset, block.ljust(min(step, entry.size_bytes - offset), b"\0")))
+                data = block.ljust(min(step, entry.size_bytes - offset), b"\0")
+                for extent in _extents(offset, data):
+                    self._send(extent)
         self._send(None)
         if base:
             self._remember(path, row_of(entry), bytes(new))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import mmap
 import os
 import random
@@ -17,8 +18,9 @@ import pytest
 
 from cube.volumes.adapters import mirror
 from cube.volumes.core.tools import Purpose
-from cube.volumes.mirror import changes, files, index, sender, watcher
+from cube.volumes.mirror import changes, files, index, sender, stream, watcher
 from cube.volumes.mirror.files import Tree
+from cube.volumes.mirror.receiver import Replica
 from cube.volumes.mirror.watcher import Hints
 from tests.contract.volumes.backup_rig import describe
 from tests.contract.volumes.mirror_rig import LARGE_BYTES, Crashed, Ends, RandomTask, remove
@@ -349,3 +351,39 @@ def test_freeze_copies_only_the_end_of_a_growing_file(
     passes.send_capture()
     assert (tmp_path / "staging/db/upload").read_bytes() == instant
     assert not any(map(Path.is_file, tmp_path.iterdir()))
+
+
+def test_huge_sparse_file_stays_sparse_in_the_log_and_the_copy(ends: Ends) -> None:
+    offsets = range(0, 16 << 20, 1 << 20)
+    ends.round()
+    with (ends.volume / "disk").open("wb") as file:
+        file.truncate(64 << 30)
+    for first, second in (b"x", b"y"), (b"\0", b"z"), (b"\0", b"\0"):
+        with (ends.volume / "disk").open("r+b") as file:
+            for offset in offsets:
+                os.pwrite(file.fileno(), first, offset)
+                os.pwrite(file.fileno(), second, offset + 50_000)
+        used_bytes = (ends.volume / "disk").stat().st_blocks * 512
+        assert ends.round() < 3 * used_bytes
+        assert (ends.copy / "disk").stat().st_blocks * 512 < 3 * used_bytes
+        with (ends.volume / "disk").open("rb") as file, (ends.copy / "disk").open("rb") as copy:
+            assert file.read(offsets.stop) == copy.read(offsets.stop)
+
+
+@pytest.mark.parametrize("name", ["file", "."])
+def test_attributes_can_swap_sizes_that_do_not_fit_twice(ends: Ends, name: str) -> None:
+    (ends.volume / "file").write_text("x")
+    for small, large in "ab", "ba", "ab":
+        os.setxattr(ends.volume / name, f"user.{small}", bytes(200))
+        os.setxattr(ends.volume / name, f"user.{large}", bytes(3000))  # ext4 has one block for all
+        ends.round()
+        assert describe(ends.copy) == describe(ends.volume)
+
+
+def test_space_for_the_paths_of_hard_links_is_checked_before_the_commit(tmp_path: Path) -> None:
+    replica = Replica(str(tmp_path), b"db", str(tmp_path / "log"), is_new=False)
+    replica.spare_bytes = 1 << 60
+    paths = [b"db/" + b"d/" * 1000 + b"%d" % number for number in range(2000)]
+    fields = (paths, *[0] * (len(files.Entry._fields) - 1))
+    with pytest.raises(OSError, match="No space"):
+        replica.receive((stream.PUT, paths[0], fields, False), io.BytesIO())
