@@ -9,7 +9,13 @@ import enum
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from cube.data.anonymous_volumes import clean_path, is_same_name, is_scratch, keeps_volume_at
+from cube.data.anonymous_volumes import (
+    anonymous_name,
+    clean_path,
+    is_same_name,
+    is_scratch,
+    keeps_volume_at,
+)
 from cube.data.project_files import copied_volumes
 from cube.data.similar_names import is_similar
 from cube.data.volume_claims import all_volumes, records_named, unassigned_copies
@@ -136,11 +142,9 @@ def similar_unused(
 
     Such a volume was probably imported or restored for this job, under a mistyped name.
     """
-    unused = {one.name for one in unassigned_copies(state)} if search.names else set()
+    unused = _unused(state, spec) if search.names else set()
     if not unused:
         return []
-    for one in (spec, *(job.spec for job in state.jobs.values())):
-        unused -= {name for group in one.groups for name in _mounted(one, group)}
     external = {name for name, options in spec.volumes.items() if options.external}
     return [
         (name, other)
@@ -149,6 +153,28 @@ def similar_unused(
         for other in sorted(unused)
         if is_similar(spec.name, name, other)
     ]
+
+
+def unused_anonymous(state: ClusterState, spec: JobSpec, search: Search) -> dict[str, str]:
+    """Map each unused volume that is named like an anonymous volume of a new group to that group.
+
+    Such a volume was probably exported from another cluster. It is not mounted automatically,
+    because an image must not be able to reach a volume by choosing a path.
+    """
+    return {
+        name: group
+        for name in sorted(_unused(state, spec) if search.groups else ())
+        for group in sorted(search.groups)
+        if name.startswith(f"{anonymous_name(spec.name, group, 0, '')}-")
+    }
+
+
+def _unused(state: ClusterState, spec: JobSpec) -> set[str]:
+    """Return the imported or restored volumes that neither `spec` nor any job mounts."""
+    unused = {copy.name for copy in unassigned_copies(state)}
+    for other in (spec, *(job.spec for job in state.jobs.values())) if unused else ():
+        unused -= {name for group in other.groups for name in _mounted(other, group)}
+    return unused
 
 
 def _mounted(spec: JobSpec, group: str) -> set[str]:

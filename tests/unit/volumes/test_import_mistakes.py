@@ -56,6 +56,20 @@ async def test_deploy_asks_before_it_starts_empty_beside_a_similar_unused_volume
     assert "empty" not in (await cube(shop.api, f"run --detach {file}", cwd=tmp_path)).err
 
 
+@pytest.mark.parametrize("name", ["notes_db-var-lib-mysql", "notes_db-data.1"])
+async def test_deploy_asks_before_it_ignores_an_imported_anonymous_volume(
+    shop: Shop, tmp_path: Path, name: str
+) -> None:
+    file = tmp_path / "compose.yaml"
+    file.write_text("name: notes\nservices: {db: {image: db}}")
+    restore_as(shop, name)
+    done = await cube(shop.api, "run --detach compose.yaml", cwd=tmp_path)
+    assert (done.code, f"name: {name}" in done.err) == (2, True), done.err
+    file.write_text(FILES[file.name].replace("{db: }", f"{{db: {{name: {name}}}}}"))
+    done = await cube(shop.api, "run --detach compose.yaml", cwd=tmp_path)
+    assert (done.code, "empty" in done.err) == (0, False), done.err
+
+
 @pytest.mark.parametrize("names", ["blog_db", "notes_media", "notes_db_test", "notes-db notes_db"])
 async def test_deploy_ignores_unused_volumes_that_are_unrelated_or_not_needed(
     shop: Shop, tmp_path: Path, names: str

@@ -32,6 +32,7 @@ from cube.data.compose_data import (
     plan_takeover,
     search_for,
     similar_unused,
+    unused_anonymous,
 )
 from cube.model import commands
 from cube.model.cluster import ClusterState, Node
@@ -57,6 +58,7 @@ class ComposeData(NamedTuple):
 
     `unchecked` names the volumes that would start empty although such a node may have them.
     `similar` pairs volumes that would start empty with unused volumes that have a similar name.
+    `anonymous` pairs unused volumes with the groups whose anonymous volumes they seem to be.
     """
 
     spec: JobSpec
@@ -64,6 +66,7 @@ class ComposeData(NamedTuple):
     silent: tuple[str, ...] = ()
     unchecked: tuple[str, ...] = ()
     similar: tuple[tuple[str, str], ...] = ()
+    anonymous: tuple[tuple[str, str], ...] = ()
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -85,7 +88,13 @@ class ComposeData(NamedTuple):
     @property
     def mistyped(self) -> dict[str, str]:
         """Return a warning for each volume whose data seems to be under another name."""
-        return {
+        unmounted = {
+            name: f"{group} starts without the imported or restored volume {name}, because "
+            "anonymous volumes start empty; to use that data, mount it by its name (in a compose "
+            f"file, declare a volume with name: {name})"
+            for name, group in self.anonymous
+        }
+        return unmounted | {
             name: f"volume {name} starts empty, but no job uses the imported or restored volume "
             f"{other}; to use that data: cube volume export {other} - | cube volume import {name} -"
             for name, other in self.similar
@@ -164,12 +173,16 @@ async def find_compose_data(call: Call, spec: JobSpec, project: str) -> ComposeD
         search = _within_app(search, spec.name, app, state.apps.get(app, App()))
         project = project if not project or _letters(project) == _letters(spec.name) else spec.name
     data = await _ask_nodes(call, spec, project, search)
-    similar = [
-        (name, other)
-        for name, other in similar_unused(state, spec, search, data.takeover)
-        if not app or state.apps.get(app, App()).may_use(NameKind.VOLUME.of(other))
-    ]
-    return data._replace(similar=tuple(similar))
+
+    def is_visible(name: str) -> bool:
+        return not app or state.apps.get(app, App()).may_use(NameKind.VOLUME.of(name))
+
+    similar = similar_unused(state, spec, search, data.takeover)
+    anonymous = unused_anonymous(state, spec, search).items()
+    return data._replace(
+        similar=tuple((name, other) for name, other in similar if is_visible(other)),
+        anonymous=tuple((name, group) for name, group in anonymous if is_visible(name)),
+    )
 
 
 async def _ask_nodes(call: Call, spec: JobSpec, project: str, search: Search) -> ComposeData:
