@@ -359,13 +359,21 @@ class Images:
         return False
 
     async def _confirm(self, pull: Pull) -> bool:
-        """Pull the digest of an image that is here. Return False if that fails or is slow."""
+        """Pull the digest of an image that is here. Return False if that fails or is slow.
+
+        Nothing is downloaded, so this skips Arrivals, whose listings of all images take long.
+        """
         try:
             async with asyncio.timeout(CONFIRM_TIMEOUT_S):
-                await (self._pull_and_report(pull) if pull.source else self._pull(pull))
+                await self._pull(pull)
         except (DriverFailed, TimeoutError) as error:
             log.info("docker_digest_unconfirmed image=%s cause=%r", pull.image, str(error))
             return False
+        if pull.source:
+            name = canonical(pinned(pull.source, pull.digest))
+            self.on_pulled(
+                ImagePulled(id=pull.digest, name=name, was_here=True, is_from_cluster=True)
+            )
         return True
 
     async def _without_pull(self, launch: Launch, reference: str, source: str) -> str:

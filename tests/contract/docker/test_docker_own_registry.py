@@ -211,6 +211,7 @@ async def test_image_that_was_pushed_from_this_engine_is_reported_for_the_clean_
     for _ in range(2):
         assert await rig.driver.prepare(rig.asking(digest)) == digest
     assert [(pulled.was_here, pulled.is_from_cluster) for pulled in pulls] == [(True, True)]
+    assert pulls[0].id == rig.client.inspect_image(pulls[0].name)["Id"]
 
 
 async def prepare_error(rig: OwnRig, launch: Launch) -> DriverFailed:

@@ -180,7 +180,8 @@ def own_pull_failed(image: str, text: str) -> DriverFailed:
     known = explain(text)
     if known is not None and known[0] in ("disk_full", IMAGE_PLATFORM):
         return DriverFailed(known[0], f"{message} ({known[2]})", transient=known[1])
-    if _IMAGE_INCOMPLETE.search(lowered):
+    # Engine 29 puts this prefix before every error that it cannot classify.
+    if _IMAGE_INCOMPLETE.search(lowered.removeprefix("unknown: ")):
         message = f"cannot pull {image} from this cluster: no reachable node has the complete image"
     return DriverFailed("image_unavailable", message, transient=True)
 
