@@ -34,11 +34,10 @@ nav:
           - guides/domains.md
           - guides/highly-available-sites.md
       - Data:
-          - guides/backups.md
+          - guides/protect.md
+          - guides/recover.md
           - guides/postgres.md
-          - guides/standbys.md
           - guides/move-volumes.md
-          - guides/recover-data.md
       - Cluster:
           - guides/hosts.md
           - guides/maintenance.md

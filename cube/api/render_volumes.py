@@ -124,7 +124,7 @@ def _backup_warnings(state: ClusterState, parts: Sequence[VolumeOperation]) -> I
     frozen = [part.request.names[0] for part in parts if part.backup is None]
     if len(frozen) > 1 and not job.stopped:
         text = f"{', '.join(frozen)} were not copied at one instant, and may disagree"
-        advice = "; to change that, set max_loss for the whole project (docs/guides/backups.md)"
+        advice = "; to change that, set max_loss for the whole project (docs/guides/protect.md)"
         yield text if job.spec.max_loss_ms else text + advice
 
 

@@ -14,7 +14,7 @@ from cube.model.views.summary import SummaryView
 
 NO_FORECAST = "the effect of losing a host is not known yet; see cube plan lose"
 NO_BACKUPS = (
-    "backups are off; docs/guides/backups.md in Cube's repository shows how to turn them on"
+    "backups are off; docs/guides/protect.md in Cube's repository shows how to turn them on"
 )
 
 

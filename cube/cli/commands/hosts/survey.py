@@ -18,7 +18,7 @@ from cube.onefile.executables import Architecture
 
 GLIBC_MIN = (2, 28)
 ARCHITECTURES: dict[str, Architecture] = {"x86_64": "amd64", "aarch64": "arm64"}
-SUPPORTED = "use Debian 10, Ubuntu 20.04, RHEL 8 or newer, on x86-64 or 64-bit ARM"
+SUPPORTED = "use a current Linux, such as Debian 12 or 13, on x86-64 or 64-bit ARM"
 
 
 class Member(msgspec.Struct, frozen=True):
