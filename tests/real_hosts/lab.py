@@ -20,7 +20,8 @@ from typing import Any
 
 from tests.real_hosts.disk import HOSTS_MAX, ROUTER, address_of, mac_of
 
-TIMEOUT_S = 600  # for one command or condition; an emulated host is tens of times slower
+TIMEOUT_S = 1800  # for one command or condition; an emulated host is tens of times slower
+WAIT = ("--timeout", f"{TIMEOUT_S - 30}s")
 BOOT_TIMEOUT_S = 1800
 HOST_COMMAND_TIMEOUT_S = 3600  # for a whole `cube host` command
 KVM_TRIAL_TIMEOUT_S = 30  # with KVM, a kernel starts in a second or two
@@ -101,6 +102,11 @@ class Lab:
         self.hosts = [Host(self, number) for number in range(1, HOSTS_MAX + 1)]
         self._namespace = Path("/run/netns", self._runtime.name)
         self.enter = ("nsenter", f"--net={self._namespace}")
+
+    def host(self, name: str) -> Host:
+        hosts = {host.name: host for host in self.hosts}
+        assert name in hosts, name
+        return hosts[name]
 
     def outside(self, *argv: str | Path, data: bytes = b"") -> str:
         """Run a command on the laptop and return its output."""

@@ -17,8 +17,9 @@ from pathlib import Path
 from string import Template
 from typing import Any
 
+from tests.real_hosts import project
 from tests.real_hosts.disk import ROUTER
-from tests.real_hosts.lab import TIMEOUT_S, CommandFailed, Host, Lab, eventually
+from tests.real_hosts.lab import WAIT, CommandFailed, Host, Lab, eventually
 from tests.support.hosts.debian_server import SUDO_USER
 
 HERE = Path(__file__).parent
@@ -28,7 +29,6 @@ WEB_PORT, DB_PORT, PROCESS_PORT = 8000, 8080, 8090  # published in shop.toml
 LARGE_BYTES = 1_000_000
 MIB = 1 << 20
 CAP_SYS_MODULE = 16
-WAIT = ("--timeout", f"{TIMEOUT_S - 30}s")
 
 MAKE_IMAGE = (
     "cd $(mktemp -d); mkdir bin; cp /usr/bin/busybox bin; "
@@ -350,4 +350,5 @@ STEPS: dict[str, Callable[[Lab], str]] = {
     "move": move,
     "reboot": reboot,
     "power-cut": power_cut,
+    **project.STEPS,
 }
