@@ -156,10 +156,11 @@ def similar_unused(
 
 
 def unused_anonymous(state: ClusterState, spec: JobSpec, search: Search) -> dict[str, str]:
-    """Map each unused volume that is named like an anonymous volume of a new group to that group.
+    """Return {volume: group} for imported volumes that a new group would leave unmounted.
 
-    Such a volume was probably exported from another cluster. It is not mounted automatically,
-    because an image must not be able to reach a volume by choosing a path.
+    A name such as `shop_db-var-lib-mysql` suggests that the volume was an anonymous volume of
+    `db` in another cluster. It is not mounted automatically, because an image must not be able to
+    reach a volume by choosing a path.
     """
     return {
         name: group

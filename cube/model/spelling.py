@@ -163,7 +163,7 @@ class Spelling(msgspec.Struct, frozen=True):
         return group
 
     def services(self) -> dict[str, str]:
-        """Return the written name of each group that has a different one."""
+        """Return the services whose names differ from their groups', as in {"my-db": "my_db"}."""
         return {group: name for group in self.aliases if (name := self.service(group)) != group}
 
 

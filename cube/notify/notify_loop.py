@@ -114,7 +114,7 @@ class NotifyLoop:
         self._quorum.step(lost, now_ms, self._clock.monotonic_ms(), reports=reports)
         own = self._quorum.known
         is_unsent = all(courier.own_through < own.newest for courier in self._couriers.values())
-        # If only this node was cut off, the others have already said so.
+        # If the leader has announced this node as down, a late "no quorum" would repeat that news.
         is_announced = NodeDown(state.name_of_node(own_id)).record().key in state.notifications.open
         if status.quorum and own.open and is_unsent and is_announced:
             self._quorum.withdraw()

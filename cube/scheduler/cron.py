@@ -36,7 +36,7 @@ from cube.scheduler.restart import Next, slot_history
 EARLY_MS_MAX = 3 * 3_600_000
 FAILED_NAMED_MAX = 5  # maximum number of task exit codes listed in the record of a failed run
 _MINUTE_MS = 60_000
-_QUARTER_S = 900  # in every time zone, the clocks change at a multiple of this
+_QUARTER_S = 900  # today's time zones all change their clocks on a quarter hour
 _UTC = datetime.UTC
 
 
@@ -155,7 +155,7 @@ def next_run_ms(job: Job, group: str = "") -> int:
 
 
 class _ForwardCronSim(CronSim):
-    """A CronSim that always makes progress.
+    """An iterator over a schedule's due times that cannot get stuck when the clocks change.
 
     cronsim 2.8 rounds local times down, and loops forever if that crosses a change of the clocks,
     as it does in Pacific/Chatham.

@@ -157,7 +157,7 @@ def _make_file(location: bytes, entry: Entry, fill: Callable[[int], object]) -> 
 def _set_metadata(location: bytes, entry: Entry) -> None:
     os.lchown(location, *entry.owner)  # this comes first, because it clears set-user-ID bits
     if not stat.S_ISLNK(entry.mode):
-        # All old values go first, because they may not fit beside the new ones.
+        # Remove outdated values first, because they may not fit beside the new ones.
         for name, _ in attributes_of(location).items() - entry.attributes.items():
             os.removexattr(location, name)
         for name, value in entry.attributes.items():

@@ -73,7 +73,7 @@ def blocks_of(file: int, size_bytes: int) -> Iterator[bytes]:
 
 
 def _extents(offset: int, block: bytes) -> Iterator[Extent]:
-    """Split a block into data and runs of zeros, so that a huge file keeps its small holes."""
+    """Split a block into data and runs of zeros, so that the copy of a sparse file stays sparse."""
     pages = (block[at : at + BLOCK_BYTES_MIN] for at in range(0, len(block), BLOCK_BYTES_MIN))
     for is_zero, run in itertools.groupby(pages, ZERO_PAGE.startswith):
         data = b"".join(run)
