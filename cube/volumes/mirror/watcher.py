@@ -18,12 +18,28 @@ from inotify_simple import INotify, flags
 HINT_BYTES_MAX = 24 << 20  # beyond this, one scan replaces the hints
 HINT_OVERHEAD_BYTES = 100
 WATCH_LIMIT = "/proc/sys/fs/inotify/max_user_watches"
-WATCHES_PERCENT_MAX = 75  # of the kernel's limit, which the host's other programs share
+WATCHES_PERCENT_MAX = 75  # of the kernel's limit, which the host's other senders share
 WATCHES_MAX = 1_000_000
+WATCHES_UID = 65533  # has no account, and exists even if Docker remaps users
 BATCH_S = 0.02
 
 _NAMING = flags.CREATE | flags.DELETE | flags.MOVED_FROM | flags.MOVED_TO
 _EVENTS = _NAMING | flags.MODIFY | flags.ATTRIB | flags.OPEN | flags.CLOSE_WRITE
+
+
+def _open_inotify() -> INotify:
+    """Create an inotify instance, as WATCHES_UID if permitted.
+
+    The kernel limits instances and watches by their creator's user id. If large volumes used up
+    root's, systemd and Docker would get none.
+    """
+    user = os.geteuid()
+    with contextlib.suppress(OSError):
+        os.seteuid(WATCHES_UID)
+    try:
+        return INotify()
+    finally:
+        os.seteuid(user)
 
 
 class Hints:
@@ -54,7 +70,7 @@ class Watcher:
         with contextlib.suppress(OSError), open(WATCH_LIMIT, "rb") as limit:
             self._watches_max = min(int(limit.read()) * WATCHES_PERCENT_MAX // 100, WATCHES_MAX)
             if self._inotify is None:
-                self._inotify = INotify()
+                self._inotify = _open_inotify()
                 threading.Thread(
                     target=self._keep_reading, args=[self._inotify], daemon=True
                 ).start()

@@ -8,6 +8,8 @@ import mmap
 import os
 import random
 import signal
+import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -226,6 +228,31 @@ def test_directories_are_watched_once_the_kernels_limit_is_raised(
     mirror.open_sender(Mock(), Purpose.SEND, ())
     passes.catch_up()
     assert not source.unwatched
+
+
+EXHAUSTING_SENDERS = """
+import inotify_simple, pathlib
+from cube.volumes.mirror.watcher import Watcher
+for limit in "watches", "instances":
+    pathlib.Path(f"/proc/sys/user/max_inotify_{limit}").write_text("2")
+senders = [Watcher([b"db"]) for _ in range(3)]
+assert [one.watch(b"db", b"/") for one in senders] == [True, True, False]
+inotify_simple.INotify().add_watch("/", inotify_simple.flags.CREATE)
+"""
+
+
+@pytest.mark.root
+def test_senders_cannot_use_up_the_watches_of_roots_other_programs() -> None:
+    # A user namespace has its own limits, so the machine's stay as they are.
+    once_mapped = ["unshare", "--user", "sh", "-c", 'echo; read line; exec "$@"', "sh"]
+    command = [*once_mapped, sys.executable, "-c", EXHAUSTING_SENDERS]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdout is not None
+        process.stdout.readline()
+        for name in "uid_map", "gid_map":
+            Path(f"/proc/{process.pid}/{name}").write_text("0 0 65536")
+        process.communicate(b"\n")
+    assert process.returncode == 0
 
 
 @pytest.mark.parametrize("damage", ["deleted", "changed", "added", "index"])
