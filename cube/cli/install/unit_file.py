@@ -87,6 +87,8 @@ TimeoutStopSec=30
 TasksMax=infinity
 OOMPolicy=continue
 OOMScoreAdjust=-900
+# If other services starved the agent, it would miss heartbeats and protected tasks would be stopped.
+CPUWeight=1000
 UMask=0077
 {_account(settings)}{confining}
 [Install]
