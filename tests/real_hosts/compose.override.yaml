@@ -14,4 +14,4 @@ services:
     image: base/django:5
     command: sh -c 'date > /uploads/nightly'
     volumes: [uploads:/uploads]
-    x-cube: {cron: {schedule: "*/20 * * * *"}}
+    x-cube: {cron: {schedule: "*/3 * * * *"}}

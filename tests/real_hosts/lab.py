@@ -1,6 +1,9 @@
 """Run hosts in QEMU, on a bridge in a network namespace from which nothing else is reachable.
 
 All state is in files, so a later process can continue with hosts that are still running.
+
+An emulated host is tens of times slower than any real one, and would spend most of its time on
+heartbeats and timeouts. Without KVM, libfaketime therefore slows the clocks of the whole lab.
 """
 
 from __future__ import annotations
@@ -26,7 +29,9 @@ BOOT_TIMEOUT_S = 1800
 HOST_COMMAND_TIMEOUT_S = 3600  # for a whole `cube host` command
 KVM_TRIAL_TIMEOUT_S = 30  # with KVM, a kernel starts in a second or two
 POLL_INTERVAL_S = 3
-MEMORY_MIB = 2048
+MEMORY_MIB = 3072
+SLOWDOWN = 6  # real seconds in one second of an emulated host
+LIBFAKETIME = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1"
 MACHINE_OPTIONS = ("-nodefaults", "-machine", "q35", "-cpu", "Nehalem", "-display", "none")
 KERNEL_OPTIONS = (
     "root=/dev/vda rw console=ttyS0 quiet mitigations=off nokaslr nowatchdog cryptomgr.notests "
@@ -138,7 +143,20 @@ class Lab:
         home = self._home
         places = (f"HOME={home}", f"CUBE_PROGRAMS={home}/programs", f"CUBE_DATA_DIR={home}/none")
         variables = (f"PATH={home}:{os.defpath}", f"XDG_RUNTIME_DIR={self._runtime}", *places)
-        return ["env", "-i", *variables, str(self.program)]
+        return ["env", "-i", *variables, *self.clock_variables(), str(self.program)]
+
+    def clock_variables(self) -> list[str]:
+        """Return the environment that puts a process that starts now on the lab's clock."""
+        if self.has_kvm:
+            return []
+        age_s = time.time() - (self._home / "key").stat().st_mtime
+        behind_s = age_s - age_s / SLOWDOWN
+        return [
+            f"LD_PRELOAD={LIBFAKETIME}",
+            f"FAKETIME=-{behind_s:.0f} x{1 / SLOWDOWN}",
+            "FAKETIME_DONT_FAKE_MONOTONIC=0",
+            "NO_FAKE_STAT=1",
+        ]
 
     def items(self, *arguments: str) -> list[dict[str, Any]]:
         return list(json.loads(self.cube(*arguments, "-o", "json"))["items"])
@@ -215,7 +233,8 @@ class Host:
     def boot(self) -> None:
         """Turn the host on if it is off, and wait until sshd is running."""
         if self._pid() is None:
-            self._lab.outside("qemu-system-x86_64", *self._qemu_options())
+            clock = self._lab.clock_variables()
+            self._lab.outside("env", *clock, "qemu-system-x86_64", *self._qemu_options())
         eventually(lambda: self.run("true"), BOOT_TIMEOUT_S)
 
     def unplug(self) -> None:
@@ -244,7 +263,8 @@ class Host:
         bogomips = re.search(r"bogomips\s*: ([\d.]+)", Path("/proc/cpuinfo").read_text())
         if bogomips and not has_kvm:
             # On a busy machine the guest calibrates its clock wrongly, and systemd then freezes.
-            kernel += f" no_timer_check tsc=reliable tsc_early_khz={float(bogomips[1]) * 500:.0f}"
+            tsc_khz = float(bogomips[1]) * 500 * SLOWDOWN
+            kernel += f" no_timer_check tsc=reliable tsc_early_khz={tsc_khz:.0f}"
         options = [
             ("accel", "kvm" if has_kvm else "tcg,tb-size=1024"),
             ("m", MEMORY_MIB),

@@ -56,8 +56,6 @@ def install(lab: Lab) -> str:
         f"root@{second.address}",
         f"{SUDO_USER}@{last.address}",
     )
-    slow = (HERE / "slow.conf").read_bytes()
-    lab.on_all(lambda host: host.put("/etc/systemd/system/cube.service.d/slow.conf", slow))
     last.run(
         "mkdir -p /etc/cube; test -e /etc/cube/cube.toml || cat > /etc/cube/cube.toml",
         b'[drivers.process]\nenabled = "on"\n',
