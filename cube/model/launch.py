@@ -72,7 +72,7 @@ class LeasedAttempt(msgspec.Struct, frozen=True):
 
 def lease_expired() -> DriverFailed:
     """Return the error for a start that took longer than the lease that allowed it."""
-    message = "this node's lease expired before the task could start"
+    message = "starting the task took longer than its lease allows"
     return DriverFailed(TaskReason.NO_LEASE, message, transient=True)
 
 

@@ -51,7 +51,8 @@ class ContainerHung(DriverFailed):
         name = f"container {hang.listed['Id'][:12]}" if hang.listed else "a command's container"
         super().__init__(
             CONTAINER_HUNG,
-            f"{name} hangs in Docker, which can happen if /etc/passwd or /etc/group is a FIFO; "
+            f"{name} hangs in Docker, which can happen if the host is overloaded, or if "
+            "/etc/passwd or /etc/group is a FIFO; "
             "restart the task, or restart Docker if the task does not stop",
             transient=True,
         )
