@@ -97,7 +97,7 @@ def job_view(
         digests=job.versions[-1].digests,
         cluster_images=cluster_images(state, job.versions[-1]),
         format=job.versions[-1].format,
-        services=job.spelling.services(),
+        services=job.spelling.services,
         origin=job.versions[-1].origin,
         edits=job.versions[-1].edits,
         next_run_at=rfc3339(cron.next_run_ms(job)),

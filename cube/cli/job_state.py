@@ -175,8 +175,7 @@ def version_number(text: str, job: str) -> int:
 
 def spelling_of(job: JobView) -> Spelling:
     """Return the names that the job's keys have in its file."""
-    aliases = {name: spec_of(job, name).get("aliases", ()) for name in job.groups}
-    return Spelling(job.format, job.name, aliases)
+    return Spelling(job.format, job.name, job.services)
 
 
 def spec_of(job: JobView, group: str) -> Mapping[str, Any]:

@@ -194,7 +194,7 @@ def _is_failing(task: Task) -> bool:
 def _job_view(job: Job, groups: Collection[GroupForecastView]) -> JobForecastView:
     outcome = max((group.outcome for group in groups), key=OUTCOMES.index)
     return JobForecastView(
-        job=job.name, outcome=outcome, groups=tuple(groups), services=job.spelling.services()
+        job=job.name, outcome=outcome, groups=tuple(groups), services=job.spelling.services
     )
 
 

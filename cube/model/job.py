@@ -15,7 +15,7 @@ import msgspec
 from cube.model.autoscaling import Autoscale
 from cube.model.middlewares import Middleware
 from cube.model.resources import Resources
-from cube.model.spelling import Spelling
+from cube.model.spelling import COMPOSE, Spelling, service_names
 
 # maximum length of a DNS label, since these names are used in host and container names
 NAME_CHARS_MAX = 63
@@ -613,7 +613,8 @@ class JobSpec(msgspec.Struct, frozen=True, weakref=True):
     def spelling(self, format_: str, paths: dict[str, str] | None = None) -> Spelling:
         """Return the names that this job's keys have in a file of the given format."""
         aliases = {name: group.aliases for name, group in self.groups.items()}
-        return Spelling(format_, self.name, aliases, paths or {})
+        services = service_names(aliases) if format_ == COMPOSE else {}
+        return Spelling(format_, self.name, services, paths or {})
 
     def is_everywhere(self, group: GroupSpec) -> bool:
         """Return True if the group runs one task per suitable node instead of `count` tasks."""

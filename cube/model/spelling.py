@@ -73,13 +73,13 @@ INVALID_NAME_CHARS = re.compile(r"[^a-z0-9-]+")  # in the name of a job or a gro
 class Spelling(msgspec.Struct, frozen=True):
     """The names that a job's keys have in its file.
 
-    `job` is the job's name, and `aliases` holds each group's aliases. They reveal what a compose
-    file calls its volumes and services. For `paths`, see Checkout.
+    `job` is the job's name, which a compose file omits from the names of its volumes. For
+    `services`, see `service_names`, and for `paths`, see Checkout.
     """
 
     format: str = ""
     job: str = ""
-    aliases: Mapping[str, Sequence[str]] = {}
+    services: dict[str, str] = {}
     paths: Mapping[str, str] = {}
 
     @property
@@ -156,15 +156,21 @@ class Spelling(msgspec.Struct, frozen=True):
 
     def service(self, group: str) -> str:
         """Return a group's name as it is written in the file."""
-        # For example, the service `my_db` becomes the group `my-db` with the alias `my_db`.
-        for alias in self.aliases.get(group, ()) if self.is_compose else ():
-            if INVALID_NAME_CHARS.sub("-", alias.lower()) == group:
-                return alias
-        return group
+        return self.services.get(group, group)
 
-    def services(self) -> dict[str, str]:
-        """Return the services whose names differ from their groups', as in {"my-db": "my_db"}."""
-        return {group: name for group in self.aliases if (name := self.service(group)) != group}
+
+def service_names(aliases: Mapping[str, Sequence[str]]) -> dict[str, str]:
+    """Return {group: service} for the groups that are not named exactly like their services.
+
+    `aliases` holds each group's aliases. For example, the service `my_db` becomes the group `my-db`
+    with the alias `my_db`.
+    """
+    return {
+        group: alias
+        for group, names in aliases.items()
+        for alias in reversed(names)  # so that the first match wins
+        if alias != group and INVALID_NAME_CHARS.sub("-", alias.lower()) == group
+    }
 
 
 JOB_FILE = Spelling()

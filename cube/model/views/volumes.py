@@ -429,15 +429,16 @@ class ComposeVolume(msgspec.Struct, frozen=True, kw_only=True):
 class TakeoverView(msgspec.Struct, frozen=True, kw_only=True):
     """The data from Docker Compose that a job needs. Send `volumes` as `adopt` to take it over.
 
-    `unchecked` names the job's new volumes that a node which did not respond may have. `mistyped`
-    has a warning for each new volume whose name resembles that of an unused, imported volume.
+    `unchecked` names the job's new volumes that a node which did not respond may have.
+    `unused_data` has a warning for each volume that would start empty although an imported or
+    restored volume seems to hold its data.
     """
 
     volumes: tuple[str, ...] = ()
     sentences: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
     unchecked: tuple[str, ...] = ()
-    mistyped: dict[str, str] = {}
+    unused_data: dict[str, str] = {}
 
 
 class ComposeVolumes(msgspec.Struct, frozen=True, kw_only=True):

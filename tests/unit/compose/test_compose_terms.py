@@ -13,7 +13,7 @@ from cube.model.spelling import COMPOSE, JOB_FILE, Spelling
 from cube.scheduler.advice import start_failure_advice
 from tests.unit.compose.composing import service_errors
 
-SPELLING = Spelling(COMPOSE, "my-shop", {"my-db": ["my_db"]})
+SPELLING = Spelling(COMPOSE, "my-shop", {"my-db": "my_db"})
 
 
 @pytest.mark.parametrize(

@@ -88,7 +88,7 @@ async def plan_job(call: Call) -> Reply[JobPlanView]:
     notes = (*notes, *platforms.warnings(call.state, spec, offered, spelling))
     data = await adoption.find_compose_data(call, spec, project)
     notes = (*notes, *resolved.notes, *data.sentences, *data.warnings)
-    notes = (*notes, *data.mistyped.values())
+    notes = (*notes, *data.unused_data.values())
     if (obstacle := data.obstacle()) is not None:
         notes = (*notes, f"the job cannot start yet, because {obstacle.detail}")
     command = commands.SubmitJob(
@@ -138,7 +138,7 @@ async def prepare_job(call: Call) -> Reply[PreparedJob]:
         sentences=data.sentences,
         warnings=data.warnings,
         unchecked=data.unchecked,
-        mistyped=data.mistyped,
+        unused_data=data.unused_data,
     )
     sites = await asyncio.to_thread(refused_sites, call, read.spec)
     spec = hidden_spec(read.spec) if call.is_viewer else read.spec

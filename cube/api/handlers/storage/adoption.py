@@ -86,8 +86,8 @@ class ComposeData(NamedTuple):
         return (*([unknown] if self.silent else []), *self._lost_host_names())
 
     @property
-    def mistyped(self) -> dict[str, str]:
-        """Return a warning for each volume whose data seems to be under another name."""
+    def unused_data(self) -> dict[str, str]:
+        """Return a warning for each empty volume whose data seems to be in an unused one."""
         unmounted = {
             name: f"{group} starts without the imported or restored volume {name}, because "
             "anonymous volumes start empty; to use that data, mount it by its name (in a compose "
@@ -266,7 +266,7 @@ async def take_over(call: Call, data: ComposeData, job: commands.SubmitJob) -> t
         f"Docker Compose's stopped containers on {listed(held, NAMED_MAX)} could start again on "
         "this data; remove them with docker compose down, without --volumes"
     )
-    return (*data.warnings, *data.mistyped.values(), *([leftovers] if held else []))
+    return (*data.warnings, *data.unused_data.values(), *([leftovers] if held else []))
 
 
 def as_if_adopted(state: ClusterState, data: ComposeData) -> ClusterState:

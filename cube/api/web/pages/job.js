@@ -20,6 +20,8 @@ import { Backup, Data, lookOfWord, previewsOf, Problems, useSummary, Word } from
 import { Traffic } from "../parts/traffic.js";
 import { Missing } from "./missing.js";
 
+const serviceName = (job, group) => job.services?.[group] ?? group;
+
 const CALM = new Set(["waiting", "ending", "stopping", "rollout", "replacing", "stopped"]); // normal rollout steps are not problems
 const byNeed = (a, b) => ORDER.indexOf(lookOf(a)) - ORDER.indexOf(lookOf(b));
 
@@ -43,14 +45,14 @@ function Rollout({ job, rollout }) {
     <div class="body meters">
       ${rollout.message && html`<p class="meter"><span class="whole">${rollout.message}.</span></p>`}
       ${Object.entries(rollout.groups).map(([name, group]) => html`<div class="meter" key=${name}>
-        <span>${job.services?.[name] ?? name}</span><${Progress} done=${group.healthy} of=${group.desired} label="${name}: new tasks that are healthy" /><span>${group.healthy} of ${group.desired}${group.canaries > 0 && !group.promoted && ", canary"}</span></div>`)}
+        <span>${serviceName(job, name)}</span><${Progress} done=${group.healthy} of=${group.desired} label="${name}: new tasks that are healthy" /><span>${group.healthy} of ${group.desired}${group.canaries > 0 && !group.promoted && ", canary"}</span></div>`)}
     </div><//>`;
 }
 
 const RUN_LOOKS = { completed: "ok", failed: "bad", running: "wait", pending: "wait" };
 const Runs = ({ job }) => html`<${Panel} title="Runs" id="runs" first note=${job.next_run_at && html`next ${moment(job.next_run_at)}`}><ol class="lines history">
   ${job.runs.slice(0, 15).map((run) => html`<li key=${run.group + run.run + run.scheduled_at}><${Mark} look=${RUN_LOOKS[run.status] ?? "leave"} />
-    <div>${run.group && `${job.services?.[run.group] ?? run.group} `}${run.run && `#${run.run} `}${run.status}${run.trigger === "hand" && ", on request"}${run.message && html`<div class="soft small">${run.message}</div>`}</div><small class="soft"><${Ago} at=${run.started_at ?? run.scheduled_at} /></small></li>`)}
+    <div>${run.group && `${serviceName(job, run.group)} `}${run.run && `#${run.run} `}${run.status}${run.trigger === "hand" && ", on request"}${run.message && html`<div class="soft small">${run.message}</div>`}</div><small class="soft"><${Ago} at=${run.started_at ?? run.scheduled_at} /></small></li>`)}
   ${!job.runs.length && html`<li class="soft">No runs yet.</li>`}</ol><//>`;
 
 const Versions = ({ job, versions }) => html`<${Panel} title="Versions" id="versions"
@@ -80,7 +82,7 @@ const Group = ({ job, name, tasks }) => {
   const mine = tasks.filter((task) => task.group === name).sort(byNeed);
   const next = job.schedules?.[name] ? `, next ${moment(job.schedules[name])}` : "";
   const note = spec.cron ? `runs on a schedule${next}` : job.type === "cron" ? each : spec.one_shot && job.groups[name].completed ? "done" : `${job.groups[name].healthy} of ${plural(job.groups[name].count, "task")} healthy, ${each}`;
-  return html`<${Panel} title=${job.services?.[name] ?? name} id="group-${name}" note=${note} actions=${html`<${GroupActions} job=${job} name=${name} />`}>
+  return html`<${Panel} title=${serviceName(job, name)} id="group-${name}" note=${note} actions=${html`<${GroupActions} job=${job} name=${name} />`}>
     <p class="body soft small cut" title=${spec.image || spec.command?.join(" ")}><code>${spec.image || spec.command?.join(" ")}</code></p>
     ${spec.autoscale && html`<${Scaling} job=${job} name=${name} />`}
     ${mine.length > 0 && html`<${TaskTable} tasks=${mine} most=${12} />`}<//>`;

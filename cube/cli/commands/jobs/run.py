@@ -19,8 +19,8 @@ from cube.cli.commands.jobs.run_directory import run_here
 from cube.cli.commands.jobs.run_submission import (
     Submission,
     ask,
-    ask_about_mistyped,
     ask_about_moves,
+    ask_about_unused_data,
     ask_for_compose_data,
     offer_upgrade,
     submission_of,
@@ -180,7 +180,7 @@ def _prepare(
     yes: bool,
 ) -> tuple[str, ...]:
     """Send a job's images, gather its data, and return the volumes to take over from Compose."""
-    ask_about_mistyped(found, again, yes=yes)
+    ask_about_unused_data(found, again, yes=yes)
     adopt = ask_for_compose_data(settings.client, new, found, again, yes=yes) if new.project else ()
     moves = ask_about_moves(settings.client, new, again, yes=yes)
     if read.builds or new.is_built:

@@ -213,12 +213,12 @@ def ask(loss: Loss, again: str, notes: Sequence[str] = ()) -> None:
     confirm(loss.action, [*loss.sentences, *shown], yes=False, hint=hint)
 
 
-def ask_about_mistyped(found: TakeoverView | None, again: str, *, yes: bool) -> None:
-    """Ask before a volume starts empty although its data seems to be under a similar name."""
-    if found is not None and found.mistyped:
-        action = f"start with empty volumes: {', '.join(found.mistyped)}"
+def ask_about_unused_data(found: TakeoverView | None, again: str, *, yes: bool) -> None:
+    """Ask before a volume starts empty although an unused volume seems to hold its data."""
+    if found is not None and found.unused_data:
+        action = f"start with empty volumes: {', '.join(found.unused_data)}"
         hint = f"{again}    if that data is meant for something else"
-        confirm(action, list(found.mistyped.values()), yes=yes, hint=hint)
+        confirm(action, list(found.unused_data.values()), yes=yes, hint=hint)
 
 
 def ask_about_moves(

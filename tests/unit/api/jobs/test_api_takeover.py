@@ -187,7 +187,7 @@ async def test_application_learns_nothing_about_the_volumes_of_other_projects() 
             "sentences": [],
             "warnings": [],
             "unchecked": [],
-            "mistyped": {},
+            "unused_data": {},
         }
 
 
