@@ -90,7 +90,8 @@ def rounds(lab: Lab) -> str:
 
 def schedule(lab: Lab) -> str:
     """Check that the scheduled service runs, and that its file reaches the standby."""
-    eventually(lambda: _standby(lab).run(f"grep UTC {UPLOADS}/nightly"))
+    standby = _standby(lab)
+    eventually(lambda: standby.run(f"grep UTC {UPLOADS}/nightly"))
     return "the standby has the file of a scheduled run"
 
 
@@ -126,6 +127,9 @@ def shutdown(lab: Lab) -> str:
     _write_note(lab, host)
     host.run("systemd-run --no-block systemctl reboot")
     eventually(lambda: host.run(f"test $({boot_id}) != {before}"))
+    journal = host.run("journalctl --boot=-1 --output=cat _PID=1 + _SYSTEMD_UNIT=cube.service")
+    assert "Stopping docker-" not in journal, "systemd, not Cube or Docker, stopped containers"
+    assert "last_copies_not_sent" not in journal
     return _check_recovery(lab)
 
 
@@ -238,13 +242,16 @@ def _check_recovery(lab: Lab) -> str:
         assert statuses == {"ready"}, statuses
         status = lab.cube("status", "notes")
         assert re.search("notes is protected: .* no commit in db", status), status
-        copied = _standby(lab).run(f"ls {UPLOADS}").split()
+
+    def has_all_notes(standby: Host) -> None:
+        copied = standby.run(f"ls {UPLOADS}").split()
         assert _ledger(lab) <= set(copied), copied
 
     for host in lab.hosts:
         eventually(partial(_write_note, lab, host))
     eventually(partial(_check_ledger, lab, lab.hosts[0]))
     eventually(is_protected)
+    eventually(partial(has_all_notes, _standby(lab)))
     return f"all {len(_ledger(lab))} notes are there, and the project is protected"
 
 

@@ -406,7 +406,7 @@ class DockerDriver:
         if launch.partner:
             restrict = partial(containers.restrict_for_partner, launch=launch)
             launch = await self._engine.call(restrict)
-        parent = self._parent_group.name(facts)
+        parent = self._parent_group.prepare(facts)
 
         def start(client: Client, endpoint: mesh.Endpoint) -> Observation:
             def before_start(launch: Launch, container_id: str) -> None:

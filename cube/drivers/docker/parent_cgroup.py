@@ -29,6 +29,7 @@ from cube.drivers.docker.labels import Raw
 from cube.drivers.docker.request import CPU_SHARES_MIN, CPU_SHARES_PER_CORE
 from cube.drivers.process.cgroups import weight
 from cube.drivers.process.settings import CGROUP_ROOT
+from cube.host.file_disk import write_atomically
 from cube.model.errors import DriverFailed
 from cube.model.launch import Observation
 from cube.model.resources import Resources
@@ -36,6 +37,7 @@ from cube.model.resources import Resources
 log = logging.getLogger(__name__)
 
 ENGINE_CONFIG = Path("/etc/docker/daemon.json")
+RUNTIME_UNITS = Path("/run/systemd/system")
 UPDATE_DELAY_S = 1.0  # this delay batches the updates for containers that start or exit together
 RETRY_S = 30.0
 SYSTEMCTL_TIMEOUT_S = 10.0
@@ -43,6 +45,9 @@ SYSTEMCTL_TIMEOUT_S = 10.0
 # The CgroupParent value for each of the engine's two cgroup drivers. Both values refer to the same
 # directory.
 _PARENTS = {"systemd": CONTAINERS_GROUP, "cgroupfs": f"/{CONTAINERS_GROUP}"}
+# By default, systemd stops a slice as soon as a shutdown begins, by sending SIGTERM to every process
+# in it. That would bypass the containers' stop signals, hooks and order. See systemd.slice(5).
+_SLICE_UNIT = "[Unit]\nDescription=Cube's containers\nDefaultDependencies=no\n"
 _CONTAINER_ID = re.compile(r"[0-9a-f]{64}")
 
 
@@ -87,17 +92,22 @@ class ParentGroup:
         engine: Callable[[], Engine],
         root: Path = Path(CGROUP_ROOT),
         engine_config: Path = ENGINE_CONFIG,
+        units: Path = RUNTIME_UNITS,
     ) -> None:
         self._engine = engine
         self._directory = root / CONTAINERS_GROUP
         self._engine_config = engine_config
+        self._unit = units / CONTAINERS_GROUP
         self._is_writable = os.access(root / "cgroup.subtree_control", os.W_OK)
         self._reserved: dict[str, Resources] = {}  # CPU and memory reservations, by container id
         self._is_stale = False
         self._updating: asyncio.Task[None] | None = None
 
-    def name(self, facts: Mapping[str, str]) -> str:
-        """Return CgroupParent for a new container, or "" to leave the choice to the engine."""
+    def prepare(self, facts: Mapping[str, str]) -> str:
+        """Return CgroupParent for a new container, or "" to leave the choice to the engine.
+
+        A slice is defined first, because systemd reads its unit when its first container starts.
+        """
         if not self._is_writable:
             return ""
         with contextlib.suppress(OSError, ValueError, AttributeError):
@@ -105,7 +115,14 @@ class ParentGroup:
                 # containers must not escape the limits of a cgroup that the administrator
                 # configured
                 return ""
-        return parent_for(facts, socket.gethostname())
+        parent = parent_for(facts, socket.gethostname())
+        if parent == _PARENTS["systemd"] and not self._unit.exists():
+            try:
+                write_atomically(self._unit, _SLICE_UNIT.encode(), mode=0o644)
+            except OSError as error:
+                log.warning("docker_slice_not_defined cause=%s", error)
+                return ""
+        return parent
 
     def update_soon(self) -> None:
         """Schedule a background update of the parent cgroup."""

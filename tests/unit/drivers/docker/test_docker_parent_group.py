@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import socket
 from collections.abc import Callable
 from pathlib import Path
@@ -46,8 +47,9 @@ class FakeEngine:
 
 def group_in(root: Path, cgroup_driver: str = "systemd") -> ParentGroup:
     (root / "cgroup.subtree_control").touch()
+    (root / "units").mkdir()
     engine = cast("Engine", FakeEngine(cgroup_driver))
-    return ParentGroup(lambda: engine, root, root / "daemon.json")
+    return ParentGroup(lambda: engine, root, root / "daemon.json", root / "units")
 
 
 @pytest.mark.parametrize(
@@ -66,12 +68,20 @@ def group_in(root: Path, cgroup_driver: str = "systemd") -> ParentGroup:
 def test_parent_cgroup_is_used_only_with_a_local_engine_that_runs_as_root_on_cgroup_v2(
     tmp_path: Path, changes: dict[str, str], parent: str
 ) -> None:
-    assert group_in(tmp_path).name(FACTS | changes) == parent
+    assert group_in(tmp_path).prepare(FACTS | changes) == parent
+
+
+def test_slice_is_used_only_if_systemd_will_leave_it_running_at_a_shutdown(tmp_path: Path) -> None:
+    group = group_in(tmp_path)
+    assert group.prepare(FACTS) == "cube.slice"
+    assert "DefaultDependencies=no" in (tmp_path / "units/cube.slice").read_text().splitlines()
+    shutil.rmtree(tmp_path / "units")
+    assert group.prepare(FACTS) == ""
 
 
 def test_parent_cgroup_is_not_used_when_cgroups_are_not_writable(tmp_path: Path) -> None:
     group = ParentGroup(lambda: cast("Engine", None), tmp_path, tmp_path / "daemon.json")
-    assert group.name(FACTS) == ""
+    assert group.prepare(FACTS) == ""
 
 
 @pytest.mark.parametrize(
@@ -82,7 +92,7 @@ def test_parent_cgroup_set_in_daemon_json_is_not_overridden(
     tmp_path: Path, text: str, parent: str
 ) -> None:
     (tmp_path / "daemon.json").write_text(text)
-    assert group_in(tmp_path).name(FACTS) == parent
+    assert group_in(tmp_path).prepare(FACTS) == parent
 
 
 def test_container_starts_without_parent_cgroup_when_engine_rejects_it() -> None:
