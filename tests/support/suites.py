@@ -40,6 +40,21 @@ _LONG_PROPERTIES = (
     "tests/property/test_gossip_clusters.py",
     "tests/property/test_worker_properties.py",
 )
+# These simulate hours of a cluster's life, or check the repository instead of Cube. They would take
+# two of the quick suite's five minutes, so .ci/run runs them in its last stage.
+_SLOW_UNIT_TESTS = (
+    "tests/unit/worker/core/test_worker_lifecycle.py",
+    "tests/unit/worker/core/test_worker_outages.py",
+    "tests/unit/scheduler/test_ordinary_days.py",
+    "tests/unit/scheduler/test_crash_loops.py",
+    "tests/unit/sites/test_record_loop.py",
+    "tests/unit/sites/test_floating_address.py",
+    "tests/property/test_scheduler_walks.py",
+    "tests/property/test_remedy_properties.py",
+    "tests/unit/test_runner.py",
+    "tests/tidy/test_tidy.py",
+)
+_NOT_QUICK = (*_LONG_PROPERTIES, *_SLOW_UNIT_TESTS)
 # Files run in the order given. Slow files come first so that the workers finish at about the same
 # time.
 QUICK = Suite(
@@ -54,8 +69,7 @@ QUICK = Suite(
         "tests/contract/test_fake_driver_contract.py",
         "tests/contract/test_http_peers.py",
         "tests/contract/tools",
-        *(path for path in _files("tests/property") if path not in _LONG_PROPERTIES),
-        *(folder for folder in UNIT_FOLDERS if folder != "tests/property"),
+        *(path for path in _files(*UNIT_FOLDERS) if path not in _NOT_QUICK),
     ),
     extra_workers=1,
     environment={"CUBE_TEST_EXAMPLES": "0.2"},
@@ -229,7 +243,7 @@ def _account_dependent_unit_tests() -> list[str]:
 def _ci_suite(summary: str, *paths: str) -> Suite:
     """Return a suite for .ci/run, which has already run the quick suite on a bare system."""
     options = ("--no-skips", "--early-failures", "-m", "not campaign and not variation")
-    paths = (*paths, *_account_dependent_unit_tests())
+    paths = tuple(dict.fromkeys((*paths, *_SLOW_UNIT_TESTS, *_account_dependent_unit_tests())))
     return replace(ALL, summary=summary, paths=paths, options=options)
 
 

@@ -143,8 +143,9 @@ def test_suite_paths_exist_and_the_full_suite_covers_every_test_file() -> None:
     for suite in (QUICK, ALL, *CI.values(), *CAMPAIGNS.values()):
         assert [path for path in suite.paths if not (ROOT / path.partition("::")[0]).exists()] == []
     for path in (ROOT / "tests").rglob("test_*.py"):
-        assert any(path.is_relative_to(ROOT / one) for one in ALL.paths), path
-        assert str(path.relative_to(ROOT)).startswith(QUICK.paths + CI["full"].paths), path
+        name = str(path.relative_to(ROOT))
+        assert name.startswith(ALL.paths), path
+        assert name.startswith(QUICK.paths + CI["full"].paths), path
 
 
 def test_suites_name_only_existing_tests() -> None:
