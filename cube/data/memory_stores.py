@@ -37,7 +37,9 @@ def unsaved_groups(state: ClusterState, spec: JobSpec) -> list[str]:
     ]
 
 
-def describe_unsaved(spec: JobSpec, name: str, spelling: Spelling) -> tuple[str, str]:
+def describe_unsaved(
+    state: ClusterState, spec: JobSpec, name: str, spelling: Spelling
+) -> tuple[str, str]:
     """Return the problem of one of the unsaved groups, and the edit that solves it."""
     group = spec.groups[name]
     program = _program(group).removesuffix("-bundle")
@@ -54,11 +56,17 @@ def describe_unsaved(spec: JobSpec, name: str, spelling: Spelling) -> tuple[str,
         edit = f"set {spelling.setting('command', command, name)}"
     # A server that starts with appendonly ignores its snapshot, and so would start empty.
     client = "valkey-cli" if program == "valkey" else "redis-cli"
-    convert = f"cube exec {spec.name}/{name} -- {client} config set appendonly yes"
+    job = state.job_named(spec.name)
+    convert = f"{client} config set appendonly yes"
+    if job is not None and name in job.spec.groups:
+        convert = f"cube exec {spec.name}/{name} -- {convert}"
+    elif spelling.is_compose:
+        convert = f"docker compose exec {spelling.service(name)} {convert}"
     disposable = spelling.setting("disposable", "true", name)
     return (
         f"{name} may keep its newest writes only in memory",
-        f"{edit} (to keep existing data, first run `{convert}`); for a cache, set {disposable}",
+        f"{edit} (if it has data, first run `{convert}`, or it will start empty); "
+        f"for a cache, set {disposable}",
     )
 
 

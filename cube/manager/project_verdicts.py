@@ -127,7 +127,7 @@ def verdict(
         return ProjectView(job.name, False, f"{job.name} is not protected{text}", fix)
 
     if unsaved := unsaved_groups(state, job.spec):
-        why, fix = describe_unsaved(job.spec, unsaved[0], job.spelling)
+        why, fix = describe_unsaved(state, job.spec, unsaved[0], job.spelling)
         return unprotected(f": {why}", fix)
     if len(state.nodes) < 2 or not (sets := data_sets(state, job)):
         return None

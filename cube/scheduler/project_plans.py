@@ -181,7 +181,7 @@ def warnings(state: ClusterState, spec: JobSpec, spelling: Spelling) -> list[str
     job = _as_submitted(state, spec)
     lines = [line for part in plan(spec) for line in _about_part(state, job, part, spelling)]
     unsaved = unsaved_groups(state, spec)
-    lines += ["; ".join(describe_unsaved(spec, name, spelling)) for name in unsaved]
+    lines += ["; ".join(describe_unsaved(state, spec, name, spelling)) for name in unsaved]
     if spec.failover is FailoverMode.AUTOMATIC:
         if not has_spare_node(state.nodes):
             lines.append(describe_few_nodes(spelling))

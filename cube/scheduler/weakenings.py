@@ -230,7 +230,7 @@ def _of_groups(state: ClusterState, job: Job, spec: JobSpec, spelling: Spelling)
     accepted = unsaved_groups(state, job.spec)
     for name in unsaved_groups(state, spec):
         if name not in accepted:
-            yield "; ".join(describe_unsaved(spec, name, spelling))
+            yield "; ".join(describe_unsaved(state, spec, name, spelling))
     obstacle = lack_of_hosts(state, spec, spelling)
     if obstacle and not lack_of_hosts(state, job.spec, spelling):
         yield "; ".join(obstacle)
@@ -384,7 +384,7 @@ def _has_target(state: ClusterState, volume_set: VolumeSet, *excluded: NodeId) -
 def lasting_gap(state: ClusterState, job: Job) -> str:
     """Say why a job with `max_loss` is unprotected although no standby has a fault, or return ""."""
     if unsaved := unsaved_groups(state, job.spec):
-        return "; ".join(describe_unsaved(job.spec, unsaved[0], job.spelling))
+        return "; ".join(describe_unsaved(state, job.spec, unsaved[0], job.spelling))
     if job.spec.failover is FailoverMode.MANUAL:
         return ""
     if not has_spare_node(state.nodes):

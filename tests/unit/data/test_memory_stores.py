@@ -85,3 +85,11 @@ async def test_plan_warns_unless_the_server_is_a_cache(is_disposable: bool, tmp_
     async with served(three()) as api:
         result = await cube(api, "plan", file)
     assert ("appendonly" in result.out + result.err) != is_disposable
+
+
+async def test_advice_converts_the_data_wherever_the_server_is_running(tmp_path: Path) -> None:
+    async with served(three()) as api:
+        before = await cube(api, "plan", write(tmp_path, {"image": "redis"}, LINE))
+    assert "first run `docker compose exec " in before.err
+    [project] = with_stock_redis().forecast().projects
+    assert "first run `cube exec shop/queue -- redis-cli config set" in project.fix

@@ -65,9 +65,16 @@ def service_effects(plan: JobPlanView, spelling: Spelling) -> Iterator[str]:
             text += f" on {listed(hosts, HOSTS_SHOWN_MAX)}"
         if effect.unplaced:
             text += f"{text and '; '}no host for {plural(effect.unplaced, 'container')}"
-        is_edited = any(_split(change.path)[0] == name for change in plan.changes)
-        text = text or ("changed without a restart" if is_edited else "unchanged")
+        text = text or _describe_edit(name, plan.changes)
         yield f"{spelling.service(name):<{width}}  {text}"
+
+
+def _describe_edit(group: str, changes: Sequence[ChangeView]) -> str:
+    """Say what happens to a service for which no container starts or stops."""
+    by_path = {change.path: change for change in changes if _split(change.path)[0] == group}
+    if _is_whole(group, by_path):
+        return "added" if all(one.old is None for one in by_path.values()) else "removed"
+    return "changed without a restart" if by_path else "unchanged"
 
 
 def compose_changes(

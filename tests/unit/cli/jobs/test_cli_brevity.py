@@ -59,6 +59,19 @@ async def test_plan_shows_a_key_only_if_it_changes_and_names_are_as_written(tmp_
     assert ".image" not in new and "services.my_web.image  a → b" in changed
 
 
+@pytest.mark.parametrize("keys", [{"scale": 0}, {"x-cube": {"cron": {"schedule": "@daily"}}}])
+async def test_plan_says_that_a_service_without_containers_is_added_or_removed(
+    tmp_path: Path, keys: dict[str, object]
+) -> None:
+    file = write(tmp_path, **keys)
+    async with served() as api:
+        assert "my_web  added" in (await cube(api, "plan", file)).out
+        await cube(api, "run", "--detach", file)
+        other = {"name": "shop", "services": {"worker": {"image": "a"}}}
+        (tmp_path / "compose.yaml").write_text(json.dumps(other))
+        assert "without a restart" not in (await cube(api, "plan", file)).out
+
+
 async def test_log_has_a_line_for_each_step_of_a_service_and_during_a_long_one(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
