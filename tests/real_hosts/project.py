@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import re
 import secrets
+import subprocess
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -19,11 +20,12 @@ from tests.documented.pages import ROOT, read_page
 from tests.real_hosts.disk import ROUTER
 from tests.real_hosts.lab import WAIT, Host, Lab, eventually
 from tests.support.hosts.debian_server import write_files
-from tests.support.servers.s3 import CREDENTIALS, PASSWORD, s3_server
+from tests.support.servers.s3 import PASSWORD, find_rclone
 
 OVERRIDE = Path(__file__).with_name("compose.override.yaml")
 UPLOADS = "/var/lib/docker/volumes/notes_uploads*/_data"
 WATCH_LIMIT = "/proc/sys/fs/inotify/max_user_watches"
+REST_ADDRESS = f"{ROUTER}:8000"
 FEW_WATCHES = 200
 DIRECTORIES = 300
 BUSY_WRITER = """
@@ -173,19 +175,34 @@ def _unplugged(host: Host) -> Iterator[None]:
 
 def backup(lab: Lab) -> str:
     """Back the project up, delete its rows and files, and restore them."""
-    with s3_server(lab.directory, ROUTER, lab.enter) as bucket:
-        lab.cube("secret", "set", "backup/credentials", data=CREDENTIALS.encode())
+    directory = lab.directory / "backups"
+    with _rest_server(lab, directory) as address:
         lab.cube("secret", "set", "backup/password", "--yes", data=PASSWORD.encode())
-        lab.cube("cluster", "settings", f"volume_repository={bucket.address()}", *WAIT)
+        lab.cube("cluster", "settings", f"volume_repository={address}", *WAIT)
         try:
             lab.cube("volume", "backup", "notes", *WAIT)
-            bucket.restic("check", "--read-data", "--no-lock")
+            restic = ("env", f"RESTIC_PASSWORD={PASSWORD}", "restic", "--repo", str(directory))
+            lab.outside(*restic, "--no-cache", "--no-lock", "check", "--read-data")
             _sql(lab, "truncate notes")
             _in_web(lab, "rm /uploads/synced*")
             lab.cube("volume", "restore", "notes", "--yes", *WAIT)
         finally:
             lab.cube("cluster", "settings", "volume_repository=off", "--yes")
     return _check_recovery(lab)
+
+
+@contextlib.contextmanager
+def _rest_server(lab: Lab, directory: Path) -> Iterator[str]:
+    """Serve a restic repository, and yield its address. S3 would reject the lab's slow clocks."""
+    directory.mkdir(exist_ok=True)
+    url = f"http://{REST_ADDRESS}/"
+    serve = ("serve", "restic", "--config=", "--quiet", f"--addr={REST_ADDRESS}", str(directory))
+    with subprocess.Popen([*lab.enter, str(find_rclone()), *serve]) as server:
+        try:
+            eventually(lambda: lab.outside("curl", "-s", "--noproxy", "*", url))
+            yield f"rest:{url}"
+        finally:
+            server.kill()
 
 
 def _task(lab: Lab, name: str) -> tuple[Host, str]:

@@ -8,7 +8,7 @@ import os
 import socket
 import subprocess
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -26,10 +26,9 @@ CREDENTIALS = f"AWS_ACCESS_KEY_ID={ACCESS_KEY}\nAWS_SECRET_ACCESS_KEY={SECRET_KE
 class S3Server:
     """An S3 server that stores its buckets in `root`. It can be stopped and started again."""
 
-    def __init__(self, home: Path, host: str, port: int, prefix: Sequence[str]) -> None:
+    def __init__(self, home: Path, host: str, port: int) -> None:
         self.host, self.port = host, port
         self.root, self.log = home / "s3", home / "s3.log"
-        self._prefix = prefix
         self._process: subprocess.Popen[bytes] | None = None
 
     def address(self, bucket: str = "backups") -> str:
@@ -42,7 +41,7 @@ class S3Server:
         options += ["--config=", "--dir-cache-time=1s"]  # tests also change the files directly
         with self.log.open("wb") as log:
             self._process = subprocess.Popen(
-                [*self._prefix, str(find_rclone()), "serve", "s3", *options, str(self.root)],
+                [str(find_rclone()), "serve", "s3", *options, str(self.root)],
                 stdout=log,
                 stderr=subprocess.STDOUT,
             )
@@ -62,7 +61,7 @@ class S3Server:
         variables = dict(line.split("=") for line in CREDENTIALS.split())
         variables |= {"RESTIC_REPOSITORY": self.address(bucket), "RESTIC_PASSWORD": password}
         done = subprocess.run(
-            [*self._prefix, "restic", "--no-cache", *arguments],
+            ["restic", "--no-cache", *arguments],
             env=os.environ | variables,
             capture_output=True,
             text=True,
@@ -72,8 +71,6 @@ class S3Server:
         return done.stdout
 
     def _is_listening(self) -> bool:
-        if self._prefix:  # the server may be in another network namespace
-            return "Starting s3 server" in self.log.read_text()
         with socket.socket() as probe:
             return probe.connect_ex((self.host, self.port)) == 0
 
@@ -88,16 +85,11 @@ def find_rclone() -> str | None:
 
 
 @contextlib.contextmanager
-def s3_server(
-    home: Path, host: str = "127.0.0.1", prefix: Sequence[str] = ()
-) -> Iterator[S3Server]:
-    """Start an S3 server on `host` and yield it. Skip the test if no suitable rclone is found.
-
-    `prefix` is prepended to each command, for example to enter a network namespace.
-    """
+def s3_server(home: Path, host: str = "127.0.0.1") -> Iterator[S3Server]:
+    """Start an S3 server on `host` and yield it. Skip the test if no suitable rclone is found."""
     if find_rclone() is None:
         pytest.skip("needs an rclone that can serve S3: run scripts/tools/conda-programs")
-    server = S3Server(home, host, free_ports(1)[0], prefix)
+    server = S3Server(home, host, free_ports(1)[0])
     try:
         server.start()
         yield server
