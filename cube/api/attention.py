@@ -628,11 +628,15 @@ def _of_failovers(state: ClusterState, now_ms: int) -> Iterator[Finding]:
         left = _salvageable(state, failover, now_ms)
         is_salvaged = bool(left) and all(status.is_closed for status in left)
         is_dismissible = not failover.is_acknowledged and all(status.files == 0 for status in left)
-        if any(status.files is None for status in left):
+        outage = _failure_of(state, failover.source)
+        is_uncounted = any(status.files is None for status in left)
+        if is_uncounted and outage:
             why += f"; once {failover.source_name} works again, Cube offers to salvage new files"
+        elif is_uncounted:
+            why += f"; Cube is looking for new files on {failover.source_name}"
         elif is_salvaged and not failover.had_last_copy:
             why += "; the new files have been salvaged"
-        cause = _failure_of(state, failover.source) or NodeDown(failover.source_name).problem
+        cause = outage or NodeDown(failover.source_name).problem
         finding = FailedOver(volume, failover.id, is_dismissible, detail=why, cause=cause)
         key = finding.record().key
         is_recent = now_ms - failover.at_ms < ANNOUNCE_FAILOVER_MS

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import sys
+import time
 
 from cube.cli.exits import USAGE, CommandError, clean
 from cube.cli.output import note
+from cube.cli.waiting.progress import SILENCE_S_MAX
 from cube.client.registry import ClusterRegistry
 from cube.client.registry_port import Passed
 from cube.model.images.references import split_registry
@@ -76,7 +78,7 @@ def print_push_summary(image: str, passed: Passed) -> None:
 class Progress:
     """A progress display for a push.
 
-    On a terminal it updates a single line. Otherwise it prints one line per layer.
+    On a terminal it updates a single line. Otherwise it prints one per layer, and at intervals.
     """
 
     def __init__(self, image: str, layers: int = 0, unit: str = "layer") -> None:
@@ -87,6 +89,7 @@ class Progress:
         self._is_terminal = sys.stderr.isatty()
         self._last = ""
         self._done = -1
+        self._shown_at = 0.0
 
     def expect(self, layers: int, total_bytes: int = 0) -> None:
         """Set the expected number of layers and bytes.
@@ -99,10 +102,13 @@ class Progress:
     def show(self, passed: Passed) -> None:
         if passed.sent_bytes < PROGRESS_BYTES_MIN:
             return
-        done = min(len(passed.sent | passed.there), self._layers)
-        if not self._is_terminal and done == self._done:
+        # An image's config looks like a layer, so the count can be one too high.
+        done = min(len(passed.sent | passed.there), max(self._layers - 1, 0))
+        is_due = done != self._done or time.monotonic() - self._shown_at >= SILENCE_S_MAX
+        if not (self._is_terminal or is_due):
             return
         self._done = done
+        self._shown_at = time.monotonic()
         size = format_size(passed.sent_bytes)
         of = f"of {format_size(self._total_bytes)}" if self._total_bytes else "sent"
         text = f"{self._image}  {done} of {plural(self._layers, self._unit)}, {size} {of}"

@@ -137,7 +137,7 @@ class Lines(Display):
             unfinished = [task for task in tasks if steps_of(task) < BAR_WIDTH]
             unfinished.sort(key=lambda task: task.node_id is None)
             steps = [f"{row.name}: {row.word}{row.why}" for row in self._copying]
-            steps += [f"{task.name}: {_state_text(task)}{_why(task)}" for task in unfinished]
+            steps += [f"{task.name}: {_explained_state(task)}" for task in unfinished]
             what = f"waiting for {steps[0]}" if steps else "watching for failures"
             self._print(f"still {what} ({_elapsed(self._started_at)})")
 
@@ -145,8 +145,7 @@ class Lines(Display):
         del behind
         together: dict[tuple[str, str, str], list[TaskView]] = {}
         for task in self.changed(tasks):
-            why = "" if task.reason == PORT_CLOSED else _why(task)
-            key = (task.group, task.node_name or "–", _state_text(task) + why)
+            key = (task.group, task.node_name or "–", _explained_state(task))
             together.setdefault(key, []).append(task)
         for (_, node, word), changed in together.items():
             if len(changed) < _COMBINE_MIN:
@@ -347,7 +346,7 @@ def _operation_row(operation: OperationView) -> _Row:
     if operation.is_active and operation.total_bytes > 0:
         done = min(BAR_WIDTH, BAR_WIDTH * operation.done_bytes // operation.total_bytes)
         amount = f": {format_size(operation.done_bytes)} of {format_size(operation.total_bytes)}"
-    nodes = source if source == target else f"{source} → {target}"
+    nodes = target if source == target or operation.kind == "restore" else f"{source} → {target}"
     if operation.kind == "backup" and source != target:
         nodes = f"{source}, from its standby on {target}"
     names = sorted(operation.volumes, key=lambda name: name.endswith(FILE_VOLUME_SUFFIX))
@@ -380,6 +379,10 @@ def _state_text(task: TaskView) -> str:
         return f"running, but {clean(task.message)}"
     is_waiting = task.state == "running" and task.health == "unknown"
     return "running, waiting for health checks to pass" if is_waiting else display_state(task)
+
+
+def _explained_state(task: TaskView) -> str:
+    return _state_text(task) + ("" if task.reason == PORT_CLOSED else _why(task))
 
 
 def _why(task: TaskView) -> str:

@@ -10,7 +10,10 @@ import pytest
 from msgspec import convert
 from msgspec.structs import replace
 
+from cube.cli.images import transfer
 from cube.cli.waiting import progress
+from cube.client.registry_port import Passed
+from cube.model.closed_ports import PORT_CLOSED
 from cube.model.spelling import Spelling
 from cube.model.views.tasks import TaskView
 from tests.e2e.harness import wait_for
@@ -99,3 +102,32 @@ def test_silent_step_reports_that_it_is_still_running(
     monkeypatch.setattr(progress, "SILENCE_S_MAX", 0.01)
     with progress.still("building web"):
         wait_for("a line is printed", lambda: "still building web" in capsys.readouterr().err)
+
+
+async def test_closed_port_is_named_once_in_each_line(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with served() as api:
+        api.world.running(job_spec("shop"), "n1")
+        listed: Any = await api.get("/v1/tasks")
+    closed = {"health": "unknown", "reason": PORT_CLOSED, "message": "nothing listens"}
+    monkeypatch.setattr(progress, "SILENCE_S_MAX", 0)
+    progress.ServiceLines(Spelling("compose")).update(
+        [convert(listed["items"][0] | closed, TaskView)]
+    )
+    assert "shop.web.0: running, but nothing listens (" in capsys.readouterr().err
+
+
+def test_push_shows_its_bytes_while_the_last_layer_is_sent(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    display = transfer.Progress("web", layers=2)
+    blobs = {"the small layer", "the config"}
+    display.show(Passed(sent=blobs, sent_bytes=2 << 20))
+    display.show(Passed(sent=blobs, sent_bytes=3 << 20))
+    monkeypatch.setattr(transfer, "SILENCE_S_MAX", 0)
+    display.show(Passed(sent=blobs, sent_bytes=90 << 20))
+    assert capsys.readouterr().err.splitlines() == [
+        "  web  1 of 2 layers, 2 MiB sent",
+        "  web  1 of 2 layers, 90 MiB sent",
+    ]
