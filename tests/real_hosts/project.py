@@ -31,6 +31,7 @@ DIRECTORIES = 300
 BUSY_WRITER = """
 import os, time
 file = os.open("/uploads/busy", os.O_CREAT | os.O_WRONLY)
+os.write(file, os.urandom(16 << 20))  # a small file can be copied between two writes
 while os.path.exists("/uploads/busy"):
     os.pwrite(file, os.urandom(4096), 0)
     time.sleep(0.005)
