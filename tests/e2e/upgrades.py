@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+import cube
 from cube.model.levels import LEVEL
 from cube.onefile import building, staging
 from tests.e2e.harness import ROOT
@@ -32,9 +33,9 @@ def released(release: Release | None, directory: Path) -> Path:
 def older_executable(directory: Path) -> Path:
     """Return the single-file executable of the oldest supported release.
 
-    If there is none, build the working tree with a lower version number in the directory.
+    If no release is older than the working tree, build that in the directory with a lower version.
     """
-    if RELEASES:
+    if RELEASES and RELEASES[0].version != cube.__version__:
         return _released_executable(RELEASES[0].commit)
     _copy_sources(directory)
     _set_constant(directory, "__init__.py", "__version__", '"0.0.1"')
