@@ -116,7 +116,7 @@ def confinement(lab: Lab) -> str:
         }
         assert set(found.values()) == {host.name != "h3"}, (host.name, found)
     host = lab.hosts[1]
-    started = "docker inspect -f '{{.Id}} {{.State.StartedAt}}' $(docker ps -q | sort)"
+    started = "docker inspect -f '{{.Id}} {{.State.StartedAt}}' $(docker ps -qf name=shop | sort)"
     before = host.run(started)
     host.run("systemctl restart cube")
     eventually(partial(_check_all, lab))
@@ -183,8 +183,9 @@ def _check_limits(lab: Lab, host: Host, kind: str, driver: str, parent: str) -> 
         found = host.run(f"cd /sys/fs/cgroup{path}; grep . {' '.join(wanted)}")
         for file, pattern in wanted.items():
             assert re.search(f"^{file}:{pattern}$", found, re.MULTILINE), (file, found)
-        # `greedy` reserves 0.2 cores and 16 MiB, and the one task of `shop` 0.1 cores and 64 MiB.
-        tasks = [task for task in lab.items("ps", "shop") if task["node_name"] == host.name]
+        # `greedy` reserves 0.2 cores and 16 MiB, and the tasks of other jobs 0.1 cores and 64 MiB.
+        running = [task for task in lab.items("ps") if task["state"] == "running"]
+        tasks = [task for task in running if task["node_name"] == host.name and task["job"] != name]
         others = sum((task["driver"] == "process") == (kind == "processes") for task in tasks)
         totals = host.run(f"cd /sys/fs/cgroup/{parent}; cat cpu.weight memory.low").split()
         assert totals == [str(20 + 10 * others), str((16 + 64 * others) * MIB)], totals
