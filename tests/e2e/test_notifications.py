@@ -102,7 +102,8 @@ def test_survivor_of_two_reports_the_loss_and_shows_that_its_lease_has_ended(
         )
         status = cluster.cube("status", at=survivor).stdout
         assert "1 of 2 hosts up" in status
-        assert "! 2 tasks of leased are not serving" in status
+        assert "leased is down" in status
+        assert f"failed on {survivor.name}: its node had no contact with a leader" in status
 
         cluster.start(voter)
         cluster.wait_for("the all-clear", lambda: f"resolved: {lost}" in "\n".join(hook.titles))
