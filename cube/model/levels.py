@@ -26,8 +26,7 @@ from cube.model.restarts import AnnounceRestart
 from cube.model.units import listed
 
 LEVEL = 7  # the highest feature level that this release supports
-# The oldest release that can be upgraded to this one, and its level. Until it has been released, the
-# formats change without a new level.
+# The oldest release that can be upgraded to this one, and its level.
 OLDEST_RELEASE = "0.6.0"
 OLDEST_LEVEL = 7
 # The level that introduced each `Struct`, `Struct.field` or `Enumeration.MEMBER` after OLDEST_LEVEL.
