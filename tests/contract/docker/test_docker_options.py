@@ -188,7 +188,7 @@ async def test_container_is_created_below_the_parent_cgroup(
         parents.append(config["HostConfig"].get("CgroupParent"))
         raise DriverFailed("recorded", "the request was recorded", transient=False)
 
-    monkeypatch.setattr(ParentGroup, "name", lambda *_: "cube.slice")
+    monkeypatch.setattr(ParentGroup, "prepare", lambda *_: "cube.slice")
     monkeypatch.setattr("cube.drivers.docker.containers.start", start)
     with pytest.raises(DriverFailed, match="recorded"):
         await run(rig, rig.launch(new_task_id()))
