@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import select
 import socket
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from aiohttp import web
@@ -114,6 +116,34 @@ async def test_idle_link_sends_pings_and_fails_when_peer_sends_none(
             monkeypatch.setattr(transfer_link, "SILENCE_MAX_S", 0.01)
             with pytest.raises(VolumeFailed, match="sent nothing"):
                 await link.receive(Reply)
+
+
+async def test_link_reports_its_failure_before_it_disconnects_the_tool(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Otherwise the tool could fail first, and its error would hide the peer's reason."""
+    loop = asyncio.get_running_loop()
+    schedule = loop.call_soon_threadsafe
+    was_tool_connected = []
+    with contextlib.ExitStack() as stack:
+        near, far = socket.socketpair()
+        near.setblocking(False)
+        attached, tool = map(stack.enter_context, socket.socketpair())
+        attached.setblocking(False)
+
+        def record(*call: Any) -> None:
+            has_ended, _, _ = select.select([tool], [], [], 0)
+            was_tool_connected.append(not has_ended)
+            schedule(*call)
+
+        monkeypatch.setattr(loop, "call_soon_threadsafe", record)
+        link = stack.enter_context(contextlib.closing(Link(near)))
+        link.attach(attached, may_idle=True)
+        attached.close()
+        far.close()
+        with pytest.raises(VolumeFailed, match="connection lost"):
+            await asyncio.wait_for(link.broken(), DEADLINE_S)
+    assert was_tool_connected == [True]
 
 
 async def test_relay_ends_when_tool_exits_and_engine_leaves_its_input_unread() -> None:

@@ -218,9 +218,10 @@ class _Pump:
             cause = CLOSED if is_cut_off(error) else getattr(error, "strerror", None) or error
             failure = VolumeFailure(FailureCode.TRANSFER, f"connection lost: {cause}")
         finally:
+            # Report the cause first, because the tool fails too once its socket is closed.
+            self._notify(failure)
             for owned in filter(None, (self._peer, self._woken, self._relay.tool, *self.tools)):
                 owned.close()
-            self._notify(failure)
 
     def _turn(self) -> bool:
         """Do all reads and writes that are ready, then wait. Return False once the link is closed."""
