@@ -55,6 +55,6 @@ def dependents_of(spec: JobSpec, names: Collection[str]) -> set[str]:
 
 def describe_rerun(project: str, name: str) -> str:
     return (
-        f"{project}/{name} has run since then, and will run again; if you want to undo its "
-        "changes, deploy the earlier version first"
+        f"{project}/{name} has run since then, and will run again; services that depend on it "
+        "are stopped until it completes; to undo its changes, deploy the earlier version first"
     )

@@ -38,7 +38,7 @@ MIGRATION = f"""\
     depends_on: {{migrate: {{condition: service_completed_successfully}}}}
   migrate:
     image: {POSTGRES}
-    entrypoint: [sh, -c, "until psql -c 'create table migrated ()'; do sleep 0.2; done"]
+    entrypoint: [sh, -c, "until psql -c 'create table if not exists migrated ()'; do sleep 0.2; done"]
     environment: {{PGHOST: db, PGUSER: bank, PGPASSWORD: secret, PGCONNECT_TIMEOUT: "2"}}
 """
 VOLUMES = "volumes: {db: {}, later: {}}\n"
@@ -72,6 +72,11 @@ def found_at_start(bank: Bank, project: str = "bank") -> tuple[set[str], set[str
 def sql(bank: Bank, query: str) -> set[str]:
     script = f"until psql -qAtc '{query}' 2>/dev/null; do sleep 0.2; done"
     return set(bank.team.cube("exec", "bank.web.0", "--", "sh", "-c", script).split())
+
+
+def running_web_tasks(bank: Bank) -> set[str]:
+    tasks = json.loads(bank.team.cube("ps", "bank", "-o", "json"))["items"]
+    return {task["id"] for task in tasks if (task["group"], task["state"]) == ("web", "running")}
 
 
 def back_up(bank: Bank) -> str:
@@ -146,6 +151,8 @@ def test_rows_and_files_agree_after_a_copy_a_restore_and_the_loss_of_all_hosts(
         script = "touch /notes/idle; until [ -e /tmp/idle ]; do sleep 0.1; done"
         bank.team.cube("exec", "bank.web.0", "--", "sh", "-c", script)
         (advice,) = re.findall(r"later commits.* afterwards: cube (.*)", printed)
-        bank.team.cube(*advice.split(), "--yes")
+        before = running_web_tasks(bank)
+        assert "depend on it are stopped" in bank.team.cube(*advice.split(), "--yes")
+        bank.wait("web restarts after the migration", lambda: running_web_tasks(bank) - before)
         assert sql(bank, "table uploads") == newest
         cluster.check_logs()
