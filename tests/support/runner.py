@@ -54,7 +54,7 @@ def parse(arguments: Sequence[str]) -> tuple[Suite, list[str]]:
     choice = parser.add_mutually_exclusive_group()
     choice.add_argument("--all", action="store_true", help=f"run {ALL.summary}")
     choice.add_argument("--campaign", choices=CAMPAIGNS, metavar="NAME", help="run a long search")
-    choice.add_argument("--ci", choices=CI, help="run the last stage of .ci/run; needs root")
+    choice.add_argument("--ci", choices=CI, help="run a stage of .ci/run; most need root")
     chosen, rest = parser.parse_known_args(arguments)
     if chosen.ci:
         return CI[chosen.ci], rest

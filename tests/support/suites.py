@@ -40,27 +40,35 @@ _LONG_PROPERTIES = (
     "tests/property/test_gossip_clusters.py",
     "tests/property/test_worker_properties.py",
 )
-# These simulate hours of a cluster's life, or check the repository instead of Cube. They would take
-# two of the quick suite's five minutes, so .ci/run runs them in its last stage.
-_SLOW_UNIT_TESTS = (
+# These simulate hours of a cluster's life, search many inputs, or check the repository instead of
+# Cube. They do not fit into the quick suite's five minutes, so .ci/run runs them after it.
+_SLOW_FILES = (
     "tests/unit/worker/core/test_worker_lifecycle.py",
     "tests/unit/worker/core/test_worker_outages.py",
     "tests/unit/scheduler/test_ordinary_days.py",
     "tests/unit/scheduler/test_crash_loops.py",
     "tests/unit/sites/test_record_loop.py",
     "tests/unit/sites/test_floating_address.py",
-    "tests/property/test_scheduler_walks.py",
-    "tests/property/test_remedy_properties.py",
     "tests/unit/test_runner.py",
-    "tests/tidy/test_tidy.py",
+    *(path for path in _files("tests/property") if path not in _LONG_PROPERTIES),
+    *_files("tests/unit/notify", "tests/tidy"),
+    "tests/releases/test_recorded_logs.py",
+    "tests/unit/scheduler/test_watch.py",
+    "tests/unit/scheduler/placement/test_assumed_resources.py",
+    "tests/unit/manager/test_node_returns.py",
+    "tests/unit/manager/test_cron_leaders.py",
+    "tests/unit/manager/test_autoscale_loop.py",
+    "tests/unit/api/test_event_loop_blocking.py",
+    "tests/unit/compose/test_compose_yaml.py",
+    "tests/unit/client/test_conversation.py",
+    "tests/unit/drivers/process/test_process_log_memory.py",
 )
-_NOT_QUICK = (*_LONG_PROPERTIES, *_SLOW_UNIT_TESTS)
+_NOT_QUICK = (*_LONG_PROPERTIES, *_SLOW_FILES)
 # Files run in the order given. Slow files come first so that the workers finish at about the same
 # time.
 QUICK = Suite(
     "the quick suite (about 5 minutes on two cores)",
     (
-        "tests/e2e/test_walkthroughs.py::test_cli_can_inspect_and_scale_the_example_job_through_any_node",
         "tests/e2e/test_walkthroughs.py::test_killing_the_leader_leaves_tasks_on_other_nodes_running",
         "tests/e2e/test_service.py",
         "tests/contract/docker/test_docker_compose_options.py",
@@ -241,13 +249,21 @@ def _account_dependent_unit_tests() -> list[str]:
 
 
 def _ci_suite(summary: str, *paths: str) -> Suite:
-    """Return a suite for .ci/run, which has already run the quick suite on a bare system."""
+    """Return a suite for .ci/run, which has already run the unit tests on a bare system."""
     options = ("--no-skips", "--early-failures", "-m", "not campaign and not variation")
-    paths = tuple(dict.fromkeys((*paths, *_SLOW_UNIT_TESTS, *_account_dependent_unit_tests())))
+    paths = tuple(dict.fromkeys((*paths, *_account_dependent_unit_tests())))
     return replace(ALL, summary=summary, paths=paths, options=options)
 
 
 CI = {
+    "slow": replace(
+        QUICK,
+        summary="the tests that need no tools, but are too slow for the quick suite",
+        paths=(
+            "tests/e2e/test_walkthroughs.py::test_cli_can_inspect_and_scale_the_example_job_through_any_node",
+            *_SLOW_FILES,
+        ),
+    ),
     "gate": _ci_suite(
         "the main features and contracts",
         *(FEATURES[name] for name in _GATE_FEATURES),

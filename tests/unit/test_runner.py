@@ -145,11 +145,12 @@ def test_suite_paths_exist_and_the_full_suite_covers_every_test_file() -> None:
     for path in (ROOT / "tests").rglob("test_*.py"):
         name = str(path.relative_to(ROOT))
         assert name.startswith(ALL.paths), path
-        assert name.startswith(QUICK.paths + CI["full"].paths), path
+        assert name.startswith(QUICK.paths + CI["slow"].paths + CI["full"].paths), path
 
 
 def test_suites_name_only_existing_tests() -> None:
-    for path, _, name in (one.partition("::") for one in (*QUICK.paths, *FEATURES.values())):
+    tests = (*QUICK.paths, *CI["slow"].paths, *FEATURES.values())
+    for path, _, name in (test.partition("::") for test in tests):
         assert not name or f"def {name}(" in (ROOT / path).read_text()
 
 
