@@ -19,6 +19,7 @@ from pathlib import Path
 import pytest
 from playwright.async_api import Browser, Error, Page, async_playwright, expect
 
+from tests.fakes.served import stop_accepting
 from tests.faults.networks import inside, namespace_name
 
 CHROMIUM = shutil.which("chromium") or ""
@@ -91,6 +92,7 @@ class DashboardBrowser:
     async def close(self) -> None:
         """Close the browser, the bridges, and the connections that they still carry."""
         for bridge in self._bridges:
+            await stop_accepting(bridge)
             bridge.close()
         with contextlib.suppress(Error):
             await self.browser.close()

@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import socket
 from pathlib import Path
 
+import pytest
+from aiohttp import web
+
 from tests.dashboard.browser import launch_browser
+from tests.fakes.served import PlainServer
 from tests.faults.networks import inside
 
 
@@ -23,3 +28,16 @@ async def test_connections_through_a_bridge_end_with_the_browser(tmp_path: Path)
             for end in client, accepted:
                 end.setblocking(False)
                 assert end.recv(1) == b""
+
+
+@pytest.mark.parametrize("iterations", range(5))
+async def test_server_does_not_leak_a_connection_that_arrives_as_it_closes(iterations: int) -> None:
+    """An open page keeps connecting, so it can catch the server at any iteration of the loop."""
+    server = PlainServer(web.Application())
+    await server.start_server()
+    with socket.create_connection((server.host, server.port)):
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        await server.close()
+        await asyncio.sleep(0)
+    gc.collect()  # A leak raises ResourceWarning, which fails the test.

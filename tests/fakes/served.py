@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import itertools
 from collections.abc import AsyncIterator
@@ -110,6 +111,23 @@ class PlainServer(TestServer):
     async def _make_runner(self, **options: Any) -> BaseRunner:
         agent_options = {"handler_cancellation": False, "shutdown_timeout": 0.1}
         return await super()._make_runner(**{**options, **agent_options})
+
+    async def close(self) -> None:
+        for site in self.runner.sites if self.runner else ():
+            assert isinstance(site._server, asyncio.Server)
+            await stop_accepting(site._server)
+        await super().close()
+
+
+async def stop_accepting(server: asyncio.Server) -> None:
+    """Stop accepting connections, and let those already accepted reach their protocols.
+
+    asyncio leaks a connection if its server closes between accepting it and setting it up.
+    """
+    for sock in server.sockets:
+        asyncio.get_running_loop().remove_reader(sock.fileno())
+    await asyncio.sleep(0)  # creates the transports
+    await asyncio.sleep(0)  # calls connection_made()
 
 
 def token_issuer(world: Machine) -> KeyringTokenIssuer:
