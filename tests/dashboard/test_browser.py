@@ -32,7 +32,7 @@ async def test_connections_through_a_bridge_end_with_the_browser(tmp_path: Path)
 
 @pytest.mark.parametrize("iterations", range(5))
 async def test_server_does_not_leak_a_connection_that_arrives_as_it_closes(iterations: int) -> None:
-    """An open page keeps connecting, so it can catch the server at any iteration of the loop."""
+    """An open page reconnects at any time, including while the server is closing."""
     server = PlainServer(web.Application())
     await server.start_server()
     with socket.create_connection((server.host, server.port)):

@@ -120,7 +120,7 @@ class PlainServer(TestServer):
 
 
 async def stop_accepting(server: asyncio.Server) -> None:
-    """Stop accepting connections, and let those already accepted reach their protocols.
+    """Stop accepting connections, and wait until those already accepted are set up.
 
     asyncio leaks a connection if its server closes between accepting it and setting it up.
     """
