@@ -193,18 +193,16 @@ async def test_accept_is_retried_when_file_descriptors_run_out(
     monkeypatch.setattr(accepting, "RETRY_DELAY_S", 0.01)
     accepted: asyncio.Queue[socket.socket] = asyncio.Queue()
     acceptor = Acceptor(HOST, 0, 10, lambda connection, _: accepted.put_nowait(connection))
-    client = socket.create_connection((HOST, acceptor.port))
-    with no_descriptors():
-        assert descriptors.is_reserved(descriptors.limit() - 1)
-        for _ in range(10):
-            await asyncio.sleep(0.01)
-        assert accepted.empty()
-    async with asyncio.timeout(DEADLINE_S):
-        connection = await accepted.get()
-    assert not descriptors.is_reserved(connection.fileno())
-    for sock in (connection, client):
-        sock.close()
-    acceptor.close()
+    with contextlib.closing(acceptor), socket.create_connection((HOST, acceptor.port)):
+        with no_descriptors():
+            for _ in range(10):
+                await asyncio.sleep(0.01)
+            assert accepted.empty()
+        async with asyncio.timeout(DEADLINE_S):
+            connection = await accepted.get()
+        with connection:
+            assert not descriptors.is_reserved(connection.fileno())
+    assert descriptors.is_reserved(descriptors.limit() - 1)
     assert len([r for r in caplog.records if "accept_failed" in r.message]) == 1
     assert [r for r in caplog.records if r.levelno > logging.WARNING] == []
 

@@ -42,6 +42,13 @@ async def rig(tmp_path: Path) -> AsyncIterator[ProcessRig]:
         yield instance
 
 
+def test_simulated_shortage_continues_when_another_descriptor_is_closed() -> None:
+    with socket.socket() as other, no_descriptors():
+        other.close()
+        with pytest.raises(OSError, match="open files"):
+            socket.socket().close()
+
+
 def test_host_stats_are_unavailable_when_file_descriptors_run_out(tmp_path: Path) -> None:
     with no_descriptors(), pytest.raises(Unavailable):
         machine.stats(tmp_path)

@@ -7,6 +7,8 @@ import os
 import resource
 from collections.abc import Iterator
 
+STANDARD_STREAMS = 3
+
 
 @contextlib.contextmanager
 def no_descriptors(left: int = 0) -> Iterator[None]:
@@ -15,16 +17,20 @@ def no_descriptors(left: int = 0) -> Iterator[None]:
     `left` is the number of file descriptors that remain available.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with contextlib.ExitStack() as held:
-        lowest = [os.open(os.devnull, os.O_RDONLY) for _ in range(left + 1)]
-        for descriptor in lowest:
-            held.callback(os.close, descriptor)
-        limit = lowest[-1]
-        held.pop_all().close()
-        # The kernel allocates the lowest free descriptor first, so the only free descriptors below
-        # the limit are the ones just closed.
-        resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
-        try:
-            yield
-        finally:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+    # Another thread or the garbage collector may close a descriptor at any time. Only the standard
+    # streams are certain to stay open.
+    limit = _limit_that_leaves(left) if left else STANDARD_STREAMS
+    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+
+
+def _limit_that_leaves(left: int) -> int:
+    """Return the limit below which exactly `left` descriptors are free."""
+    # The kernel allocates the lowest free descriptor first.
+    lowest = [os.open(os.devnull, os.O_RDONLY) for _ in range(left + 1)]
+    for descriptor in lowest:
+        os.close(descriptor)
+    return lowest[-1]

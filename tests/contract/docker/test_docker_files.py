@@ -239,5 +239,5 @@ async def test_aborted_copy_leaks_no_file_descriptors(rig: DockerRig) -> None:
         else:
             await session.write(b"\0" * 100)
         await session.close()
-    assert len(os.listdir("/proc/self/fd")) == before
+    assert len(os.listdir("/proc/self/fd")) <= before
     assert await text_in(rig, task_id, "echo", "well") == "well\n"

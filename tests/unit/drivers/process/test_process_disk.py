@@ -65,7 +65,7 @@ def test_disk_usage_scan_limits_its_depth_and_number_of_entries(
     for number in range(100):
         file(tmp_path / f"many/{number}", 10 * KIB)
     assert 100 * KIB <= held_bytes(tmp_path) <= 900 * KIB
-    assert len(os.listdir("/proc/self/fd")) == before
+    assert len(os.listdir("/proc/self/fd")) <= before
 
 
 ONE, OTHER = (TaskId("one"), 1), (TaskId("other"), 1)
