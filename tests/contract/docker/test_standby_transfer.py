@@ -27,6 +27,7 @@ from cube.volumes.adapters.toolbox_disk import EngineVolumeDisk
 from tests.contract.docker.transfer_rig import OTHER, SOURCE, TARGET, Move, started_move
 from tests.contract.docker_rig import IMAGE, DockerRig
 from tests.contract.volumes.backup_rig import describe, force_freezes, plant_odd_files
+from tests.contract.volumes.test_mirror import let_ctimes_age
 from tests.fakes.standbys import FakeStandbyTransfer, FakeVolumeDisk, Files
 from tests.support.waiting import until
 
@@ -232,6 +233,7 @@ async def test_round_freezes_only_for_a_file_that_keeps_changing(real: RealPair)
     (real.source / "upload").write_text("new")
     os.chown(real.source / "upload", 70, 70)
     assert (await real.round()).freeze_ms == 0
+    let_ctimes_age()  # a file that was copied just after it changed is sent again
     await real.round()
     assert (await real.round()).sent_bytes == 0
 
