@@ -27,7 +27,7 @@ from cube.volumes.adapters.toolbox_disk import EngineVolumeDisk
 from tests.contract.docker.transfer_rig import OTHER, SOURCE, TARGET, Move, started_move
 from tests.contract.docker_rig import IMAGE, DockerRig
 from tests.contract.volumes.backup_rig import describe, force_freezes, plant_odd_files
-from tests.contract.volumes.test_mirror import let_ctimes_age
+from tests.contract.volumes.mirror_rig import let_ctimes_age
 from tests.fakes.standbys import FakeStandbyTransfer, FakeVolumeDisk, Files
 from tests.support.waiting import until
 

@@ -10,10 +10,12 @@ import random
 import shutil
 import subprocess
 import sys
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from cube.volumes.mirror import changes
 from cube.volumes.mirror.program import CUT_SHORT
 
 NAMES = ("a", "b", "-c *", "d\n#e", "\udcff\\ ")
@@ -37,6 +39,11 @@ index.AUDIT_S_MIN = 60
 watcher.WATCHES_MAX = int(sys.argv[3])
 program.main(*sys.argv[1:3])
 """
+
+
+def let_ctimes_age(age_ns: int = 2 * changes.TICK_NS) -> None:
+    """Wait until the ctimes are trusted. A younger file is read again even without an event."""
+    time.sleep(age_ns / changes.SECOND_NS)
 
 
 class Crashed(Exception):

@@ -10,7 +10,6 @@ import random
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from unittest.mock import Mock, patch
@@ -25,7 +24,14 @@ from cube.volumes.mirror.files import Tree
 from cube.volumes.mirror.receiver import Replica
 from cube.volumes.mirror.watcher import Hints
 from tests.contract.volumes.backup_rig import describe
-from tests.contract.volumes.mirror_rig import LARGE_BYTES, Crashed, Ends, RandomTask, remove
+from tests.contract.volumes.mirror_rig import (
+    LARGE_BYTES,
+    Crashed,
+    Ends,
+    RandomTask,
+    let_ctimes_age,
+    remove,
+)
 
 SEEDS = [*range(4), *(pytest.param(n, marks=pytest.mark.variation) for n in range(4, 40))]
 
@@ -37,11 +43,6 @@ def ends(tmp_path: Path) -> Iterator[Ends]:
     ends.connect()
     yield ends
     ends.kill()
-
-
-def let_ctimes_age(age_ns: int = 2 * changes.TICK_NS) -> None:
-    """Wait until the ctimes are trusted. A younger file is read again even without an event."""
-    time.sleep(age_ns / changes.SECOND_NS)
 
 
 @contextlib.contextmanager
