@@ -501,13 +501,15 @@ def _has_run(tasks: Sequence[TaskView]) -> bool:
     return any(task.started_at or task.exit_code is not None for task in failed or tasks)
 
 
-def wait_until(condition: Callable[[], bool], timeout_s: float | None) -> bool:
+def wait_until(
+    condition: Callable[[], bool], timeout_s: float | None, poll_s: float = POLL_S
+) -> bool:
     """Poll until `condition` is true and return True, or return False after `timeout_s`."""
     deadline = None if timeout_s is None else time.monotonic() + timeout_s
     while not condition():
         if deadline is not None and time.monotonic() > deadline:
             return False
-        time.sleep(POLL_S)
+        time.sleep(poll_s)
     return True
 
 

@@ -46,8 +46,9 @@ from cube.model.views.nodes import DriverView
 VALIDATE_TIMEOUT_S = 10.0
 
 QUIET_S = 2.0  # print a message if a wait takes longer than this
-# extra time added to stop_timeout, to allow for Docker Engine delays and unresponsive nodes
+QUIET_POLL_S = 0.03  # most tasks stop within half a second, so poll often at first
 LOST_NAMED_MAX = 3
+# extra time added to stop_timeout, to allow for Docker Engine delays and unresponsive nodes
 STOP_WAIT_S = 60.0
 
 
@@ -148,7 +149,7 @@ def _wait_until_stopped(
 
     retry_during_outages(settings, settings.client)
     timeout_s = settings.timeout_s or STOP_WAIT_S + stop_s(job)
-    is_quick = wait_until(are_gone, min(QUIET_S, timeout_s))
+    is_quick = wait_until(are_gone, min(QUIET_S, timeout_s), QUIET_POLL_S)
     if not is_quick:
         note("waiting for tasks to stop; any that ignore the stop signal are killed after")
         note("stop_timeout (default 10s). Ctrl-C stops waiting")
