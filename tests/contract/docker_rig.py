@@ -210,11 +210,13 @@ async def run(rig: DockerRig, launch: Launch) -> Observation:
 
 async def started_pids(rig: DockerRig, container_id: str) -> list[int]:
     """Return a container's pids, waiting first until its init process has started the command."""
-    details = rig.client.inspect_container(container_id)
-    least = 1 + bool(details["HostConfig"]["Init"]) if details["State"]["Running"] else 0
 
     async def has_started() -> bool:
-        return len(processes_in(container_id)) >= least
+        # Inspect the container each time, because it may exit during the wait.
+        details = rig.client.inspect_container(container_id)
+        if not details["State"]["Running"]:
+            return True
+        return len(processes_in(container_id)) >= 1 + bool(details["HostConfig"]["Init"])
 
     await until(has_started, rig.patience_s)
     return processes_in(container_id)
