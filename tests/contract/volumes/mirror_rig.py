@@ -42,7 +42,7 @@ program.main(*sys.argv[1:3])
 
 
 def let_ctimes_age(age_ns: int = 2 * changes.TICK_NS) -> None:
-    """Wait until the ctimes are trusted. A younger file is read again even without an event."""
+    """Wait until changed files are old enough that the next round will not send them again."""
     time.sleep(age_ns / changes.SECOND_NS)
 
 
