@@ -74,6 +74,9 @@ def test_running_project_gains_and_loses_the_line_without_losing_data(tmp_path: 
             times = {(found[name]["standby"] or {}).get("good_until") for name in JOINED}
             return len(times) == 1 and None not in times
 
+        def is_protected() -> bool:
+            return all((one["standby"] or {}).get("automatic") for one in volumes().values())
+
         deploy("")
         for name in "web", "queue":
             team.cube("exec", f"bank/{name}", "--", "sh", "-c", f"echo {name} >/files/own")
@@ -94,6 +97,8 @@ def test_running_project_gains_and_loses_the_line_without_losing_data(tmp_path: 
             team.cube(*command.split())
             bank.wait("the other data is copied at one instant", is_one_copy)
             home, _, _ = bank.wait_until_in_sync()
+            # A copy is not enough for a failover: the tasks get their leases just after it.
+            bank.wait("the project is protected", is_protected)
             bank.pull_plug(home)
             bank.wait_for_commit()
             bank.wait(
