@@ -149,6 +149,32 @@ def test_capture_without_a_freeze_shows_its_instant_or_fails(
     assert results == {False, True}
 
 
+@pytest.mark.xfail(
+    reason="the subdirectory keeps the time at which it was copied",
+    raises=AssertionError,
+    strict=True,
+)
+def test_subdirectory_keeps_its_time_if_its_parent_is_renamed_during_a_pass(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    volume, copy = tmp_path / "volumes/db", tmp_path / "staging/db"
+    _, passes = local_copy(tmp_path)
+    (volume / "old/inner").mkdir(parents=True)
+    (volume / "old/inner/table").write_bytes(os.urandom(sender.RENAMED_BYTES_MIN))
+    let_ctimes_age()
+    copy_contents = files.copy_contents
+
+    def copy_and_rename(original: int, target: int, spare_bytes: int) -> None:
+        copy_contents(original, target, spare_bytes)
+        (volume / "old").rename(volume / "new")
+
+    with monkeypatch.context() as context:
+        context.setattr(files, "copy_contents", copy_and_rename)
+        passes.live_pass(skips_busy=False)
+    passes.live_pass(skips_busy=False)
+    assert describe(copy) == describe(volume)
+
+
 @pytest.mark.parametrize("is_mapped_first", [False, True])
 def test_write_to_a_mapped_page_is_copied_without_any_event(
     ends: Ends, is_mapped_first: bool
