@@ -150,11 +150,11 @@ def test_capture_without_a_freeze_shows_its_instant_or_fails(
 
 
 @pytest.mark.xfail(
-    reason="the subdirectory keeps the time at which it was copied",
+    reason="subdirectories get the time of copying as their modification time",
     raises=AssertionError,
     strict=True,
 )
-def test_subdirectory_keeps_its_time_if_its_parent_is_renamed_during_a_pass(
+def test_renaming_a_directory_while_it_is_copied_preserves_modification_times(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     volume, copy = tmp_path / "volumes/db", tmp_path / "staging/db"

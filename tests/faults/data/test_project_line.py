@@ -97,7 +97,7 @@ def test_running_project_gains_and_loses_the_line_without_losing_data(tmp_path: 
             team.cube(*command.split())
             bank.wait("the other data is copied at one instant", is_one_copy)
             home, _, _ = bank.wait_until_in_sync()
-            # A copy is not enough for a failover: the tasks get their leases just after it.
+            # An automatic failover also needs leases, which the tasks get after the first copy.
             bank.wait("the project is protected", is_protected)
             bank.pull_plug(home)
             bank.wait_for_commit()
