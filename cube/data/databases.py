@@ -7,6 +7,7 @@ import re
 
 from cube.data.anonymous_volumes import clean_path, is_within
 from cube.data.project_files import copied_volumes
+from cube.model.derived import once_per_object
 from cube.model.job import DriverName, GroupSpec, JobSpec, JobType
 from cube.model.storage.volumes import written_by
 
@@ -59,7 +60,19 @@ def servers_of(spec: JobSpec, volume: str) -> list[str]:
 
     Others may mount it too, for example to back it up or to fix its permissions.
     """
+    known = _known_servers(spec)
+    if volume not in known:
+        known[volume] = _find_servers(spec, volume)
+    return known[volume]
 
+
+@once_per_object
+def _known_servers(_spec: JobSpec) -> dict[str, list[str]]:
+    """Return the spec's cache for servers_of()."""
+    return {}
+
+
+def _find_servers(spec: JobSpec, volume: str) -> list[str]:
     def evidence(group: GroupSpec) -> tuple[bool, ...]:
         return (
             not (group.one_shot or group.cron),

@@ -51,10 +51,14 @@ def projects_of(state: ClusterState, tasks: Sequence[Task]) -> Projects:
     jobs = filter(None, map(state.jobs.get, {task.job_id for task in tasks}))
     projects = {job.id: job for job in jobs if job.spec.max_loss_ms}
     groups = {(task.job_id, task.group) for task in tasks if task.job_id in projects}
+    by_job = {id_: state.tasks_of_job(id_) for id_ in projects}
     return Projects(
         needing_project_lease(state, tasks),
-        {job.id: _data_up_at_ms(state, job) for job in projects.values()},
-        {(id_, name): tuple(_dependencies(state, projects[id_], name)) for id_, name in groups},
+        {job.id: _data_up_at_ms(state, job, by_job[job.id]) for job in projects.values()},
+        {
+            (id_, name): tuple(_dependencies(projects[id_], by_job[id_], name))
+            for id_, name in groups
+        },
     )
 
 
@@ -77,7 +81,7 @@ def awaited_service(projects: Projects, local: LocalTask, tasks: Collection[Loca
     return ""
 
 
-def _dependencies(state: ClusterState, job: Job, name: str) -> Iterator[Dependency]:
+def _dependencies(job: Job, tasks: Sequence[Task], name: str) -> Iterator[Dependency]:
     """Yield a group's dependencies.
 
     A migration does not run again, so yield the migration's own dependencies in its place.
@@ -93,8 +97,8 @@ def _dependencies(state: ClusterState, job: Job, name: str) -> Iterator[Dependen
                 dependents.append(other)
                 continue
             needs_health = entry not in dependent.depends_on_started
-            tasks = [task for task in state.tasks_of_job(job.id) if task.group == other]
-            yield Dependency(other, needs_health, _is_away(tasks, needs_health))
+            own = [task for task in tasks if task.group == other]
+            yield Dependency(other, needs_health, _is_away(own, needs_health))
 
 
 def _is_away(tasks: Sequence[Task], needs_health: bool) -> bool:
@@ -108,10 +112,10 @@ def _is_away(tasks: Sequence[Task], needs_health: bool) -> bool:
     return last is None or last.state is TaskState.LOST or last.desired is not Desired.RUN
 
 
-def _data_up_at_ms(state: ClusterState, job: Job) -> int:
+def _data_up_at_ms(state: ClusterState, job: Job, tasks: Sequence[Task]) -> int:
     times_ms = (
         task.serving_since_ms
-        for task in state.tasks_of_job(job.id)
+        for task in tasks
         if task.is_up
         if stores_joined_data(state, job, task.group) or streamed_volume(job, task.group)
         if not _follows_crash(task)  # two broken services would keep restarting each other
