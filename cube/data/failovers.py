@@ -144,6 +144,11 @@ def usable_copy(state: ClusterState, volume_set: VolumeSet) -> StandbyCopy | Non
     return replace(last, names=tuple(names), at_ms=oldest.at_ms, in_sync=oldest.in_sync)
 
 
+def copy_age_ms(state: ClusterState, copy: StandbyCopy, at_ms: int) -> int:
+    """Return how old the copy is at that time, which is what `max_loss` limits."""
+    return state.storage.clock_jumps.elapsed_ms(copy.at_ms, at_ms)
+
+
 def copy_ids(state: ClusterState, volume_set: VolumeSet, usable: StandbyCopy) -> dict[str, str]:
     """Return the suffix of each volume's Docker volume in the set's usable copy."""
     ids = dict.fromkeys(volume_set.names, usable.copy_id)

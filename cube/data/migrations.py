@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-from cube.model.cluster import ClusterState
+from msgspec.structs import replace
+
+from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.job import JobSpec
 from cube.model.lifecycle import TaskState
 from cube.model.storage.volumes import Volume
@@ -36,6 +38,18 @@ def migrations_of(spec: JobSpec, volumes: Iterable[Volume]) -> set[str]:
         if group.one_shot
         if name in users or servers - dependents_of(spec, [name])
     }
+
+
+def first_versions(job: Job, new: JobVersion) -> dict[str, int]:
+    """Return JobVersion.first_versions for the job's next version."""
+    after = replace(job, versions=(*job.versions, new))
+    found: dict[str, int] = {}
+    for name, group in new.spec.groups.items():
+        for old in job.versions if group.one_shot else ():
+            if after.same_but_restarted(name, old.version, new.version):
+                found[name] = old.first_version_of(name)
+                break
+    return found
 
 
 def dependents_of(spec: JobSpec, names: Collection[str]) -> set[str]:

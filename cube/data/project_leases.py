@@ -18,7 +18,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Iterable
 
-from cube.data.failovers import are_streams_in_sync, is_gone, usable_copy
+from cube.data.failovers import are_streams_in_sync, copy_age_ms, is_gone, usable_copy
 from cube.data.plan import is_joined_volume, stores_joined_data
 from cube.data.protection import protection_of
 from cube.data.volume_claims import records_named
@@ -43,7 +43,8 @@ def needs_lease(state: ClusterState, volume_set: VolumeSet) -> bool:
     if _refuses_tasks(state, volume_set, state.nodes[copy.node_id]):
         return False
     # Without an engine the copy ages, but there may be no new writes to lose.
-    is_too_old = state.now_ms - copy.at_ms > protection.max_loss_ms and not node.engine_down_at_ms
+    age_ms = copy_age_ms(state, copy, state.now_ms)
+    is_too_old = age_ms > protection.max_loss_ms and not node.engine_down_at_ms
     if is_too_old or not are_streams_in_sync(state, volume_set):
         return False
     # The state does not say who votes, but the standby's node alone is never a quorum of three.

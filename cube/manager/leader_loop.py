@@ -144,6 +144,7 @@ class LeaderLoop:
         self._planning = asyncio.Lock()
         # Cluster time and monotonic time at the last clock check.
         self._last_clock_check = (0, 0)
+        self._checked_term = 0  # the term of that check
         self._spent_ms = 0  # time spent planning since the last pause
         # The reason why apparently dead nodes are not being marked as down (too many failed at
         # once). It is shown in /v1/status.
@@ -251,13 +252,16 @@ class LeaderLoop:
         next_check_ms = 0
         while self._leads(term):
             now_ms = self._clock.monotonic_ms()
-            if now_ms >= next_check_ms:
-                took_ms = await self._check_nodes(self._liveness, term)
+            is_check_due = now_ms >= next_check_ms
+            took_ms = await self._check_nodes(self._liveness, term) if is_check_due else 0
+            # A failover compares times, so a jump that the check has found must be recorded first.
+            is_corrected = await self._correct_time(term)
+            if is_check_due:
                 took_ms += await self._advance_failovers(term)
                 next_check_ms = now_ms + max(
                     TICK_MS, min(NODE_CHECK_RATIO * took_ms, NODE_CHECK_MS_MAX)
                 )
-            if await self._correct_time(term):
+            if is_corrected:
                 # the old scheduler's cached results are based on the time before the correction
                 scheduler = Scheduler()
                 continue
@@ -307,14 +311,20 @@ class LeaderLoop:
         (was_ms, at_ms) = self._last_clock_check
         monotonic_ms = self._clock.monotonic_ms()
         self._last_clock_check = (now_ms, monotonic_ms)
+        # A term's first check cannot tell a jump from the time that has passed without a leader.
+        has_watched = self._checked_term == term
+        self._checked_term = term
         ahead_ms = state.now_ms - now_ms
+        skipped_to_ms = 0
         if ahead_ms <= TIME_OFF_MS:
             ahead_ms = min(0, monotonic_ms - at_ms - (now_ms - was_ms))
-            if -ahead_ms <= SUSPICIOUS_GAP_MS or not has_deadlines(state):
+            if has_watched and -ahead_ms > TIME_OFF_MS and state.storage.standbys:
+                skipped_to_ms = now_ms
+            elif -ahead_ms <= SUSPICIOUS_GAP_MS or not has_deadlines(state):
                 return False
         _log.warning("time_corrected ahead_ms=%d", ahead_ms)
         decided = jobs_that_ran_early(state.jobs.values(), now_ms)
-        if await self._try_propose(CorrectTime(term, ahead_ms, decided)) is None:
+        if await self._try_propose(CorrectTime(term, ahead_ms, decided, skipped_to_ms)) is None:
             await asyncio.sleep(REFUSED_PAUSE_MS / 1000)
         return True
 

@@ -32,7 +32,7 @@ from cube.model.job import FailoverMode, JobSpec, JobType
 from cube.model.storage.volumes import volumes_of
 from cube.model.units import exact_duration, listed
 from cube.model.views.forecast import STAYS_DOWN, JobForecastView, ProjectView
-from cube.scheduler import project_plans
+from cube.scheduler import gathering, project_plans
 
 ADVISED_LOSS_MS = 60_000
 
@@ -199,7 +199,7 @@ def _losses(
         is_apart = len({one.node_id for one in joinable}) > 1
         why = "is on several hosts" if is_apart else "is not copied at one instant"
         text += f"; this data {why}, so rows may outlive their files"
-        return text, project_plans.gathering_fix(state, job.spec) or advice.fix
+        return text, gathering.gathering_fix(state, job.spec) or advice.fix
     if databases and copied:
         text += (
             "; rows may outlive their files until that host returns and you run "

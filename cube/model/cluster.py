@@ -277,6 +277,8 @@ class JobVersion(msgspec.Struct, frozen=True):
     - `platforms`: the platforms of external images by reference, if they were looked up.
     - `checkout`: the variables and files that a compose file was deployed with, if they are known.
     - `is_rollback`: True if it restores a stable version, whose one-shot groups have already run.
+    - `first_versions`: for each one-shot group that is not new, the version that first had it as it
+      is, or 0 if that is unknown. This orders a job's migrations.
     """
 
     version: int
@@ -299,6 +301,11 @@ class JobVersion(msgspec.Struct, frozen=True):
     group_restarts: dict[str, int] = {}
     commit: str = ""
     notes: tuple[str, ...] = ()
+    first_versions: dict[str, int] = {}
+
+    def first_version_of(self, group: str) -> int:
+        """Return the version that introduced a one-shot group as it is here, or 0 if that is unknown."""
+        return self.first_versions.get(group, 0 if self.is_rollback else self.version)
 
     def generation_of(self, group: str) -> tuple[int, int]:
         """Return a value that changes whenever the group is restarted, alone or with its job."""

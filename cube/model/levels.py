@@ -25,12 +25,20 @@ from cube.model.errors import TooOld
 from cube.model.restarts import AnnounceRestart
 from cube.model.units import listed
 
-LEVEL = 7  # the highest feature level that this release supports
+LEVEL = 8  # the highest feature level that this release supports
 # The oldest release that can be upgraded to this one, and its level.
 OLDEST_RELEASE = "0.6.0"
 OLDEST_LEVEL = 7
 # The level that introduced each `Struct`, `Struct.field` or `Enumeration.MEMBER` after OLDEST_LEVEL.
-SINCE: dict[str, int] = {}
+SINCE: dict[str, int] = {
+    "ClockJump": 8,
+    "ClockJumps": 8,
+    "CorrectTime.skipped_to_ms": 8,
+    "JobVersion.first_versions": 8,
+    "Storage.clock_jumps": 8,
+}
+# The levels at which the state machine's rules have changed.
+REWINDS_LEVEL = 8  # migrations and the ages of copies stay right across rollbacks and clock jumps
 
 NO_UPGRADE = f"the cluster was created before Cube {OLDEST_RELEASE}, and cannot be upgraded"
 MOVE_DATA_HINT = """\

@@ -14,6 +14,7 @@ import msgspec
 from cube.data.explain.standbys import describe_manual, failovers_of
 from cube.data.failovers import (
     are_streams_in_sync,
+    copy_age_ms,
     given_up_at_ms,
     is_gone,
     is_stranded,
@@ -116,7 +117,7 @@ def failover_outlook(
     wait_ms = max(protection.failover_after_ms, leases.wait_ms)
     written_until_ms, due_ms = _timing(state, volume_set, wait_ms, now_ms, silent_ms)
     is_complete = copy.in_sync or node.shutdown is not None
-    if not is_complete and written_until_ms - copy.at_ms > protection.max_loss_ms:
+    if not is_complete and copy_age_ms(state, copy, written_until_ms) > protection.max_loss_ms:
         return Outlook(Blocker.TOO_OLD)
     if standby.failed_failovers >= FAILOVER_ATTEMPTS_MAX:
         return Outlook(Blocker.GAVE_UP)

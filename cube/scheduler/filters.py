@@ -393,13 +393,16 @@ def summary(code: Obstacle, count: int, total: int) -> str:
 def describe_nodes(nodes: Iterable[NodeExplanation]) -> str:
     """Describe the nodes' obstacles by name, such as `not enough memory on n1, n2; n3 is cordoned`."""
     names: dict[str, list[str]] = {}
+    remedies: list[str] = []
     for entry in nodes:
         for code in dict.fromkeys(reason.code for reason in entry.reasons):
             names.setdefault(code, []).append(entry.node)
-    return "; ".join(
+        remedies += [one.message for one in entry.reasons if one.code == Obstacle.VOLUME_ELSEWHERE]
+    problems = [
         describe_obstacle(Obstacle(code), listed(found, NAMED_MAX), len(found))
         for code, found in names.items()
-    )
+    ]
+    return "; ".join(problems + remedies)
 
 
 def describe_obstacle(code: Obstacle, nodes: str, count: int = 1) -> str:
@@ -438,6 +441,8 @@ def describe_obstacle(code: Obstacle, nodes: str, count: int = 1) -> str:
             return f"{nodes} {are} draining"
         case Obstacle.IN_USE:
             return f"volume or directory in use on {nodes}"
+        case Obstacle.VOLUME_ELSEWHERE:
+            return f"only some of its volumes are on {nodes}"
         case Obstacle.HELD:
             return f"{nodes} {are} reserved for another job"
         case Obstacle.KEPT:

@@ -8,7 +8,6 @@ from collections.abc import Iterator
 import immutables
 from msgspec.structs import replace
 
-from cube.data.data_names import data_names
 from cube.data.databases import stream_obstacle
 from cube.data.leases import stopped_within_ms, with_project_lease
 from cube.data.memory_stores import describe_unsaved, unsaved_groups
@@ -31,8 +30,8 @@ from cube.data.protection import (
     protecting_jobs,
     replanned,
 )
-from cube.data.volume_claims import NAMES_SHOWN_MAX, node_name, records_named, volume_reference
-from cube.data.volume_sets import jobs_of_set, set_or_alone, tasks_of_set
+from cube.data.volume_claims import NAMES_SHOWN_MAX, records_named
+from cube.data.volume_sets import jobs_of_set, set_or_alone
 from cube.data.written_names import is_project_path, written_name
 from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.ids import JobId
@@ -40,8 +39,7 @@ from cube.model.job import FailoverMode, JobSpec
 from cube.model.lifecycle import NodeStatus
 from cube.model.spelling import Spelling
 from cube.model.units import exact_duration, listed
-from cube.model.views.dry_runs import NeededMove
-from cube.scheduler.projects import best_host, can_run, joined_sets, storing_groups
+from cube.scheduler.projects import can_run, storing_groups
 
 
 def is_newly_protected(state: ClusterState, spec: JobSpec) -> bool:
@@ -50,20 +48,8 @@ def is_newly_protected(state: ClusterState, spec: JobSpec) -> bool:
     return bool(spec.max_loss_ms) and not (known and known.spec.max_loss_ms)
 
 
-def must_gather(state: ClusterState, spec: JobSpec) -> bool:
-    """Return True if the spec needs the project's data on one host before it is deployed."""
-    return is_newly_protected(state, spec) or mounts_across_hosts(state, spec)
-
-
-def mounts_across_hosts(state: ClusterState, spec: JobSpec) -> bool:
-    """Return True if a protected service would mount data that is on different hosts."""
-    sets = joined_sets(state, _as_submitted(state, spec))
-    nodes = {name: volume_set.node_id for volume_set in sets for name in volume_set.names}
-    by_part = ({nodes[name] for name in part.volumes if name in nodes} for part in plan(spec))
-    return any(len(found) > 1 for found in by_part)
-
-
-def _as_submitted(state: ClusterState, spec: JobSpec) -> Job:
+def as_submitted(state: ClusterState, spec: JobSpec) -> Job:
+    """Return the job with `spec` as its only version. It need not exist yet."""
     if (job := state.job_named(spec.name)) is None:
         return Job(id=JobId(""), name=spec.name, versions=(JobVersion(1, spec, 0),))
     return replace(job, versions=(replace(job.versions[-1], spec=spec),), stopped=False)
@@ -71,7 +57,7 @@ def _as_submitted(state: ClusterState, spec: JobSpec) -> Job:
 
 def with_spec(state: ClusterState, spec: JobSpec) -> ClusterState:
     """Return the state as if `spec` were its job's newest version. No task or volume changes."""
-    job = _as_submitted(state, spec)
+    job = as_submitted(state, spec)
     return replanned(state, replace(state, jobs=state.jobs.set(job.id, job)), [job.id])
 
 
@@ -106,7 +92,7 @@ def lack_of_hosts(state: ClusterState, spec: JobSpec, spelling: Spelling) -> tup
             f"{path}: needs a second host that runs Docker",
             "add hosts with `cube host add`, or remove max_loss",
         )
-    job = _as_submitted(state, spec)
+    job = as_submitted(state, spec)
     empty = replace(state, reserved=immutables.Map(), ports=immutables.Map())
     unplaced = replace(job, id=JobId(""))
 
@@ -144,41 +130,11 @@ def _opt_out(spec: JobSpec, group: str, spelling: Spelling) -> str:
     return f"leave {group} unprotected with {listed(keys, NAMES_SHOWN_MAX)}"
 
 
-def needed_moves(state: ClusterState, spec: JobSpec) -> tuple[NeededMove, ...]:
-    """Return the moves that would bring the project's data to one host, if one has room."""
-    job = _as_submitted(state, spec)
-    sets = joined_sets(state, job)
-    if len({one.node_id for one in sets}) < 2 or (host := best_host(state, job, sets)) is None:
-        return ()
-    return tuple(
-        NeededMove(
-            reference=volume_reference(state, one.node_id, one.names[-1]),
-            data=data_names(state, job, one.named_volumes),
-            source=node_name(state, one.node_id, one.names[0]),
-            target=host.name,
-            tasks=tuple(sorted(task.name for task in tasks_of_set(state, one) if task.live)),
-        )
-        for one in sets
-        if one.node_id != host.id
-    )
-
-
-def gathering_fix(state: ClusterState, spec: JobSpec) -> str:
-    """Say how to bring the project's data to one host, or return "" if it is there."""
-    if moves := needed_moves(state, spec):
-        commands = " && ".join(f"cube volume move {one.reference} {one.target}" for one in moves)
-        return f"to gather it, which restarts its services, run: {commands}"
-    job = _as_submitted(state, spec)
-    if len({one.node_id for one in joined_sets(state, job)}) < 2:
-        return ""
-    return f"make room for {listed(storing_groups(state, job), NAMES_SHOWN_MAX)} on one of them"
-
-
 def warnings(state: ClusterState, spec: JobSpec, spelling: Spelling) -> list[str]:
     """Return `path: message` warnings about the limits of `max_loss`."""
     if not spec.has_max_loss:
         return []
-    job = _as_submitted(state, spec)
+    job = as_submitted(state, spec)
     lines = [line for part in plan(spec) for line in _about_part(state, job, part, spelling)]
     unsaved = unsaved_groups(state, spec)
     lines += ["; ".join(describe_unsaved(state, spec, name, spelling)) for name in unsaved]
@@ -217,7 +173,7 @@ def _about_other_jobs(state: ClusterState, spec: JobSpec) -> Iterator[str]:
 
 def cut_off_terms(state: ClusterState, spec: JobSpec) -> str:
     """Say what an automatic failover costs if a host is cut off, or return "" if there is none."""
-    job = _as_submitted(state, spec)
+    job = as_submitted(state, spec)
     parts = [part for part in plan(spec) if is_copied(job, part)]
     leased = {name for part in parts for name in part.groups}
     if not (leased and spec.failover is FailoverMode.AUTOMATIC and has_spare_node(state.nodes)):

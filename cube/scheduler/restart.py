@@ -120,7 +120,8 @@ def has_run_once(job: Job, tasks: Iterable[Task], version: int = 0) -> bool:
 
     Only the most recently completed task counts, so a rollback after a failed migration does not
     rerun the previous one. Neither does a rollback after a successful migration, because tools such
-    as Alembic refuse a database that is newer than their scripts.
+    as Alembic refuse a database that is newer than their scripts. But a rollback may also return to
+    a later migration than the last, whose changes a restore may have undone. That one runs again.
     """
     completed = [task for task in tasks if completed_by_itself(task)]
     last = max(completed, key=lambda task: (task.fence, task.created_at_ms), default=None)
@@ -132,9 +133,12 @@ def has_run_once(job: Job, tasks: Iterable[Task], version: int = 0) -> bool:
     # `cube restart` reruns a task that a rollback has not changed, but no older migration.
     is_newer = not job.same_but_restarted(last.group, last.version, version)
     is_same = job.same_but_restarted if is_newer else job.same_container
+    ran_in = job.entry_of(last.version)
+    latest = ran_in.first_version_of(last.group) if ran_in else last.version
     return any(
         entry.is_rollback
         and last.version < entry.version <= version
+        and entry.first_version_of(last.group) <= latest
         and is_same(last.group, entry.version, version)
         for entry in job.versions
     )

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
+from cube.data.volume_claims import node_name, records_named, volume_reference
 from cube.model.cluster import ClusterState, Job, Node, without_ports
 from cube.model.diagnostics.explain import NodeExplanation, Obstacle, Reason
 from cube.model.ids import NodeId
@@ -20,6 +21,7 @@ from cube.model.lifecycle import NodeStatus
 from cube.model.next_images import is_refused_in_place
 from cube.model.reasons import StopReason
 from cube.model.resources import NOTHING, Resources
+from cube.model.storage.volumes import Volume
 from cube.model.task import Task
 from cube.scheduler import filters, rollout
 from cube.scheduler.locality import local_volumes
@@ -98,6 +100,17 @@ def _may_recover(successor: Successor, node: Node) -> bool:
     """Return True if the node is in a state that usually ends by itself."""
     is_moving = node.id == successor.home and rollout.is_draining(node)
     return is_moving or node.status is NodeStatus.SUSPECT or bool(node.engine_down_at_ms)
+
+
+def _volume_elsewhere(state: ClusterState, volume: Volume, node: Node) -> Reason:
+    source = node_name(state, volume.node_id, volume.name)
+    reference = volume_reference(state, volume.node_id, volume.name)
+    message = (
+        f"{volume.name} is on {source}, so first run: cube volume move {reference} {node.name}"
+    )
+    if any(record.node_id == node.id for record in records_named(state, volume.name)):
+        message = f"{source} has another volume named {volume.name}, so choose a new name for it"
+    return Reason(Obstacle.VOLUME_ELSEWHERE, message)
 
 
 def _with_reserved(state: ClusterState, node_id: NodeId, more: Resources) -> ClusterState:
@@ -189,6 +202,9 @@ class _Places:
             is_in_place=is_own or node.id == successor.home,
         )
         reasons = tuple(filters.reasons(context, node))
+        volumes = local_volumes(state, job, successor.group, successor.spec, task.slot)
+        if away := next((volume for volume in volumes if volume.node_id != node.id), None):
+            reasons += (_volume_elsewhere(state, away, node),)
         has_refused = successor.group == task.group and is_refused_in_place(task, successor.version)
         if is_own and has_refused and successor.home is None:
             return reasons or (Reason(Obstacle.REJECTED_HERE, "node has refused the new version"),)

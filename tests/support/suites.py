@@ -139,6 +139,7 @@ FEATURES = {
     ),
     "standbys and failover": "tests/faults/data/test_volume_failovers.py",
     "protected projects": "tests/faults/data/test_project_rounds.py",
+    "a host's death during a deploy": "tests/faults/data/test_deploy_power_cuts.py",
     "PostgreSQL's standby": (
         "tests/faults/data/test_postgres_standby.py"
         "::test_no_commit_is_lost_when_the_homes_plug_is_pulled_after_a_minor_update"

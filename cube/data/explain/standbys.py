@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from cube.data.data_names import data_label
 from cube.data.explain.failures import describe_round_failure, volumes_named
-from cube.data.failovers import is_gone, is_out_of_reach, is_stranded, usable_copy
+from cube.data.failovers import copy_age_ms, is_gone, is_out_of_reach, is_stranded, usable_copy
 from cube.data.freeze_budget import BUDGET_PERCENT, forced_age_ms
 from cube.data.plan import database_of
 from cube.data.project_files import main_volume
@@ -181,7 +181,7 @@ def _status(
         return StandbyStatus.NO_COPY if is_overdue else StandbyStatus.STARTING
     if forced_age_ms(state, volume_set, standby):
         return StandbyStatus.LATE
-    is_late = now_ms - copy.at_ms > late_ms
+    is_late = copy_age_ms(state, copy, now_ms) > late_ms
     return StandbyStatus.LATE if is_late else StandbyStatus.OK
 
 
@@ -356,7 +356,7 @@ def describe_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> s
         lack = "its copy was deleted" if standby.was_deleted else "there is no copy yet"
         return f"{cause}; {lack}; {hint}"
     last = f"its copy is current as of {format_time(copy.at_ms)}"
-    if protection.is_automatic and protection.max_loss_ms < now_ms - copy.at_ms:
+    if protection.is_automatic and protection.max_loss_ms < copy_age_ms(state, copy, now_ms):
         limit = format_duration(protection.max_loss_ms)
         last += f", which is too old for an automatic failover (max_loss is {limit})"
     return f"{cause}; {last}; {hint}"

@@ -62,11 +62,15 @@ class CorrectTime(msgspec.Struct, frozen=True, tag="time"):
     clock was wrong. `decided` lists the cron jobs whose last scheduled time will occur again; these
     jobs must not run a second time. A negative `ahead_ms` means that time jumped forward. Deadlines
     are then extended by the size of the jump, because no progress was possible during it.
+
+    `skipped_to_ms` is the time just after a jump forward, if the leader's monotonic clock shows that
+    no time has really passed. It is 0 after an outage.
     """
 
     term: int
     ahead_ms: int
     decided: tuple[JobId, ...] = ()
+    skipped_to_ms: int = 0
 
 
 class RegisterNode(msgspec.Struct, frozen=True, tag="register"):

@@ -30,6 +30,7 @@ class Obstacle(enum.StrEnum):
     HELD = "held"
     KEPT = "kept"  # the free room is kept for a failover
     IN_USE = "in_use"  # a stopping task still uses a volume or directory
+    VOLUME_ELSEWHERE = "volume_elsewhere"  # only some of the task's volumes are on this node
 
 
 AWAITS_PEER = "awaits_peer"  # the code of the reason why a drain waits for a peer to be repaired

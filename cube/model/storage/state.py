@@ -9,6 +9,7 @@ import msgspec
 
 from cube.model.derived import once_per_change
 from cube.model.ids import NodeId
+from cube.model.storage.clock_jumps import ClockJumps
 from cube.model.storage.operations import (
     ANONYMOUS_NAME,
     OperationStep,
@@ -47,6 +48,7 @@ class Storage(msgspec.Struct, frozen=True, kw_only=True):
     standbys: tuple[Standby, ...] = ()
     discarded: tuple[DiscardedCopy, ...] = ()  # oldest first
     failovers: tuple[Failover, ...] = ()  # oldest first
+    clock_jumps: ClockJumps = ClockJumps()
 
     def data_of(self, node_id: NodeId, name: str) -> VolumeData:
         stored = self.data.get(data_key(node_id, name))
@@ -142,7 +144,7 @@ class Storage(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def active(self) -> list[VolumeOperation]:
-        return [operation for operation in self.operations if operation.is_active]
+        return list(_active(self.operations))
 
     def running(self, kind: type[R]) -> list[R]:
         """Return the requests of the active operations of this type."""
@@ -160,6 +162,11 @@ class Storage(msgspec.Struct, frozen=True, kw_only=True):
             if operation.step is OperationStep.HOLDING and operation.request.source == node_id
             for name in operation.request.names
         )
+
+
+@once_per_change
+def _active(operations: tuple[VolumeOperation, ...]) -> list[VolumeOperation]:
+    return [operation for operation in operations if operation.is_active]
 
 
 @once_per_change

@@ -133,7 +133,7 @@ class PreparedJob(msgspec.Struct, frozen=True, kw_only=True):
     weakenings: tuple[
         str, ...
     ] = ()  # those of an existing job's losses that concern its protection
-    # the moves that bring the job's data to one host, if `max_loss` needs that and the caller may move it
+    # the moves that bring data together, if the job needs that and the caller may move it
     moves: tuple[NeededMove, ...] = ()
 
 

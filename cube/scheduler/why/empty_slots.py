@@ -264,7 +264,7 @@ def waiting(view: GroupView, wait: Waiting) -> Iterator[Explanation]:
             summary = f"{count} {are} waiting: {why}"
         case WaitCause.VOLUME:
             kind = ExplanationKind.UNPLACED
-            hints = ("mount only volumes that are on the same node",)
+            hints = ("cube volume move VOLUME NODE    to bring them to one node",)
             summary = f"{count} cannot be placed: {detail}"
         case WaitCause.VOLUME_LOST:
             yield _lost_volumes(view, slots)

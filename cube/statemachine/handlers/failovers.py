@@ -7,6 +7,7 @@ import msgspec
 from cube.data.abandoned_copies import abandoned_copies, find_unsalvaged
 from cube.data.failovers import (
     are_streams_in_sync,
+    copy_age_ms,
     given_up_at_ms,
     lacks_last_copy,
     leases_of_set,
@@ -89,7 +90,7 @@ def _is_allowed(
         return False
     if not are_streams_in_sync(state, volume_set):
         return False
-    is_recent = last_seen_ms - copy.at_ms <= protection.max_loss_ms
+    is_recent = copy_age_ms(state, copy, last_seen_ms) <= protection.max_loss_ms
     return is_recent and not lacks_last_copy(state, volume_set.node_id, copy)
 
 

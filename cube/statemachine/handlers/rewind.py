@@ -1,4 +1,4 @@
-"""Bring a job's tasks into step with data that a failover, restore or undo has taken back in time.
+"""Bring a job's tasks into step with data that has gone back in time, as after a restore.
 
 The scheduler starts their replacements in the right order; see cube.scheduler.restores.
 """
@@ -13,10 +13,12 @@ from cube.data.failovers import lossless_volumes, usable_copy
 from cube.data.migrations import dependents_of, migrations_of, migrations_since
 from cube.data.volume_sets import VolumeSet, jobs_of_set, set_or_alone
 from cube.model.cluster import ClusterState, Job
+from cube.model.ids import NodeId
+from cube.model.levels import REWINDS_LEVEL
 from cube.model.lifecycle import Desired
 from cube.model.reasons import StopReason
 from cube.model.storage.operations import BackupRecord, VolumeOperation
-from cube.model.storage.requests import StartFailover, StartRestore, StartUndo
+from cube.model.storage.requests import StartFailover, StartImport, StartRestore, StartUndo
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers.tasks import set_desired
 
@@ -34,10 +36,23 @@ def rewind(draft: Draft, operation: VolumeOperation, backup: BackupRecord | None
     if at_ms is None:
         return
     names = set(request.names).difference(lossless_volumes(state, operation))
+    _rewind(draft, volume_set, names, at_ms, request.project)
+
+
+def rewind_to_empty(draft: Draft, node_id: NodeId, name: str) -> None:
+    """Rerun the migrations of a volume whose lost or missing data a user has given up."""
+    if draft.level >= REWINDS_LEVEL:
+        _rewind(draft, set_or_alone(draft.base, node_id, name), [name], 0)
+
+
+def _rewind(
+    draft: Draft, volume_set: VolumeSet, names: Container[str], at_ms: int, project: str = ""
+) -> None:
+    state = draft.base
     volumes = [record for record in volume_set.records if record.name in names]
     for job in jobs_of_set(state, volume_set):
         undone = migrations_since(state, job.name, at_ms)
-        if job.name == request.project:
+        if job.name == project:
             restarted = {task.group for task in state.tasks_of_job(job.id)}
         else:
             # A migration that is still running may have lost the first part of its work.
@@ -60,7 +75,10 @@ def _instant_ms(
             copy = usable_copy(state, volume_set)
             return copy.at_ms if copy else 0
         case StartRestore():
-            return request.until_ms or (backup.at_ms if backup else 0)
+            at_ms = request.until_ms or (backup.at_ms if backup else 0)
+            return state.storage.clock_jumps.earliest_ms(at_ms)
+        case StartImport() if state.level >= REWINDS_LEVEL:
+            return 0
         case StartUndo():
             copies = state.storage.set_aside_for(request)
             return copies[request.names[0]].at_ms

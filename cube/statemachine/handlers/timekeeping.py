@@ -23,11 +23,13 @@ from cube.model.cluster import TIME_OFF_MS, ClusterState, Forgotten, Job, JobVer
 from cube.model.cron_runs import CronState, Run, schedule_id
 from cube.model.deployment import Deployment
 from cube.model.images.repository import PushedImage, Repository
+from cube.model.levels import REWINDS_LEVEL
 from cube.model.network.certificates import Challenge, SiteCertificate
 from cube.model.outcome import Done, Outcome, stale_term
 from cube.model.security.join_tokens import Enrolled, JoinTokenRecord
 from cube.model.security.rotation import CaRotation
 from cube.model.security.trust import TokenRecord, TrustState
+from cube.model.storage.clock_jumps import SETBACKS_MAX, ClockJump, ClockJumps
 from cube.model.storage.operations import (
     BackupRecord,
     RepositoryCheck,
@@ -94,18 +96,29 @@ UPPER_BOUNDS: dict[type, tuple[str, ...]] = {
 # Fields that promise that a copy has all earlier writes. They always move back, because the search
 # for the jump is a guess, and a copy must never look newer than it is.
 LOWER_BOUNDS: dict[type, tuple[str, ...]] = {
+    ClockJump: ("at_ms",),  # moves together with the copies that it is compared with
     Failover: ("good_until_ms",),
     StandbyCopy: ("at_ms", "changed_at_ms"),
     Stream: ("since_ms", "fault_since_ms"),
 }
 # Fields whose nested values contain timestamps or deadlines.
 PARTS: dict[type, tuple[str, ...]] = {
+    ClockJumps: ("skip",),
     CronState: ("runs",),
     Job: ("versions", "deployments", "cron", "schedules", "forgotten"),
     JoinTokenRecord: ("awaited",),
     Repository: ("images",),
     Standby: ("copy", "stream"),
-    Storage: ("data", "operations", "set_aside", "check", "claim", "standbys", "failovers"),
+    Storage: (
+        "data",
+        "operations",
+        "set_aside",
+        "check",
+        "claim",
+        "standbys",
+        "failovers",
+        "clock_jumps",
+    ),
     Stored: ("versions",),
     Task: ("history", "next_image"),
     TrustState: ("tokens", "join_tokens", "rotation"),
@@ -123,7 +136,9 @@ def corrected(state: ClusterState, entry: c.Entry, body: c.CorrectTime) -> Clust
     ahead_ms = state.now_ms - entry.at_ms
     if body.term != entry.term or ahead_ms <= TIME_OFF_MS:
         passed = msgspec.structs.replace(state, now_ms=max(state.now_ms, entry.at_ms))
-        return passed if body.term != entry.term else _resumed(passed, -body.ahead_ms)
+        if body.term != entry.term:
+            return passed
+        return _resumed(_with_skip(passed, body), -body.ahead_ms)
     shift = _TimeShift(state, ahead_ms)
     moved_jobs = shift.map(state.jobs)
     jobs = moved_jobs.mutate()
@@ -152,12 +167,32 @@ def corrected(state: ClusterState, entry: c.Entry, body: c.CorrectTime) -> Clust
         tasks=tasks,
         tasks_by_job=ids.finish(),
         volumes=immutables.Map((key, shift.map(inner)) for key, inner in state.volumes.items()),
-        storage=shift.of(state.storage),
+        storage=shift.of(_with_setback(state, ahead_ms)),
         stored=shift.map(state.stored),
         certificates=shift.map(state.certificates),
         acme_challenges=shift.map(state.acme_challenges),
         repositories=shift.map(state.repositories),
     )
+
+
+def _with_skip(state: ClusterState, body: c.CorrectTime) -> ClusterState:
+    """Record a jump forward, so that it does not count towards the age of the standbys' copies."""
+    if not body.skipped_to_ms or body.ahead_ms >= 0 or state.level < REWINDS_LEVEL:
+        return state
+    skip = ClockJump(body.skipped_to_ms + body.ahead_ms, -body.ahead_ms)
+    jumps = msgspec.structs.replace(state.storage.clock_jumps, skip=skip)
+    storage = msgspec.structs.replace(state.storage, clock_jumps=jumps)
+    return msgspec.structs.replace(state, storage=storage)
+
+
+def _with_setback(state: ClusterState, ahead_ms: int) -> Storage:
+    """Record a jump back, which the times in the backup repository do not follow."""
+    storage = state.storage
+    if not state.settings.volumes.repository or state.level < REWINDS_LEVEL:
+        return storage
+    setbacks = (*storage.clock_jumps.setbacks, ClockJump(state.now_ms, ahead_ms))
+    jumps = msgspec.structs.replace(storage.clock_jumps, setbacks=setbacks[-SETBACKS_MAX:])
+    return msgspec.structs.replace(storage, clock_jumps=jumps)
 
 
 def has_deadlines(state: ClusterState) -> bool:

@@ -42,6 +42,7 @@ from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import failover_records, standbys, volume_copies
 from cube.statemachine.handlers.projects import find_databases
+from cube.statemachine.handlers.rewind import rewind_to_empty
 from cube.statemachine.handlers.tasks import set_desired
 
 # maximum number of records kept for volumes that no job uses any more
@@ -118,8 +119,7 @@ def follow_spec(draft: Draft, job: Job) -> None:
     The newest version inherits the location of any volume that the job used earlier or uses in
     another group. A record is retired if none of the job's retained versions or runs uses it.
     """
-    _inherit(draft, job)
-    _inherit_anonymous(draft, job)
+    inherit_volumes(draft, job)
     mark_external(draft, job)
     find_databases(draft, job.id)
     runs = [draft.job(run.job_id) for cron in job.crons for run in cron.runs]
@@ -173,7 +173,13 @@ def keep_accounts(draft: Draft, job: Job) -> None:
             draft.put_volume(msgspec.structs.replace(record, accounts=accounts))
 
 
-def _inherit(draft: Draft, job: Job) -> None:
+def inherit_volumes(draft: Draft, job: Job) -> None:
+    """Give the slots of the job's newest version the records of the volumes that exist already."""
+    _inherit_named(draft, job)
+    _inherit_anonymous(draft, job)
+
+
+def _inherit_named(draft: Draft, job: Job) -> None:
     """Fill in each slot's missing volume records from the volumes' previous locations."""
     mounted = {
         (name, source)
@@ -369,6 +375,7 @@ def relocate(draft: Draft, body: RelocateVolume) -> Outcome:
             draft.put_job(owner, "volume_recovered" if body.to else "volume_emptied")
     if not body.to and any(volume.lost_with for volume in matches):
         volume_copies.keep_moved_copies(draft, body.name)
+        rewind_to_empty(draft, body.node_id, body.name)
     elif not body.to and matches and not _is_recorded(draft, body.node_id, body.name):
         series = storage.data_of(body.node_id, body.name).series
         failover_records.detach_volume(draft, body.name, series)

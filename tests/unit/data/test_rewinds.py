@@ -3,10 +3,16 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from cube.model import commands as c
-from cube.model.outcome import Done
+from cube.model.commands.storage import ReportVolumes, SeenVolume
+from cube.model.job import VERSIONS_MAX
+from cube.model.levels import LEVEL, OLDEST_LEVEL
+from cube.model.outcome import Done, JobAccepted
+from cube.model.storage.operations import Contents
 from cube.model.storage.requests import StartUndo
+from cube.model.storage.volumes import RelocateVolume
 from tests.support.compose_cluster import LINE, ComposeCluster, Tree, service
 from tests.support.volume_operations import advance, complete, finish_failover, start
 from tests.unit.manager.test_project_verdicts import MARIADB, MIGRATED, POSTGRES
@@ -138,3 +144,87 @@ def test_empty_slot_does_not_get_the_new_version_before_its_migration(
     shop.may_migrate = True
     shop.roll()
     assert [task.version for task in shop.tasks_of()] == [3] * count
+
+
+def roll_back(shop: Shop, version: int) -> None:
+    shop.may_migrate = False
+    assert isinstance(shop.do(c.RollBackJob("shop", version)), JobAccepted)
+
+
+def finish(shop: Shop) -> None:
+    shop.may_migrate = True
+    shop.roll()
+
+
+@pytest.mark.parametrize("restarts", [0, 2 * VERSIONS_MAX], ids=["recent", "pruned"])
+@pytest.mark.parametrize("is_redeployed", [False, True])
+def test_rollback_to_a_later_release_repeats_a_migration_that_a_restore_has_undone(
+    is_redeployed: bool, restarts: int
+) -> None:
+    shop = Shop(MARIADB)
+    finish(shop)
+    for _ in range(restarts):
+        shop.do(c.RestartJob("shop", group="mail"))
+        shop.roll()
+    later = shop.shop.version
+    if restarts:  # the first release's own version is gone
+        shop.release(3, MARIADB)
+        later, earlier = shop.shop.version, later
+    else:
+        earlier = 1
+    if is_redeployed:
+        shop.release(2 if restarts else 1, MARIADB)
+    else:
+        roll_back(shop, earlier)
+    finish(shop)
+    shop.restore()
+    finish(shop)
+    serving = shop.tasks_of()
+    roll_back(shop, later)
+    assert "migrate" in shop.live_groups()
+    assert [task.id for task in shop.tasks_of()] == [task.id for task in serving]
+    finish(shop)
+    assert [task.version for task in shop.tasks_of()] == [shop.shop.version]
+
+
+def test_rollbacks_repeat_no_migration_while_the_data_stays() -> None:
+    shop = Shop(MARIADB)
+    shop.may_migrate = True
+    shop.release(3, MARIADB)
+    for version in 1, 2, 3, 2:
+        roll_back(shop, version)
+        assert shop.live_groups() == SERVICES
+        shop.roll()
+
+
+def test_raising_the_level_repeats_no_migration_of_an_earlier_rollback() -> None:
+    shop = Shop(MARIADB)
+    shop.state = replace(shop.state, level=OLDEST_LEVEL)
+    roll_back(shop, 1)
+    shop.roll()
+    assert not shop.shop.versions[-1].first_versions
+    shop.state = replace(shop.state, level=LEVEL)
+    shop.do(c.RestartJob("shop", group="mail"))
+    assert shop.live_groups() == SERVICES
+
+
+@pytest.mark.parametrize("way", ["import", "lost", "missing"])
+def test_migration_runs_again_on_data_that_is_imported_or_given_up(way: str) -> None:
+    shop = Shop(MARIADB)
+    node = shop.node(shop.primary)
+    if way == "import":
+        complete(shop, "import", shop.primary, shop.primary, ("shop_tables",))
+    else:
+        if way == "lost":
+            shop.down(shop.primary)
+            shop.now_ms += 60_000
+            assert shop.do(c.RemoveNode(node)) == Done()
+            assert shop.do(RelocateVolume("shop_uploads", node)) == Done()
+        else:
+            shop.see("shop_tables", shop.primary, is_unchanged=False)
+            gone = SeenVolume("shop_tables", "shop_tables", Contents.ABSENT)
+            shop.do(ReportVolumes(node, seen=(gone,)))
+        assert shop.do(RelocateVolume("shop_tables", node)) == Done()
+    assert shop.live_groups() == {"db", "mail", "migrate"}
+    shop.may_migrate = True
+    assert shop.live_groups() == SERVICES

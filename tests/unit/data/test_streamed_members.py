@@ -23,7 +23,7 @@ from cube.model.storage.standbys import FenceFailover
 from cube.model.storage.streams import RecordStream, ReleaseCommits, ServerFault, StreamStep
 from cube.model.storage.volumes import volumes_of
 from cube.scheduler.failovers import Blocker, failover_outlook
-from cube.scheduler.project_plans import must_gather, needed_moves
+from cube.scheduler.gathering import must_gather, needed_moves
 from cube.scheduler.reconcile import reconcile
 from tests.fakes.served import served
 from tests.support.command_line import cube

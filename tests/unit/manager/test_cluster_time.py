@@ -10,6 +10,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from cube.cluster.cluster_clock import ClusterClock
 from cube.cluster.leader_clock import LeaderClock
@@ -20,11 +21,13 @@ from cube.model import commands as c
 from cube.model.deployment import DeploymentStatus
 from cube.model.ids import JobId, NodeId
 from cube.model.job import CronSpec, JobType, Overlap
+from cube.model.levels import LEVEL
 from cube.model.lifecycle import GossipStatus
 from cube.ports.cluster import Proposed
 from cube.scheduler.liveness import Liveness
 from tests.fakes.log import FakeLog, FakeLogCluster
 from tests.support.builders import facts, group, job
+from tests.support.failovers import StandbyCluster
 from tests.support.virtual_time import VirtualClock, run_virtual
 
 ME = NodeId("id-n1")
@@ -391,3 +394,18 @@ def test_late_heartbeats_change_neither_cluster_time_nor_clock_offsets(
             await asyncio.sleep(1)
 
     run_virtual(main())
+
+
+def test_leader_records_a_jump_that_it_has_watched_if_there_are_standbys() -> None:
+    async def test(leader: Leader) -> None:
+        await asyncio.sleep(1)
+        feed = leader.feed
+        standby = StandbyCluster().standby
+        storage = replace(feed.state.storage, standbys=(standby,))
+        feed.state = replace(feed.state, level=LEVEL, storage=storage)
+        leader.clock.off_ms = 45_000
+        await asyncio.sleep(1)
+        skip = feed.state.storage.clock_jumps.skip
+        assert skip is not None and skip.by_ms == 45_000
+
+    run_with_leader(test)

@@ -63,7 +63,7 @@ def test_sharing_volumes_that_are_on_different_nodes_is_reported_as_a_conflict()
     summaries = "\n".join(
         explanation.summary for explanation in explain(cluster.state, cluster.now_ms, "web")
     )
-    assert "its volumes are on different nodes: data on " in summaries
+    assert "has another volume named data" in summaries
     assert violations(cluster.state) == []
 
 

@@ -162,6 +162,11 @@ def test_task_is_not_placed_when_its_volumes_are_on_different_nodes() -> None:
     cluster.do(c.SetEligibility(cluster.node(first), True))
     cluster.submit(shop(1, "u", "v"))
     cluster.settle()
+    assert f"first run: cube volume move v {first}" in explanation_text(cluster)
+    cluster.do(c.StopJob("web"))
+    cluster.settle()
+    cluster.submit(shop(1, "u", "v"))
+    cluster.settle()
     assert cluster.live("web") == {}
     assert f"its volumes are on different nodes: u on {first}, v on {second}" in explanation_text(
         cluster

@@ -57,7 +57,7 @@ from cube.model.views.jobs import JobChanged, JobTree, JobValid, JobVersionView,
 from cube.model.views.why import WhyView
 from cube.network.core import service_address
 from cube.ports.cluster import Proposed
-from cube.scheduler import dependencies, ports, project_plans
+from cube.scheduler import dependencies, gathering, ports, project_plans
 from cube.sites.core import proxy_job, record_status
 from cube.sites.core.proxy_config import owners as site_owners
 
@@ -504,9 +504,9 @@ async def roll_back_job(call: Call) -> Reply[JobChanged]:
     reverts: tuple[str, ...] = ()
     if job := call.state.job_named(name):
         target = job.entry_of(body.version) if body.version else job.rollback_target
-        if target and project_plans.mounts_across_hosts(call.state, target.spec):
+        if target and gathering.mounts_across_hosts(call.state, target.spec):
             detail = f"a service of v{target.version} would mount data that is on different hosts"
-            hint = project_plans.gathering_fix(call.state, target.spec)
+            hint = gathering.gathering_fix(call.state, target.spec)
             raise Problem("refused", detail, hint=hint)
         reverts = render.rollback_losses(call.state, job, target) if target else ()
     proposed = await call.propose(commands.RollBackJob(name, body.version, expected), data)

@@ -55,7 +55,8 @@ from cube.model.views.dry_runs import (
 )
 from cube.model.views.volumes import TakeoverView
 from cube.scheduler import weakenings
-from cube.scheduler.project_plans import cut_off_terms, must_gather, needed_moves
+from cube.scheduler.gathering import must_gather, needed_moves
+from cube.scheduler.project_plans import cut_off_terms
 from cube.statemachine.handlers.apps import free_names, not_granted, not_owned
 
 ACTIONS = ("drain", "lose", "cordon", "label", "remove")

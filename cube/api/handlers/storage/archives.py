@@ -99,6 +99,7 @@ def _plan(
     if target not in state.nodes:
         raise Problem("refused", "its node was removed", hint="the same command with --node NODE")
     request = StartImport(id=id_, names=(name,), source=source, target=target)
+    lines += [f"warning: {warning}" for warning in plans.migration_warnings(state, request, 0)]
     return request, plans.replace_plan(state, request, f"{name}@{source}", lines)
 
 

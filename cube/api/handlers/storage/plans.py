@@ -37,7 +37,7 @@ from cube.model.errors import VolumeFailed
 from cube.model.job import DriverName, JobType, MountType
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import RejectReason
-from cube.model.storage.operations import FailureCode, SetAsideCopy
+from cube.model.storage.operations import FailureCode, SetAsideCopy, VolumeData
 from cube.model.storage.requests import (
     OperationKind,
     StartClone,
@@ -86,6 +86,23 @@ def check_start(state: ClusterState, request: StartVolumeOperation) -> None:
     raise problem
 
 
+def _ways_without_source(
+    state: ClusterState, volume_set: VolumeSet, data: VolumeData, reference: str, target: Node
+) -> Iterator[str]:
+    """Yield the commands that could replace a move from a node that is gone, the best first."""
+    if _newer_standby(state, volume_set, data.backup.at_ms if data.backup else 0):
+        yield f"cube volume failover {reference}    (uses its standby)"
+    elif data.backup is not None:
+        yield f"cube volume restore {data.name} --node {target.name}    (uses a backup)"
+    else:
+        if data.node_id in state.nodes:
+            yield f"bring {state.name_of_node(data.node_id)} back"
+        else:
+            yield f"cube volume recover {data.name} --empty    (starts without its data)"
+        if state.settings.volumes.repository:
+            yield f"cube volume history {reference}    (looks for backups; none is known)"
+
+
 async def plan_move(
     call: Call, id_: str, reference: str, node: str
 ) -> tuple[StartVolumeOperation, MovePlan]:
@@ -99,15 +116,11 @@ async def plan_move(
     source = state.nodes.get(data.node_id)
     if source is None or source.may_be_removed:
         own = node_name(state, data.node_id, data.name)
-        raise Problem(
-            "refused",
-            f"its node {own} is {status_of(source)}"
-            if source
-            else f"it was lost with the former node {own}",
-            hint=f"cube volume failover {reference}    (uses its standby)"
-            if _newer_standby(state, volume_set, data.backup.at_ms if data.backup else 0)
-            else f"cube volume restore {data.name} --node {target.name}    (uses a backup)",
-        )
+        detail = f"volume {data.name} was lost with the former node {own}"
+        if source is not None:
+            detail = f"volume {data.name} is on {own}, which is {status_of(source)}"
+        hints = _ways_without_source(state, volume_set, data, reference, target)
+        raise Problem("refused", detail, hint="\n".join(hints))
     names = volume_set.named_volumes
     request = StartMove(id=id_, names=names, source=source.id, target=target.id)
     check_start(state, request)
@@ -246,7 +259,8 @@ async def plan_restore(
         warnings += tuple(wal_warnings(state, volume_set, newest.wal))
     if not choice.as_name:
         warnings += tuple(project_warnings(state, volume_set, "restore"))
-        warnings += tuple(migration_warnings(state, request, until_ms or snapshot.at_ms))
+        at_ms = state.storage.clock_jumps.earliest_ms(until_ms or snapshot.at_ms)
+        warnings += tuple(migration_warnings(state, request, at_ms))
     if relocates:
         warnings += bind_mount_warnings(state, volume_set, target)
         check_fit(state, volume_set, target, f"cube volume restore {choice.reference} --node")

@@ -159,7 +159,8 @@ async def plan_restore(
     if choice.as_name:
         warnings += _copy_warnings(state, choice)
     else:
-        warnings += side_effects(state, project, parts, point.earliest_ms)
+        at_ms = state.storage.clock_jumps.earliest_ms(point.earliest_ms)
+        warnings += side_effects(state, project, parts, at_ms)
         warnings += _newer_commits(state, sources, point)
         for part in parts:
             warnings += _part_warnings(state, part, point)

@@ -40,7 +40,13 @@ async def read_snapshots(call: Call, name: str, prefix: str = "") -> list[Volume
     )
     if listing.failure is not None:
         raise VolumeFailed(listing.failure.code, listing.failure.detail)
-    return list(listing.snapshots)
+    jumps = call.state.storage.clock_jumps
+    now_ms = call.api.now_ms()
+    dated = (
+        msgspec.structs.replace(snapshot, at_ms=jumps.likeliest_ms(snapshot.at_ms, now_ms))
+        for snapshot in listing.snapshots
+    )
+    return sorted(dated, key=lambda snapshot: snapshot.at_ms)
 
 
 async def list_snapshots(call: Call) -> Reply[SnapshotListing]:

@@ -22,6 +22,7 @@ from cube.cli.commands.jobs.run_submission import (
     ask_about_moves,
     ask_about_unused_data,
     ask_for_compose_data,
+    may_have_data,
     offer_upgrade,
     submission_of,
     submit,
@@ -49,8 +50,8 @@ from cube.cli.waiting.watching import display, retry_during_outages
 from cube.client.client import Client
 from cube.model.diagnostics.explain import Obstacle
 from cube.model.origin import COMMAND, note_id
+from cube.model.views.dry_runs import PreparedJob
 from cube.model.views.jobs import JobChanged, JobView
-from cube.model.views.volumes import TakeoverView
 
 
 @command("run", waits=True, context_settings={"ignore_unknown_options": False})
@@ -175,14 +176,22 @@ def _prepare(
     read: ReadJob,
     new: Submission,
     again: str,
-    found: TakeoverView | None,
+    found: PreparedJob | None,
     *,
     yes: bool,
 ) -> tuple[str, ...]:
-    """Send a job's images, gather its data, and return the volumes to take over from Compose."""
-    ask_about_unused_data(found, again, yes=yes)
-    adopt = ask_for_compose_data(settings.client, new, found, again, yes=yes) if new.project else ()
-    moves = ask_about_moves(settings.client, new, again, yes=yes)
+    """Send a job's images, gather its data, and return the volumes to take over from Compose.
+
+    `found` is None if the agent has not been asked yet.
+    """
+    if found is not None:
+        ask_about_unused_data(found.takeover, again, yes=yes)
+    elif may_have_data(new):
+        found = settings.client.prepare_job(new.data, new.content_type, project=new.project)
+    else:
+        found = PreparedJob()
+    adopt = ask_for_compose_data(found.takeover, again, yes=yes) if new.project else ()
+    ask_about_moves(new, found.moves, again, yes=yes)
     if read.builds or new.is_built:
         from cube.cli.images.build import ensure_images
 
@@ -192,7 +201,7 @@ def _prepare(
 
         with still("sending files"):
             send_bundles(settings.client, read.to_send)
-    for move in moves:
+    for move in found.moves:
         from cube.cli.commands.volumes.progress import wait_for
 
         note(f"moving {clean(move.data)} from {move.source} to {move.target}")

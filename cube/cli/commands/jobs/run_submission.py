@@ -28,7 +28,7 @@ from cube.model.views.volumes import TakeoverView
 if TYPE_CHECKING:
     from cube.compose.preparation import BundleToSend, ValueToStore
     from cube.model.job import JobSpec
-    from cube.model.views.dry_runs import NeededMove
+    from cube.model.views.dry_runs import NeededMove, PreparedJob
 
 GROUPS_SHOWN = 3  # maximum number of groups for which `cube update` is suggested
 # maximum number of attempts if the job keeps changing between the read and the write
@@ -107,7 +107,7 @@ class Review(NamedTuple):
     version: int
     values: Sequence[PendingValue] = ()
     loss: Loss | None = None
-    takeover: TakeoverView | None = None
+    prepared: PreparedJob | None = None
 
 
 def review(client: Client, new: Submission) -> Review:
@@ -142,7 +142,7 @@ def review(client: Client, new: Submission) -> Review:
             else "replace these values"
         )
         loss = Loss(action, local) if local else None
-        return Review(0, values, loss, found.takeover)
+        return Review(0, values, loss, found)
     if not new.is_named and not is_finished(job) and (program := _other_program(job.spec, tree)):
         mistaken += (f"the existing job runs {program}, and no --name was given",)
     sentences = (*mistaken, *found.losses, *local)
@@ -152,7 +152,7 @@ def review(client: Client, new: Submission) -> Review:
         if sentences
         else None
     )
-    return Review(job.version, values, loss, found.takeover)
+    return Review(job.version, values, loss, found)
 
 
 def _other_program(old: Mapping[str, object], new: Mapping[str, object]) -> str:
@@ -213,41 +213,39 @@ def ask(loss: Loss, again: str, notes: Sequence[str] = ()) -> None:
     confirm(loss.action, [*loss.sentences, *shown], yes=False, hint=hint)
 
 
-def ask_about_unused_data(found: TakeoverView | None, again: str, *, yes: bool) -> None:
+def ask_about_unused_data(found: TakeoverView, again: str, *, yes: bool) -> None:
     """Ask before a volume starts empty although an unused volume seems to hold its data."""
-    if found is not None and found.unused_data:
+    if found.unused_data:
         action = f"start with empty volumes: {', '.join(found.unused_data)}"
         hint = f"{again}    if that data is meant for something else"
         confirm(action, list(found.unused_data.values()), yes=yes, hint=hint)
 
 
-def ask_about_moves(
-    client: Client, new: Submission, again: str, *, yes: bool
-) -> tuple[NeededMove, ...]:
-    """Return the moves that the job's `max_loss` needs, once the user has agreed to them."""
-    if not _tree(new).get("max_loss"):
-        return ()
-    moves = client.prepare_job(new.data, new.content_type, project=new.project).moves
+def may_have_data(new: Submission) -> bool:
+    """Return True if the job may take data over, or need it moved."""
+    tree = _tree(new)
+    groups = tree.get("groups")
+    tables = [tree, *(groups.values() if isinstance(groups, dict) else ())]
+    has_mounts = any(isinstance(table, dict) and table.get("mounts") for table in tables)
+    return bool(new.project or has_mounts or tree.get("max_loss"))
+
+
+def ask_about_moves(new: Submission, moves: Sequence[NeededMove], again: str, *, yes: bool) -> None:
+    """Ask before the moves that bring the job's data together restart any task."""
     lines = [
         f"{clean(move.data)} will move from {move.source} to {move.target}"
         + (f", which restarts {', '.join(move.tasks)}" if move.tasks else "")
         for move in moves
     ]
     if any(move.tasks for move in moves):
-        why = "max_loss copies the project's data at one instant, so it must be on one host"
+        why = "a service can mount only volumes that are on its own host"
+        if _tree(new).get("max_loss"):
+            why = "max_loss copies the project's data at one instant, so it must be on one host"
         confirm(f"move the data to {moves[0].target}", [why, *lines], yes=yes, hint=again)
-    return moves
 
 
-def ask_for_compose_data(
-    client: Client, new: Submission, found: TakeoverView | None, again: str, *, yes: bool
-) -> tuple[str, ...]:
-    """Offer the data that Docker Compose has left, and return the volumes to take over.
-
-    `found` is None if the agent has not been asked yet.
-    """
-    if found is None:
-        found = client.prepare_job(new.data, project=new.project).takeover
+def ask_for_compose_data(found: TakeoverView, again: str, *, yes: bool) -> tuple[str, ...]:
+    """Offer the data that Docker Compose has left, and return the volumes to take over."""
     if found.unchecked:
         hint = f"cube node ls    and bring the node back\n{again}    if that node has none of this data"
         confirm(
@@ -295,7 +293,7 @@ def submit(
     new: Submission,
     expected: int | None,
     consent: Callable[[Loss], None] | None,
-    prepare: Callable[[TakeoverView | None], Sequence[str]] | None = None,
+    prepare: Callable[[PreparedJob | None], Sequence[str]] | None = None,
 ) -> JobChanged:
     """Store the submission's secrets and configs, then submit the job.
 
@@ -318,7 +316,7 @@ def submit(
         ):
             consent(reviewed.loss)
         if adopt is None:
-            adopt = prepare(reviewed.takeover) if prepare else ()
+            adopt = prepare(reviewed.prepared) if prepare else ()
         if new.to_store:
             store(client, str(_tree(new)["name"]), new.to_store, reviewed.values)
         version = reviewed.version if expected is None and reviewed.version >= 0 else expected

@@ -209,6 +209,11 @@ def volume_recover(
         )
     client = settings.client
     volumes = [item for item in client.volumes() if item.lost or (empty and item.missing)]
+    if unused := set(names).difference(item.name for item in volumes):
+        # A deploy may be about to mount a lost volume that no service uses now.
+        volumes += [
+            item for item in client.volumes(retired=True) if item.lost and item.name in unused
+        ]
     if unknown := set(names).difference(item.name for item in volumes):
         _refuse_set_aside(client, unknown)
     lost = [_find_lost(volumes, name, lost_with) for name in dict.fromkeys(names)]
@@ -232,12 +237,7 @@ def volume_recover(
             if node_name
             else f"volume {item.name} will start empty"
         )
-    job = lost[0].job
-    note(
-        f"next: cube restart {job}    (runs its migrations again)"
-        if empty
-        else f"next: cube ps {job}"
-    )
+    note(f"next: cube ps {lost[0].job}")
 
 
 def _refuse_set_aside(client: Client, names: set[str]) -> None:

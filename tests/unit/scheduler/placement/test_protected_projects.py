@@ -15,7 +15,7 @@ from cube.model.outcome import Done, Rejected
 from cube.model.spelling import COMPOSE
 from cube.model.storage.operations import Contents, DataDirectory, FailureCode, VolumeFailure
 from cube.model.storage.streams import Database, RecordStream, StreamStep
-from cube.scheduler import project_plans
+from cube.scheduler import gathering, project_plans
 from tests.fakes.scheduler_cluster import Cluster
 from tests.support.volume_operations import assign_standby, complete, data_on, record_round
 from tests.unit.scheduler.test_scheduler_anonymous_volumes import write
@@ -165,7 +165,7 @@ def test_database_streams_after_a_sidecar_has_stopped_mounting_it(sidecars: list
 
 def test_volume_of_a_removed_replica_is_not_gathered() -> None:
     hosts = Hosts(project(with_keys(WEB, "scale: 2"), line=""))
-    assert not project_plans.gathering_fix(hosts.state, project(WEB))
+    assert not gathering.gathering_fix(hosts.state, project(WEB))
 
 
 def test_standby_is_set_aside_only_once_all_data_is_gone() -> None:
@@ -205,12 +205,12 @@ def test_later_service_that_does_not_fit_runs_elsewhere_with_a_warning() -> None
     assert not hosts.obstacle(spec)
     hosts.deploy(spec)
     assert hosts.protection() == {"files": "loses 60s", "rows": "loses 60s"}
-    assert "make room for sql, web" in project_plans.gathering_fix(hosts.state, spec)
+    assert "make room for sql, web" in gathering.gathering_fix(hosts.state, spec)
 
 
 def test_line_can_be_added_after_one_move_and_removed_again() -> None:
     hosts = Hosts(project(WEB, SQL, line=""))
-    [move] = project_plans.needed_moves(hosts.state, project(WEB, SQL))
+    [move] = gathering.needed_moves(hosts.state, project(WEB, SQL))
     complete(hosts, "move", move.source, move.target, (move.reference,))
     hosts.deploy(project(WEB, SQL))
     assert hosts.protection() == JOINED

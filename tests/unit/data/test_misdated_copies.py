@@ -1,0 +1,157 @@
+"""Tests that a jump of the cluster's time neither prevents a failover nor misdates a backup."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from cube.data.project_leases import needs_lease
+from cube.model import commands as c
+from cube.model.job import OnPartition
+from cube.model.levels import OLDEST_LEVEL
+from cube.model.storage.clock_jumps import SETBACKS_MAX, ClockJumps
+from cube.model.storage.operations import (
+    AdvanceVolumeOperation,
+    BackupRecord,
+    OperationStep,
+    VolumeSettings,
+)
+from cube.scheduler.failovers import next_step
+from tests.support.builders import Machine
+from tests.support.failovers import LEASE_MS, StandbyCluster, database
+from tests.support.volume_operations import data_on, start
+from tests.unit.data.test_rewinds import SERVICES, Shop
+from tests.unit.manager.test_project_verdicts import MARIADB
+from tests.unit.volumes import test_project_backups
+
+HOUR_MS = 3_600_000
+
+
+def jump(cluster: Machine, by_ms: int) -> None:
+    """Change all clocks, and record that as a leader does which has watched it happen."""
+    cluster.do(c.Noop())
+    cluster.now_ms += by_ms
+    skipped_to_ms = cluster.now_ms if by_ms > 0 else 0
+    cluster.do(c.CorrectTime(cluster.term, -by_ms, (), skipped_to_ms))
+
+
+def fails_over(cluster: StandbyCluster) -> bool:
+    """Let the home die, and return True if an automatic failover passes the fence."""
+    cluster.now_ms += 10_000
+    cluster.down("a")
+    cluster.now_ms += LEASE_MS - 10_000
+    for _ in "start", "fence":
+        silent_ms = {cluster.node("a"): LEASE_MS}
+        if step := next_step(cluster.state, cluster.now_ms, cluster.term, "seed", silent_ms):
+            cluster.do(step)
+    return any(one.step is OperationStep.HOLDING for one in cluster.state.storage.operations)
+
+
+@pytest.mark.parametrize(("age_ms", "is_recent"), [(20_000, True), (40_000, False)])
+@pytest.mark.parametrize(
+    "jumps_ms", [[45_000], [HOUR_MS], [HOUR_MS, -HOUR_MS], [-HOUR_MS, HOUR_MS]], ids=str
+)
+def test_only_the_true_age_of_a_copy_decides_whether_it_fails_over(
+    jumps_ms: list[int], age_ms: int, is_recent: bool
+) -> None:
+    cluster = StandbyCluster()  # its max_loss is 30 s
+    cluster.now_ms += age_ms
+    for by_ms in jumps_ms:
+        jump(cluster, by_ms)
+    assert fails_over(cluster) == is_recent
+
+
+def test_round_that_is_dated_by_the_old_time_counts_as_recent() -> None:
+    cluster = StandbyCluster()
+    jump(cluster, HOUR_MS)
+    cluster.now_ms += 10_000
+    cluster.do(cluster.next_round(ahead_ms=-HOUR_MS))
+    assert fails_over(cluster)
+
+
+def test_copy_from_after_a_jump_ages_as_usual() -> None:
+    cluster = StandbyCluster()
+    jump(cluster, HOUR_MS)
+    cluster.round()
+    cluster.now_ms += 40_000
+    assert not fails_over(cluster)
+
+
+def test_outage_counts_towards_the_age_of_a_copy() -> None:
+    cluster = StandbyCluster()
+    cluster.now_ms += HOUR_MS
+    cluster.do(c.CorrectTime(cluster.term, -HOUR_MS))
+    assert not fails_over(cluster)
+
+
+def test_project_keeps_its_leases_when_the_clocks_jump_ahead() -> None:
+    cluster = StandbyCluster(database(on_partition=OnPartition.KEEP))
+    jump(cluster, HOUR_MS)
+    assert needs_lease(cluster.state, cluster.volume_set())
+
+
+@pytest.mark.parametrize(("level", "count"), [(OLDEST_LEVEL, 0), (OLDEST_LEVEL + 1, SETBACKS_MAX)])
+def test_jumps_are_recorded_within_a_bound_once_the_level_allows(level: int, count: int) -> None:
+    cluster = StandbyCluster()
+    cluster.state = replace(cluster.state, level=level)
+    cluster.do(c.ChangeSettings(volumes=VolumeSettings(repository="/backups")))
+    for by_ms in (HOUR_MS, -HOUR_MS) * (SETBACKS_MAX + 1):
+        jump(cluster, by_ms)
+    jumps = cluster.state.storage.clock_jumps
+    assert len(jumps.setbacks) == count
+    assert (jumps == ClockJumps()) == (level == OLDEST_LEVEL)
+
+
+def restore(shop: Shop, at_ms: int) -> None:
+    start(shop, "restore", shop.primary, shop.primary, ("shop_tables",))
+    backup = BackupRecord(snapshot="snapshot", at_ms=at_ms)
+    shop.do(AdvanceVolumeOperation("first1", OperationStep.DONE, backup=backup))
+
+
+def migrate(shop: Shop) -> None:
+    shop.may_migrate = True
+    shop.release(3, MARIADB)
+    shop.may_migrate = False
+
+
+@pytest.mark.parametrize("later_ms", [0, 2 * HOUR_MS], ids=["at once", "when its time has passed"])
+@pytest.mark.parametrize("is_set_back_first", [False, True])
+def test_backup_from_a_fast_clock_is_known_to_lack_a_later_migration(
+    is_set_back_first: bool, later_ms: int
+) -> None:
+    shop = Shop(MARIADB)
+    shop.do(c.ChangeSettings(volumes=VolumeSettings(repository="/backups")))
+    jump(shop, HOUR_MS)
+    backup_at_ms = shop.now_ms
+    if not is_set_back_first:
+        migrate(shop)
+    jump(shop, -HOUR_MS)
+    if is_set_back_first:
+        migrate(shop)
+    shop.now_ms += later_ms
+    restore(shop, backup_at_ms)
+    assert shop.live_groups() == {"db", "mail", "migrate"}
+    backup = data_on(shop, shop.primary, "shop_tables").backup
+    assert backup and backup.at_ms <= shop.now_ms
+
+
+def test_migration_is_not_repeated_for_a_backup_from_long_after_a_jump() -> None:
+    shop = Shop(MARIADB)
+    shop.do(c.ChangeSettings(volumes=VolumeSettings(repository="/backups")))
+    jump(shop, -HOUR_MS)
+    shop.now_ms += 2 * HOUR_MS
+    migrate(shop)
+    restore(shop, shop.now_ms)
+    assert shop.live_groups() == SERVICES
+
+
+async def test_restore_prefers_the_newest_backup_to_one_that_is_dated_in_the_future() -> None:
+    cluster = test_project_backups.Shop()
+    files = test_project_backups.FILES
+    jump(cluster, HOUR_MS)
+    cluster.backups.append(cluster.backup("a", files, 3_600 + 100))
+    jump(cluster, -HOUR_MS)
+    cluster.backups.append(cluster.backup("b", files, 150))
+    cluster.now_ms += 100_000
+    await cluster.begin(f"restore {files} --as copy --node b -y")
+    assert cluster.parts()[files].snapshot == "b" * 64
