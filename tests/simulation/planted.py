@@ -41,7 +41,7 @@ from cube.volumes.standby_loop import StandbyLoop
 from cube.worker import worker_loop
 from cube.worker.core import advance, answers, endings, machine
 from tests.simulation.planted_postgres import PLANTED_IN_POSTGRES
-from tests.simulation.year.planted import PLANTED_IN_THE_YEAR
+from tests.simulation.year.planted import PLANTED_IN_HAZARDS, PLANTED_IN_THE_YEAR
 
 
 def lease_not_waited_for(patch: pytest.MonkeyPatch) -> None:
@@ -277,9 +277,8 @@ def all_clear_is_forgotten(patch: pytest.MonkeyPatch) -> None:
 def plant(name: str) -> None:
     """Inject the named bug for the rest of this process's lifetime."""
     bugs = PLANTED + PLANTED_IN_VOLUMES + PLANTED_IN_FAILOVERS + PLANTED_IN_OUTAGES
-    {bug.__name__: bug for bug in (*bugs, *PLANTED_IN_POSTGRES, *PLANTED_IN_THE_YEAR)}[name](
-        pytest.MonkeyPatch()
-    )
+    bugs += (*PLANTED_IN_POSTGRES, *PLANTED_IN_THE_YEAR, *PLANTED_IN_HAZARDS)
+    {bug.__name__: bug for bug in bugs}[name](pytest.MonkeyPatch())
 
 
 Plant = Callable[[pytest.MonkeyPatch], None]

@@ -16,5 +16,6 @@ instead of daily, and no timer sees that time pass.
 - checks: what Cube says about the project, compared with the ledger
 - team: what people do
 - scenario: the run for one seed
+- hazards: short runs in which nothing may fail over
 - known, planted: the faults that Cube is known to have, and bugs that the checks must find
 """

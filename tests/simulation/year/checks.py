@@ -106,6 +106,8 @@ class Observer:
         promise = Promise(next((one["verdict"] for one in projects if one["job"] == "shop"), ""))
         self._cluster.note(f"verdict: {promise.verdict}")
         for name in names if promise.is_protected else ():
+            if ledger.is_being_rewound(name, self._world.in_use(ledger.current[name].host)):
+                continue
             self._cluster.counts["checked: a promise against the disks"] += 1
             # The verdict was true at some instant of the request.
             breach = promise.breach(name, ledger.loss_s(name))

@@ -9,7 +9,8 @@ from __future__ import annotations
 import bisect
 import dataclasses
 import math
-from collections.abc import Callable, Iterable, Iterator
+import statistics
+from collections.abc import Callable, Container, Iterable, Iterator
 from typing import NamedTuple
 
 from cube.model.storage.operations import STAGING_PREFIX
@@ -24,10 +25,11 @@ Records = tuple[int, ...]
 
 
 class Write(NamedTuple):
-    """The true time of a write, and its time on the calendar."""
+    """The true time of a write, its true time on the calendar, and the time that its file has."""
 
     at_s: float
     wall_ms: int
+    file_ms: int
 
 
 @dataclasses.dataclass
@@ -68,6 +70,8 @@ class Ledger:
         self.rewinds: list[Rewind] = []
         self.may_rewind: set[str] = set()  # the ways back in time to which the team has agreed
         self._settled: tuple[float, set[str]] = 0.0, set()  # when may_rewind ended, and its value
+        # The agreed rewinds that each kind of data has yet to show, which only a write can do.
+        self._unseen: dict[str, set[str]] = {}
         self.may_delete = False  # the team has agreed to delete old copies
         self.salvageable: set[int] = set()  # the uploads that automatic failovers have given up
         self.left_alone: set[str] = (
@@ -87,7 +91,10 @@ class Ledger:
         return len(self.writes) - 1
 
     def stamp(self) -> Write:
-        return Write(self.now_s, wall_ms(self._cluster.time))
+        true_ms = wall_ms(self._cluster.time)
+        # Cube allows for one host's wrong clock, but cannot know if most of them are wrong.
+        off_ms = statistics.median_high(host.clock.off_ms for host in self._cluster.hosts.values())
+        return Write(self.now_s, true_ms, true_ms + off_ms)
 
     def acknowledge(self, host: Host, engine_name: str, records: Records, started_s: float) -> None:
         """Note that a program which started at `started_s` has acknowledged these records."""
@@ -103,8 +110,20 @@ class Ledger:
         elif records[len(current.records) - 1 :][:1] != current.records[-1:] and current.records:
             self._violate(f"{engine_name} on {host.name} has lost writes in place")
         self._cluster.counts["write: acknowledged"] += 1
+        if not self.may_rewind:
+            self._unseen.pop(name, None)
         current.records = records
         current.written_s = self.now_s
+
+    def agree_to_rewind(self, cause: str, question: str) -> None:
+        self.may_rewind.add(cause)
+        for name in self.current:
+            if f"shop_{name}" in question:
+                self._unseen.setdefault(name, set()).add(cause)
+
+    def is_being_rewound(self, name: str, mounted: Container[str]) -> bool:
+        """Return True if the copy that was last written may have been replaced, as was agreed."""
+        return name in self._unseen and self.current[name].engine_name not in mounted
 
     def end_consent(self) -> None:
         """Forbid further rewinds. A program that has started may have yet to show an agreed one."""
@@ -130,7 +149,10 @@ class Ledger:
                 self._unmigrated_by[name, release] = f"{self.event}: after {cause}"
         self._cluster.counts[f"data: taken back by {cause}"] += 1
         settled_s, agreed = self._settled
-        if cause in self.may_rewind or (cause in agreed and started_s <= settled_s):
+        is_late = cause in self._unseen.get(name, ()) or (
+            cause in agreed and started_s <= settled_s
+        )
+        if cause in self.may_rewind or is_late:
             self.salvageable.clear()
             return
         if name == "uploads":

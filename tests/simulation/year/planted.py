@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import ast
 import asyncio
+import inspect
 from collections.abc import Callable
 from typing import Any
 from unittest.mock import AsyncMock, Mock
@@ -11,9 +13,12 @@ import pytest
 
 from cube.api import attention
 from cube.data import project_leases
+from cube.data.failovers import are_streams_in_sync
 from cube.model.findings import FailedOver
 from cube.model.storage.standbys import Standby
 from cube.ports.standbys import RoundResult
+from cube.scheduler import failovers
+from cube.scheduler.failovers import Blocker
 from cube.volumes.failovers import FailoverRunner
 from cube.volumes.standby_loop import StandbyLoop
 
@@ -56,4 +61,48 @@ PLANTED_IN_THE_YEAR: dict[Callable[[pytest.MonkeyPatch], None], str] = {
     failover_hangs: "shop was protected, but .* stay down",
     notice_names_no_remedy: "the project does not recover: .*failed over",
     abandoned_files_go_unmentioned: r"the project does not recover: \d+ uploads are not back",
+}
+
+
+def streams_count_as_in_sync(patch: pytest.MonkeyPatch) -> None:
+    """Let every caller take a database's standby to have all of its commits."""
+    patch.setattr(are_streams_in_sync, "__code__", (lambda *_: True).__code__)
+
+
+def outlook_ignores(blocker: Blocker) -> Callable[[pytest.MonkeyPatch], None]:
+    """Return a bug that removes the condition for this blocker from the outlook, and nowhere else."""
+
+    def plant(patch: pytest.MonkeyPatch) -> None:
+        function: Any = failovers.failover_outlook
+        if blocker is Blocker.TOO_OFTEN:
+            patch.setattr(failovers, "_after_earlier_losses", lambda *_: None)
+            return
+        tree = ast.parse(inspect.getsource(function))
+        [condition] = [
+            node
+            for node in ast.walk(tree)
+            if isinstance(node, ast.If) and isinstance(node.body[0], ast.Return)
+            if f"Blocker.{blocker.name}" in ast.unparse(node.body[0])
+        ]
+        condition.body = [ast.Pass()]
+        names = dict(vars(failovers))
+        exec(compile(ast.fix_missing_locations(tree), failovers.__file__, "exec"), names)
+        patch.setattr(function, "__code__", names[function.__name__].__code__)
+
+    plant.__name__ = f"outlook_ignores_{blocker.value}"
+    return plant
+
+
+# The violation that must expose each bug. The other blockers protect a service rather than its data.
+PLANTED_IN_HAZARDS: dict[Callable[[pytest.MonkeyPatch], None], str] = {
+    streams_count_as_in_sync: ".*committed without its standby",
+    outlook_ignores(Blocker.NOT_IN_SYNC): ".*committed without its standby",
+    outlook_ignores(Blocker.TOO_OLD): ".*copy is too old",
+    outlook_ignores(Blocker.NO_COPY): ".*has crashed",
+    outlook_ignores(Blocker.SHUT_DOWN): ".*without a last copy",
+    outlook_ignores(Blocker.NO_LEASE): ".*without a lease",
+    outlook_ignores(Blocker.MANUAL): ".*wants to be asked",
+    outlook_ignores(Blocker.GAVE_UP): ".*has cancelled",
+    outlook_ignores(Blocker.TOO_OFTEN): ".*keep dying",
+    outlook_ignores(Blocker.NODE_REMOVED): ".*has crashed",
 }

@@ -26,6 +26,8 @@ class Project:
     has_dumps: bool = False  # PostgreSQL has a second volume
     names_forum: bool = True  # otherwise MariaDB uses its image's VOLUME
     backs_up_uploads: bool = True
+    is_manual: bool = False
+    has_own_leases: bool = False  # the services with data stop whenever their host is cut off
 
     def compose(self) -> dict[str, Any]:
         application = {"image": f"shop:{self.release}", "restart": "always"}
@@ -59,7 +61,11 @@ class Project:
             volumes["forum"] = {}
         if not self.backs_up_uploads:
             volumes["uploads"] = {"x-cube": {"backup": "off"}}
+        for name in ("db", "forum", "web") if self.has_own_leases else ():
+            services[name]["x-cube"] = {"on_partition": "stop"}
         line = {"x-cube": {"max_loss": f"{MAX_LOSS_S}s"}} if self.has_line else {}
+        if self.is_manual:
+            line["x-cube"]["failover"] = "manual"
         return {"name": "shop", **line, "services": services, "volumes": volumes}
 
     @property

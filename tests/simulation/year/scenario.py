@@ -132,25 +132,27 @@ class Year:
             return
         # A file that says `backup: off` is its own answer, for that volume.
         is_answered = action is Team.switch_backups_of_uploads or not project.backs_up_uploads
+        # Without the line, a standby may still be on its way out, as an earlier question agreed.
+        had_line = project.has_line
         project = await self._observer.deployed()
         kept = set(project.data)
         backed_up = before.backed_up & kept
         before = Protection(before.promise, backed_up - {"uploads"} if is_answered else backed_up)
-
-        async def lacks_protection() -> list[str]:
-            return ["protection"] * (not (await self._observer.promise()).is_protected)
-
         await self._wait(self._observer.disorders, CHANGE_S)
         if project.has_line and before.promise.is_protected:
-            await self._wait(lacks_protection, CHANGE_S)
+            await self._wait(self._lacks_protection, CHANGE_S)
         lost = list((await self._observer.protection()).lost_since(before))
-        if project.has_line:
+        if had_line and project.has_line:
             lost += [
                 f"the only standby of {name}" for name in sorted(self._ledger.left_alone & kept)
             ]
         self._cluster.counts["checked: a change without a question"] += 1
         for what in lost:
             self._violate(f"{_name(action)}: {what} is given up without a question")
+
+    async def _lacks_protection(self) -> list[str]:
+        promise = await self._observer.promise()
+        return [] if promise.is_protected else [promise.verdict or "there is no verdict"]
 
     async def _drill(self, rng: random.Random, delay_s: float = 0.0) -> None:
         """Cut a host's power, and require that Cube keeps the promise that it made just before."""
@@ -277,14 +279,17 @@ def _name(action: Action) -> str:
 
 def play_year(seed: int, months: int = MONTHS, wanted: str = "") -> RunResult:
     """Run the year for a seed. It fails at an unknown fault, or at the known one that is `wanted`."""
+    return play_story(Year, seed, months, wanted)
 
+
+def play_story(story: type[Year], seed: int, months: int, wanted: str = "") -> RunResult:
     async def run(cluster: Cluster, result: RunResult, rng: random.Random, *_: object) -> None:
         cluster.resize(rng.choice(SIZES))
         result.nodes = len(cluster.hosts)
         terminal = Terminal(cluster)
         # A run that fails never resumes, so it cannot undo anything itself.
         stack.enter_context(terminal.opened())
-        year = Year(cluster, terminal, wanted)
+        year = story(cluster, terminal, wanted)
 
         def measure() -> None:
             result.storm_s = cluster.time.now_s

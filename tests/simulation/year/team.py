@@ -61,7 +61,7 @@ class Team:
                 case ["volume", "rm", *_]:
                     self._world.ledger.may_delete = True
                 case ["volume", verb, *_] if verb in _REWINDS:
-                    self._world.ledger.may_rewind.add(_REWINDS[verb])
+                    self._world.ledger.agree_to_rewind(_REWINDS[verb], result.output)
             result = await self._terminal.run(f"cube --timeout 3m {arguments} --yes")
         if result.code == TIMED_OUT or (result.code and arguments.startswith("run")):
             self.failures.append(result.output)
@@ -172,6 +172,11 @@ class Team:
         """Shut a host down as systemd does, and sometimes leave it off until its data has moved."""
         name = self.some_host()
         off_s = self.rng.choice((20.0, 20.0, 70.0))
+        await self.prepare_for_shutdown(name)
+        with self._faults.inject(HostFaults.host_killed, name):
+            await asyncio.sleep(off_s)
+
+    async def prepare_for_shutdown(self, name: str) -> None:
         while name in self._cluster.busy:  # noqa: ASYNC110 - virtual time
             await asyncio.sleep(1.0)
         self._cluster.busy.add(name)
@@ -179,8 +184,6 @@ class Team:
         with contextlib.suppress(Unavailable):
             await self._cluster.ask(name, _prepare_for_shutdown, SHUTDOWN_S_MAX + 1)
         self._cluster.busy.discard(name)
-        with self._faults.inject(HostFaults.host_killed, name):
-            await asyncio.sleep(off_s)
 
     async def restart_the_agents(self, _project: Project) -> None:
         for _ in self._cluster.hosts:

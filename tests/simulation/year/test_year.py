@@ -8,8 +8,9 @@ import pytest
 
 from tests.simulation.planted import Plant
 from tests.simulation.test_simulation import SEEDS_MAX, simulate
+from tests.simulation.year.hazards import HAZARDS
 from tests.simulation.year.known import KNOWN, name_of_known
-from tests.simulation.year.planted import PLANTED_IN_THE_YEAR
+from tests.simulation.year.planted import PLANTED_IN_HAZARDS, PLANTED_IN_THE_YEAR
 
 # Seeds whose first month showed a fault. They are tried in turn, because any change to Cube's
 # timing or placement may take the fault out of one. Keep them when the fault is fixed.
@@ -80,3 +81,17 @@ def test_year_exposes_every_planted_bug(plant: Plant) -> None:
     runs = (simulate("--year", "--planted", bug, "--seed", seed) for seed in range(SEEDS_MAX))
     failures = (failure for _, summary, _ in runs for failure in summary["failures"])
     assert any(re.match(violation, failure) for failure in failures)
+
+
+def test_nothing_fails_over_in_any_hazard() -> None:
+    code, summary, report = simulate("--hazards", "--seeds", len(HAZARDS))
+    assert code == 0, report
+    assert sum(what.startswith("hazard: ") for what in summary["happened"]) == len(HAZARDS)
+
+
+@pytest.mark.campaign
+@pytest.mark.parametrize("plant", PLANTED_IN_HAZARDS, ids=lambda plant: plant.__name__)
+def test_hazards_expose_each_missing_condition_of_a_failover(plant: Plant) -> None:
+    _, summary, report = simulate("--hazards", "--planted", plant.__name__, "--seeds", SEEDS_MAX)
+    violation = PLANTED_IN_HAZARDS[plant]
+    assert any(re.match(violation, failure) for failure in summary["failures"]), report
