@@ -10,10 +10,11 @@ from collections.abc import Collection, Iterable
 
 from msgspec.structs import replace
 
-from cube.model.cluster import ClusterState, Job, JobVersion
+from cube.model.cluster import ClusterState, Job, JobVersion, MigrationRank
 from cube.model.job import JobSpec
 from cube.model.lifecycle import TaskState
 from cube.model.storage.volumes import Volume
+from cube.model.task import Task
 
 
 def migrations_since(state: ClusterState, project: str, at_ms: int) -> set[str]:
@@ -40,16 +41,47 @@ def migrations_of(spec: JobSpec, volumes: Iterable[Volume]) -> set[str]:
     }
 
 
-def first_versions(job: Job, new: JobVersion) -> dict[str, int]:
-    """Return JobVersion.first_versions for the job's next version."""
+def migration_ranks(job: Job, new: JobVersion) -> dict[str, MigrationRank]:
+    """Return JobVersion.migration_ranks for the job's next version."""
     after = replace(job, versions=(*job.versions, new))
-    found: dict[str, int] = {}
-    for name, group in new.spec.groups.items():
-        for old in job.versions if group.one_shot else ():
-            if after.same_but_restarted(name, old.version, new.version):
-                found[name] = old.first_version_of(name)
-                break
-    return found
+    ranks: dict[str, MigrationRank] = {}
+    for name in (name for name, group in new.spec.groups.items() if group.one_shot):
+        same_image = {
+            old.version: rank
+            for old in job.versions
+            if _has_image(old, new, name) and (rank := _rank(old, name))
+        }
+        same_group = [
+            rank.group_since
+            for version, rank in same_image.items()
+            if after.same_but_restarted(name, version, new.version)
+        ]
+        if same_group or not new.is_rollback:
+            image_since = min((one.image_since for one in same_image.values()), default=new.version)
+            ranks[name] = MigrationRank(image_since, min(same_group, default=new.version))
+    return ranks
+
+
+def _has_image(old: JobVersion, new: JobVersion, name: str) -> bool:
+    """Return True if the old version has the group, with the same image as the new one."""
+    image = new.spec.groups[name].image
+    group = old.spec.groups.get(name)
+    return group is not None and group.image == image and old.same_digest(new, image)
+
+
+def _rank(entry: JobVersion, name: str) -> MigrationRank | None:
+    """Return a group's rank in a version, or None for a rollback that has not recorded it."""
+    own = None if entry.is_rollback else MigrationRank(entry.version, entry.version)
+    return entry.migration_ranks.get(name, own)
+
+
+def is_later_migration(job: Job, entry: JobVersion, completed: Task) -> bool:
+    """Return True if the version's migration is known to be later than one that has completed."""
+    rank = entry.migration_ranks.get(completed.group)
+    latest = MigrationRank(completed.version, completed.version)
+    ran_in = job.entry_of(completed.version)
+    known = ran_in.migration_ranks.get(completed.group, latest) if ran_in else latest
+    return rank is not None and rank > known
 
 
 def dependents_of(spec: JobSpec, names: Collection[str]) -> set[str]:

@@ -258,6 +258,17 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
         return self.status is NodeStatus.READY and self.eligible and self.drain_deadline_ms is None
 
 
+class MigrationRank(msgspec.Struct, frozen=True, order=True):
+    """The place of a one-shot group among its job's migrations. A later migration is greater.
+
+    The fields are the versions that first had the group's image, and the whole group as it is. The
+    image comes first because it usually holds the scripts, whatever else was edited.
+    """
+
+    image_since: int
+    group_since: int
+
+
 class JobVersion(msgspec.Struct, frozen=True):
     """One version of a job's spec, with its metadata.
 
@@ -277,8 +288,7 @@ class JobVersion(msgspec.Struct, frozen=True):
     - `platforms`: the platforms of external images by reference, if they were looked up.
     - `checkout`: the variables and files that a compose file was deployed with, if they are known.
     - `is_rollback`: True if it restores a stable version, whose one-shot groups have already run.
-    - `first_versions`: for each one-shot group that is not new, the version that first had it as it
-      is, or 0 if that is unknown. This orders a job's migrations.
+    - `migration_ranks`: the rank of each one-shot group; versions from Cube 0.6 have none.
     """
 
     version: int
@@ -301,11 +311,12 @@ class JobVersion(msgspec.Struct, frozen=True):
     group_restarts: dict[str, int] = {}
     commit: str = ""
     notes: tuple[str, ...] = ()
-    first_versions: dict[str, int] = {}
+    migration_ranks: dict[str, MigrationRank] = {}
 
-    def first_version_of(self, group: str) -> int:
-        """Return the version that introduced a one-shot group as it is here, or 0 if that is unknown."""
-        return self.first_versions.get(group, 0 if self.is_rollback else self.version)
+    def same_digest(self, other: JobVersion, image: str) -> bool:
+        """Return True unless either version pins the image to a digest that the other lacks."""
+        is_pinned = image in self.pinned or image in other.pinned
+        return not is_pinned or self.digests.get(image) == other.digests.get(image)
 
     def generation_of(self, group: str) -> tuple[int, int]:
         """Return a value that changes whenever the group is restarted, alone or with its job."""
@@ -497,9 +508,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
             return False
         if not same_container(old_group, new_group, is_compose=old.format == new.format == COMPOSE):
             return False
-        image = new_group.image
-        is_pinned = image in old.pinned or image in new.pinned
-        if is_pinned and old.digests.get(image) != new.digests.get(image):
+        if not old.same_digest(new, new_group.image):
             return False
         if old.uses == new.uses:
             return True

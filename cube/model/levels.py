@@ -34,11 +34,11 @@ SINCE: dict[str, int] = {
     "ClockJump": 8,
     "ClockJumps": 8,
     "CorrectTime.skipped_to_ms": 8,
-    "JobVersion.first_versions": 8,
+    "JobVersion.migration_ranks": 8,
+    "MigrationRank": 8,
     "Storage.clock_jumps": 8,
 }
-# The levels at which the state machine's rules have changed.
-REWINDS_LEVEL = 8  # migrations and the ages of copies stay right across rollbacks and clock jumps
+LEVEL_0_7 = 8  # the state machine applies the rules that are new in Cube 0.7 from this level on
 
 NO_UPGRADE = f"the cluster was created before Cube {OLDEST_RELEASE}, and cannot be upgraded"
 MOVE_DATA_HINT = """\

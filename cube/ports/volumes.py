@@ -193,6 +193,7 @@ class VolumeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     wal: WalSpan = WalSpan()
     clock_ahead_ms: int = 0  # a lower bound on how far the times in `wal` lead cluster time
     batch: str = ""  # an id shared by all snapshots of one project backup
+    after_setback_ms: int = 0  # see ClockJumps.corrected_ms
 
     @property
     def reach_ms(self) -> int:

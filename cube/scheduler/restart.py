@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
+from cube.data.migrations import is_later_migration
 from cube.model.backoff import doubling_ms
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.diagnostics.refusals import PORT_TAKEN, TRANSIENT
@@ -133,12 +134,10 @@ def has_run_once(job: Job, tasks: Iterable[Task], version: int = 0) -> bool:
     # `cube restart` reruns a task that a rollback has not changed, but no older migration.
     is_newer = not job.same_but_restarted(last.group, last.version, version)
     is_same = job.same_but_restarted if is_newer else job.same_container
-    ran_in = job.entry_of(last.version)
-    latest = ran_in.first_version_of(last.group) if ran_in else last.version
     return any(
         entry.is_rollback
         and last.version < entry.version <= version
-        and entry.first_version_of(last.group) <= latest
+        and not is_later_migration(job, entry, last)
         and is_same(last.group, entry.version, version)
         for entry in job.versions
     )

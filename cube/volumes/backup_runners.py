@@ -33,6 +33,7 @@ from cube.volumes.core.backup_schedule import series_of
 from cube.volumes.core.moves import app_of_volume, backup_owner
 from cube.volumes.core.restic_output import (
     BATCH_TAG,
+    SETBACK_TAG,
     app_tags,
     retention_tag,
     size_tags,
@@ -144,6 +145,7 @@ async def _upload(
     tags = volume_tags(series_of(state, volume_set)) + size_tags(copy.sizes)
     tags += app_tags({name: backup_owner(state, name) for name in volume_set.named_volumes})
     tags.append(retention_tag(retention_of(backup_options(state, volume_set))))
+    tags += [f"{SETBACK_TAG}{last.at_ms}" for last in state.storage.clock_jumps.setbacks[-1:]]
     snapshot = await repository.back_up(copy.volumes, [*tags, *copy.tags], copy.at_ms, on_progress)
     return BackupRecord(
         snapshot=snapshot,
@@ -187,7 +189,9 @@ async def restore(
     if not backups:
         return None
     snapshot = min((backup.snapshot for backup, _ in backups), key=lambda read: read.at_ms)
-    return BackupRecord(snapshot=snapshot.id, at_ms=snapshot.at_ms, size_bytes=snapshot.size_bytes)
+    jumps = operation.state.storage.clock_jumps
+    at_ms = jumps.corrected_ms(snapshot.at_ms, snapshot.after_setback_ms)
+    return BackupRecord(snapshot=snapshot.id, at_ms=at_ms, size_bytes=snapshot.size_bytes)
 
 
 async def open_set_aside(operation: RunningOperation[StartClone], disk: VolumeDisk) -> None:

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
+import itertools
 import multiprocessing
+import multiprocessing.connection
 import re
 import signal
-import traceback
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable
+from multiprocessing.connection import Connection
+from multiprocessing.process import BaseProcess
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -19,28 +24,46 @@ ROOT = Path(__file__).resolve().parents[2]
 KIND_CHARS_MAX = 100
 Play = Callable[[int], RunResult]
 
-_play: Play  # the workers inherit it, because a scenario with planted bugs cannot be pickled
-
 
 def play_all(play: Play, seeds: Iterable[int], processes: int) -> Generator[RunResult]:
     """Yield the result for each seed as soon as it is known.
 
-    Each seed gets a new process, so that its result cannot depend on the seeds before it.
+    Each seed gets a new process, so that its result cannot depend on the seeds before it. A process
+    that crashes or is killed counts as a failure of its seed.
     """
-    global _play
-    _play = play
-    context = multiprocessing.get_context("fork")
-    ignore_ctrl_c = signal.SIGINT, signal.SIG_IGN  # the pool ends its workers
-    with context.Pool(processes, signal.signal, ignore_ctrl_c, maxtasksperchild=1) as pool:
-        yield from pool.imap_unordered(_play_one, seeds)
-
-
-def _play_one(seed: int) -> RunResult:
+    context = multiprocessing.get_context("fork")  # which keeps a planted bug
+    waiting = iter(seeds)
+    running: dict[Any, tuple[int, BaseProcess]] = {}  # by the pipe that will have the result
     try:
-        return _play(seed)
-    except Exception as error:  # noqa: BLE001 - one seed's crash must not end a long run
-        history = traceback.format_exc().splitlines()
-        return RunResult(seed, 0, failure=f"the scenario has crashed: {error!r}", history=history)
+        while True:
+            for seed in itertools.islice(waiting, processes - len(running)):
+                reader, writer = context.Pipe(duplex=False)
+                worker = context.Process(target=_play_one, args=(play, seed, writer))
+                worker.start()
+                writer.close()
+                running[reader] = seed, worker
+            if not running:
+                return
+            pipe: Any = multiprocessing.connection.wait(running)[0]
+            yield _result_from(pipe, *running.pop(pipe))
+    finally:
+        for _, process in running.values():
+            process.kill()
+
+
+def _play_one(play: Play, seed: int, pipe: Connection) -> None:
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent ends its workers
+    pipe.send(play(seed))
+
+
+def _result_from(pipe: Connection, seed: int, process: BaseProcess) -> RunResult:
+    with pipe, contextlib.suppress(EOFError):
+        result: RunResult = pipe.recv()
+        process.kill()  # freeing a simulated cluster takes a while
+        process.join()
+        return result
+    process.join()
+    return RunResult(seed, 0, failure=f"its process has ended with exit code {process.exitcode}")
 
 
 class _Line(msgspec.Struct):
@@ -63,8 +86,13 @@ class Results:
         self._subject = digest.hexdigest()[:16]
 
     def read(self) -> dict[int, RunResult]:
+        """Return the results by seed. Raise OSError or ValueError if the file cannot keep any."""
+        self._path.touch()
+        content = self._path.read_bytes()
+        if content and not content.startswith(b'\n{"subject"'):
+            raise ValueError("it holds something else")
         found = {}
-        for text in self._path.read_bytes().splitlines() if self._path.exists() else ():
+        for text in content.splitlines():
             try:
                 line = msgspec.json.decode(
                     text, type=_Line, dec_hook=lambda _, counts: Counter(counts)

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import os
+import signal
 from pathlib import Path
 
-from tests.simulation.campaign import Results, seeds_by_kind
+import pytest
+
+from tests.simulation.campaign import Results, play_all, seeds_by_kind
 from tests.simulation.scenario import RunResult
 from tests.simulation.test_simulation import simulate
 
@@ -41,3 +45,14 @@ def test_failures_that_differ_only_in_numbers_and_ids_are_of_one_kind() -> None:
     ]
     results = [RunResult(seed, 3, failure=failure) for seed, failure in enumerate(failures)]
     assert list(seeds_by_kind(results).values()) == [[1, 3], [0]]
+
+
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+def test_killed_worker_fails_its_seed_and_the_others_go_on() -> None:
+    def play(seed: int) -> RunResult:
+        if seed == 2:
+            os.kill(os.getpid(), signal.SIGKILL)
+        return RunResult(seed, 3)
+
+    failed = {result.seed: bool(result.failure) for result in play_all(play, [1, 2, 3], 2)}
+    assert failed == {1: False, 2: True, 3: False}

@@ -34,15 +34,23 @@ class ClockJumps(msgspec.Struct, frozen=True):
         return until_ms - since_ms - (skip.by_ms if is_old_time else 0)
 
     def earliest_ms(self, backup_at_ms: int) -> int:
-        """Return a lower bound on a backup's time that can be compared with those in the state."""
+        """Return a lower bound on a backup's corrected time, to compare with those in the state.
+
+        A setback may have moved those, although the backup's own time looked right.
+        """
         for setback in self.setbacks:
-            if backup_at_ms <= setback.at_ms:
+            if backup_at_ms <= setback.at_ms - setback.by_ms:
                 backup_at_ms -= setback.by_ms
         return max(0, backup_at_ms)
 
-    def likeliest_ms(self, backup_at_ms: int, now_ms: int) -> int:
-        """Return a backup's time, corrected if only a clock that was ahead can explain it."""
-        for setback in self.setbacks:
-            if max(now_ms, setback.at_ms - setback.by_ms) < backup_at_ms <= setback.at_ms:
+    def corrected_ms(self, backup_at_ms: int, after_setback_ms: int) -> int:
+        """Return a backup's time, corrected if only a clock that was ahead can explain it.
+
+        `after_setback_ms` is `at_ms` of the last setback before the backup, or 0 if there was none.
+        """
+        times_ms = [setback.at_ms for setback in self.setbacks]
+        first = times_ms.index(after_setback_ms) + 1 if after_setback_ms in times_ms else 0
+        for setback in self.setbacks[first:]:
+            if setback.at_ms - setback.by_ms < backup_at_ms <= setback.at_ms:
                 backup_at_ms -= setback.by_ms
         return backup_at_ms

@@ -118,6 +118,10 @@ class NeededMove(msgspec.Struct, frozen=True, kw_only=True):
     target: str
     tasks: tuple[str, ...]
 
+    def describe(self) -> str:
+        restarts = f", which restarts {', '.join(self.tasks)}" if self.tasks else ""
+        return f"{self.data} will move from {self.source} to {self.target}{restarts}"
+
 
 class PreparedJob(msgspec.Struct, frozen=True, kw_only=True):
     """The facts that a client needs before it submits a job. `job` is the one it would replace."""

@@ -14,7 +14,7 @@ from __future__ import annotations
 import msgspec
 
 from cube.data.database_guests import routes_of
-from cube.data.migrations import first_versions
+from cube.data.migrations import migration_ranks
 from cube.model import commands as c
 from cube.model.cluster import Job, JobVersion
 from cube.model.deployment import (
@@ -26,7 +26,7 @@ from cube.model.deployment import (
 )
 from cube.model.ids import JobId
 from cube.model.job import VERSIONS_MAX, JobType
-from cube.model.levels import REWINDS_LEVEL
+from cube.model.levels import LEVEL_0_7
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.statemachine import specs
 from cube.statemachine.draft import Draft
@@ -79,8 +79,8 @@ def add_version(
         is_rollback=is_rollback and wanted.stable,
         looked_up=images.looked_up(draft, pins),
     )
-    if draft.level >= REWINDS_LEVEL:
-        entry = msgspec.structs.replace(entry, first_versions=first_versions(job, entry))
+    if draft.level >= LEVEL_0_7:
+        entry = msgspec.structs.replace(entry, migration_ranks=migration_ranks(job, entry))
     after = msgspec.structs.replace(job, versions=(*kept, entry), stopped=False)
     after = autoscaling.without_stale_decisions(after)
     after = network.with_addresses(draft, images.with_inherited_digests(after), entry.spec)

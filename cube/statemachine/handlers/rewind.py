@@ -13,8 +13,7 @@ from cube.data.failovers import lossless_volumes, usable_copy
 from cube.data.migrations import dependents_of, migrations_of, migrations_since
 from cube.data.volume_sets import VolumeSet, jobs_of_set, set_or_alone
 from cube.model.cluster import ClusterState, Job
-from cube.model.ids import NodeId
-from cube.model.levels import REWINDS_LEVEL
+from cube.model.levels import LEVEL_0_7
 from cube.model.lifecycle import Desired
 from cube.model.reasons import StopReason
 from cube.model.storage.operations import BackupRecord, VolumeOperation
@@ -36,23 +35,10 @@ def rewind(draft: Draft, operation: VolumeOperation, backup: BackupRecord | None
     if at_ms is None:
         return
     names = set(request.names).difference(lossless_volumes(state, operation))
-    _rewind(draft, volume_set, names, at_ms, request.project)
-
-
-def rewind_to_empty(draft: Draft, node_id: NodeId, name: str) -> None:
-    """Rerun the migrations of a volume whose lost or missing data a user has given up."""
-    if draft.level >= REWINDS_LEVEL:
-        _rewind(draft, set_or_alone(draft.base, node_id, name), [name], 0)
-
-
-def _rewind(
-    draft: Draft, volume_set: VolumeSet, names: Container[str], at_ms: int, project: str = ""
-) -> None:
-    state = draft.base
     volumes = [record for record in volume_set.records if record.name in names]
     for job in jobs_of_set(state, volume_set):
         undone = migrations_since(state, job.name, at_ms)
-        if job.name == project:
+        if job.name == request.project:
             restarted = {task.group for task in state.tasks_of_job(job.id)}
         else:
             # A migration that is still running may have lost the first part of its work.
@@ -77,7 +63,7 @@ def _instant_ms(
         case StartRestore():
             at_ms = request.until_ms or (backup.at_ms if backup else 0)
             return state.storage.clock_jumps.earliest_ms(at_ms)
-        case StartImport() if state.level >= REWINDS_LEVEL:
+        case StartImport() if state.level >= LEVEL_0_7:
             return 0
         case StartUndo():
             copies = state.storage.set_aside_for(request)

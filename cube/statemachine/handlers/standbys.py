@@ -18,6 +18,7 @@ from cube.data.volume_sets import set_of, standby_limit
 from cube.model.cluster import TIME_OFF_MS
 from cube.model.ids import NodeId
 from cube.model.images.references import REFERENCE_CHARS_MAX
+from cube.model.levels import LEVEL_0_7
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.storage.operations import (
@@ -93,14 +94,14 @@ def _assign(draft: Draft, body: AssignStandby) -> Outcome:
         # Copies of sets that have been joined are of different instants, so only one can be used.
         copy=max(copies, key=lambda copy: (len(copy.names), copy.at_ms), default=None),
     )
+    unused = [copy for copy in copies if copy is not standby.copy]
     volume_set = set_of(draft.base, body.source, body.names[0])
     if volume_set is not None and body.names[0] in protection_of(draft.base, volume_set).streamed:
         standby = _streaming(draft, standby, draft.storage.standby_of(body.source, body.names[0]))
     else:
-        standby = _extending(draft, standby)
-    for copy in copies:
-        if copy is not standby.copy:
-            _keep_until_superseded(draft, body.source, copy)
+        standby = _extending(draft, standby, unused)
+    for copy in unused:
+        _keep_until_superseded(draft, body.source, copy)
     _store(draft, [*filter(None, others), standby])
     _announce(draft, standby, "assigned", f"on {draft.base.name_of_node(body.target)}")
     return Done()
@@ -138,10 +139,11 @@ def _discard_superseded(draft: Draft, standby: Standby) -> None:
     )
 
 
-def _extending(draft: Draft, standby: Standby) -> Standby:
+def _extending(draft: Draft, standby: Standby, unused: Iterable[StandbyCopy]) -> Standby:
     """Return the new standby as a continuation of an old standby for a subset of its volumes.
 
     This avoids sending those volumes again. Return `standby` unchanged if no old standby qualifies.
+    `unused` holds the other copies of its volumes, which are about to be set aside.
     """
     storage = draft.storage
     old = storage.standby_of(standby.source, standby.copy.names[0]) if standby.copy else None
@@ -150,6 +152,8 @@ def _extending(draft: Draft, standby: Standby) -> Standby:
     taken = {copy.copy_id for copy in storage.copies()} | {
         copy.copy_id for copy in storage.discarded
     }
+    if draft.level >= LEVEL_0_7:  # a volume that left the set may have kept its copy
+        taken |= {copy.copy_id for copy in unused}
     if not (set(old.names) < set(standby.names) and taken.isdisjoint(old.copy_ids)):
         return standby
     # Skipping a number rejects the round in progress, which lacks the new volumes.

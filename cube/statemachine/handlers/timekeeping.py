@@ -23,7 +23,7 @@ from cube.model.cluster import TIME_OFF_MS, ClusterState, Forgotten, Job, JobVer
 from cube.model.cron_runs import CronState, Run, schedule_id
 from cube.model.deployment import Deployment
 from cube.model.images.repository import PushedImage, Repository
-from cube.model.levels import REWINDS_LEVEL
+from cube.model.levels import LEVEL_0_7
 from cube.model.network.certificates import Challenge, SiteCertificate
 from cube.model.outcome import Done, Outcome, stale_term
 from cube.model.security.join_tokens import Enrolled, JoinTokenRecord
@@ -177,7 +177,7 @@ def corrected(state: ClusterState, entry: c.Entry, body: c.CorrectTime) -> Clust
 
 def _with_skip(state: ClusterState, body: c.CorrectTime) -> ClusterState:
     """Record a jump forward, so that it does not count towards the age of the standbys' copies."""
-    if not body.skipped_to_ms or body.ahead_ms >= 0 or state.level < REWINDS_LEVEL:
+    if not body.skipped_to_ms or body.ahead_ms >= 0 or state.level < LEVEL_0_7:
         return state
     skip = ClockJump(body.skipped_to_ms + body.ahead_ms, -body.ahead_ms)
     jumps = msgspec.structs.replace(state.storage.clock_jumps, skip=skip)
@@ -188,7 +188,7 @@ def _with_skip(state: ClusterState, body: c.CorrectTime) -> ClusterState:
 def _with_setback(state: ClusterState, ahead_ms: int) -> Storage:
     """Record a jump back, which the times in the backup repository do not follow."""
     storage = state.storage
-    if not state.settings.volumes.repository or state.level < REWINDS_LEVEL:
+    if not state.settings.volumes.repository or state.level < LEVEL_0_7:
         return storage
     setbacks = (*storage.clock_jumps.setbacks, ClockJump(state.now_ms, ahead_ms))
     jumps = msgspec.structs.replace(storage.clock_jumps, setbacks=setbacks[-SETBACKS_MAX:])

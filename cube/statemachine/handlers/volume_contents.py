@@ -56,7 +56,6 @@ from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import apps, projects, standbys, volumes
 from cube.statemachine.handlers.failover_records import follow_series
-from cube.statemachine.handlers.rewind import rewind_to_empty
 from cube.statemachine.handlers.tasks import set_desired
 from cube.statemachine.handlers.volume_copies import (
     keep_moved_copies,
@@ -206,7 +205,6 @@ def _start_afresh(draft: Draft, body: RelocateVolume) -> Outcome | None:
     put_placeholder(draft, body.node_id, body.name, f"{draft.index}")
     follow_series(draft, old)
     replace_tasks(draft, volume_set, StopReason.VOLUME_RESTORED)
-    rewind_to_empty(draft, body.node_id, body.name)
     return Done()
 
 

@@ -472,10 +472,7 @@ def switch(draft: Draft, operation: VolumeOperation, backup: BackupRecord | None
         return
     rewind(draft, operation, backup)
     if backup is not None:
-        # A time in the future would postpone the next backup.
-        at_ms = draft.storage.clock_jumps.likeliest_ms(backup.at_ms, draft.now_ms)
-        dated = msgspec.structs.replace(backup, at_ms=at_ms)
-        _record_backup(draft, operation.request, backup=dated)
+        _record_backup(draft, operation.request, backup=backup)
 
 
 def _switch(draft: Draft, operation: VolumeOperation) -> None:

@@ -42,7 +42,6 @@ from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import failover_records, standbys, volume_copies
 from cube.statemachine.handlers.projects import find_databases
-from cube.statemachine.handlers.rewind import rewind_to_empty
 from cube.statemachine.handlers.tasks import set_desired
 
 # maximum number of records kept for volumes that no job uses any more
@@ -375,7 +374,6 @@ def relocate(draft: Draft, body: RelocateVolume) -> Outcome:
             draft.put_job(owner, "volume_recovered" if body.to else "volume_emptied")
     if not body.to and any(volume.lost_with for volume in matches):
         volume_copies.keep_moved_copies(draft, body.name)
-        rewind_to_empty(draft, body.node_id, body.name)
     elif not body.to and matches and not _is_recorded(draft, body.node_id, body.name):
         series = storage.data_of(body.node_id, body.name).series
         failover_records.detach_volume(draft, body.name, series)

@@ -19,6 +19,7 @@ from cube.volumes.core.restic_listing import ListedSnapshot
 HIDDEN = "***"
 SECRET_CHARS_MIN = 4  # hiding a shorter value would only garble the message
 BATCH_TAG = "batch:"
+SETBACK_TAG = "after-setback:"
 RETRY = "returned error, retrying"
 UNLOCK_FAILED = b"error while unlocking"
 
@@ -143,6 +144,7 @@ class BackupList:
         apps, tagged = _tagged(_APP_TAG, tags), _tagged(_SIZE_TAG, tags)
         sizes = {name: whole_number(tagged.get(name, "")) or 0 for name in series}
         at = datetime.datetime.fromisoformat(found.time).astimezone(datetime.UTC)
+        setback = next((tag for tag in tags if tag.startswith(SETBACK_TAG)), "")
         snapshot = VolumeSnapshot(
             id=found.id,
             at_ms=(at - _EPOCH) // datetime.timedelta(milliseconds=1),
@@ -150,6 +152,7 @@ class BackupList:
             apps=self._shared.setdefault(frozenset(apps.items()), apps),
             size_bytes=sum(sizes.values()),
             batch=next((tag for tag in tags if tag.startswith(BATCH_TAG)), ""),
+            after_setback_ms=whole_number(setback.removeprefix(SETBACK_TAG)) or 0,
         )
         kept = sizes if self._keeps_sizes else {}
         self._backups.append(StoredBackup(snapshot, kept, _retention(tags)))

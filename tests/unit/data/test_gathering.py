@@ -67,6 +67,28 @@ def test_services_run_after_the_needed_moves(services: Tree, is_mounted: bool, t
     assert [cluster.hosts(name) for name in services] == [[move.target]] * len(services)
 
 
+def test_volumes_are_gathered_on_a_host_that_the_new_version_allows() -> None:
+    cluster = apart()
+    pinned = {"deploy": {"placement": {"constraints": ["node.hostname == b"]}}}
+    [move] = needed_moves(cluster.state, cluster.command({"db": WITH_UPLOADS | pinned}).spec)
+    assert (move.reference, move.target) == ("shop_tables", "b")
+
+
+def test_deploy_never_moves_another_projects_volumes() -> None:
+    cluster = apart()
+    cluster.see("shop_uploads", "b", is_unchanged=False)
+    cluster.deploy({"report": service("report", "own:/own")}, name="guest", volumes={"own": {}})
+    [task] = cluster.live("guest", "report").values()
+    if (home := cluster.state.name_of_node(task.node_id)) != "c":
+        complete(cluster, "move", home, "c", ("guest_own",))
+        cluster.roll()
+    volumes = {"own": {}, "theirs": {"external": True, "name": "shop_uploads"}}
+    services = {"report": service("report", "own:/own", "theirs:/theirs:ro")}
+    spec = cluster.command(services, name="guest", volumes=volumes).spec
+    [move] = needed_moves(cluster.state, spec)
+    assert (move.reference, move.target) == ("guest_own", "b")
+
+
 def test_volumes_of_different_services_or_replicas_stay_apart() -> None:
     cluster = apart(is_mounted=True)
     cluster.may_share = False
@@ -133,6 +155,18 @@ async def test_run_needs_consent_to_restart_a_service_for_a_move(tmp_path: Path)
         refused = await cube(api, "run", "--detach", str(tmp_path / "compose.yaml"))
     assert (refused.code, "uploads will move from b to a" in refused.err) == (2, True), refused.err
     assert (cluster.state.jobs, cluster.state.storage) == (before.jobs, before.storage)
+
+
+async def test_plan_shows_the_move_and_a_stale_run_makes_none(tmp_path: Path) -> None:
+    cluster = apart()
+    before = cluster.state.storage
+    async with served(cluster, "a") as api:
+        plan = await cube(api, "plan", write(tmp_path))
+        stale = await cube(api, f"run --yes --check-version 77 {write(tmp_path)}")
+    assert "uploads will move from b to a" in plan.out + plan.err
+    assert "would fail" not in plan.out + plan.err
+    assert "not 77" in stale.err and "moving" not in stale.err
+    assert cluster.state.storage == before
 
 
 async def test_advice_for_a_lost_volume_without_a_backup_works(tmp_path: Path) -> None:

@@ -10,8 +10,10 @@ from cube.data.volume_options import backup_options
 from cube.data.volume_sets import VolumeSet, set_or_alone
 from cube.model.commands.storage import ReportVolumes, WrittenVolume
 from cube.model.outcome import Done
+from cube.model.storage.operations import ForgetVolumeCopy, engine_name
 from cube.scheduler.standbys import next_change
 from tests.support.compose_cluster import LINE, ComposeCluster, Tree, service
+from tests.support.invariants import violations
 from tests.support.volume_operations import complete, record_round
 from tests.unit.manager.test_project_verdicts import POSTGRES
 
@@ -40,10 +42,14 @@ def just_joined(mount: str) -> ComposeCluster:
         "command": "--wal_level=minimal",
     }
     cluster.deploy({"web": WEB, "db": database}, volumes={"dumps": {}}, **LINE)
+    reassign_standbys(cluster)
+    return cluster
+
+
+def reassign_standbys(cluster: ComposeCluster) -> None:
     node_id = set_with(cluster).node_id
     while change := next_change(cluster.state, node_id, cluster.now_ms, f"{cluster.state.index}"):
         assert cluster.do(change) == Done()
-    return cluster
 
 
 @pytest.mark.parametrize("mount", ["dumps:/dumps", "uploads:/import", "./app.conf:/app.conf"])
@@ -56,6 +62,23 @@ def test_both_copies_stay_until_the_first_joint_round(mount: str) -> None:
     record_round(cluster, standby.id)
     assert not cluster.state.storage.set_aside
     assert kept.engine_name in {copy.engine_name for copy in cluster.state.storage.discarded}
+
+
+def test_volume_that_leaves_its_set_and_returns_before_a_round_keeps_its_standby() -> None:
+    cluster = ComposeCluster()
+    both = {"web": WEB, "archive": service("tar", "dumps:/dumps")}
+    cluster.deploy(both, volumes={"dumps": {}}, **LINE)
+    cluster.fill_standbys()
+    for options in {"x-cube": {"max_loss": "5m"}}, {}:
+        cluster.deploy(both, volumes={"dumps": options}, **LINE)
+        reassign_standbys(cluster)
+        for copy in cluster.state.storage.discarded:
+            cluster.do(ForgetVolumeCopy(copy.node_id, copy.engine_name))
+    [standby] = cluster.state.storage.standbys
+    record_round(cluster, standby.id)
+    deleted = {copy.engine_name for copy in cluster.state.storage.discarded}
+    assert deleted.isdisjoint(engine_name(name, standby.copy_id) for name in standby.names)
+    assert violations(cluster.state) == []
 
 
 def test_kept_copy_is_not_deleted_after_a_restore_of_older_data() -> None:

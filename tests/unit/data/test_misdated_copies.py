@@ -19,7 +19,7 @@ from cube.model.storage.operations import (
 from cube.scheduler.failovers import next_step
 from tests.support.builders import Machine
 from tests.support.failovers import LEASE_MS, StandbyCluster, database
-from tests.support.volume_operations import data_on, start
+from tests.support.volume_operations import start
 from tests.unit.data.test_rewinds import SERVICES, Shop
 from tests.unit.manager.test_project_verdicts import MARIADB
 from tests.unit.volumes import test_project_backups
@@ -129,29 +129,40 @@ def test_backup_from_a_fast_clock_is_known_to_lack_a_later_migration(
     if is_set_back_first:
         migrate(shop)
     shop.now_ms += later_ms
+    restore(shop, shop.state.storage.clock_jumps.corrected_ms(backup_at_ms, after_setback_ms=0))
+    assert shop.live_groups() == {"db", "mail", "migrate"}
+
+
+def test_backup_is_known_to_lack_a_migration_that_a_setback_has_moved_before_it() -> None:
+    shop = Shop(MARIADB)
+    shop.do(c.ChangeSettings(volumes=VolumeSettings(repository="/backups")))
+    backup_at_ms = shop.now_ms + 24 * HOUR_MS
+    shop.now_ms = backup_at_ms + HOUR_MS // 2
+    migrate(shop)
+    shop.now_ms += HOUR_MS * 3 // 4
+    jump(shop, -HOUR_MS)
     restore(shop, backup_at_ms)
     assert shop.live_groups() == {"db", "mail", "migrate"}
-    backup = data_on(shop, shop.primary, "shop_tables").backup
-    assert backup and backup.at_ms <= shop.now_ms
 
 
-def test_migration_is_not_repeated_for_a_backup_from_long_after_a_jump() -> None:
+def test_migration_is_not_repeated_for_a_backup_from_after_a_jump() -> None:
     shop = Shop(MARIADB)
     shop.do(c.ChangeSettings(volumes=VolumeSettings(repository="/backups")))
     jump(shop, -HOUR_MS)
-    shop.now_ms += 2 * HOUR_MS
     migrate(shop)
     restore(shop, shop.now_ms)
     assert shop.live_groups() == SERVICES
 
 
-async def test_restore_prefers_the_newest_backup_to_one_that_is_dated_in_the_future() -> None:
+@pytest.mark.parametrize("later_ms", [100_000, 2 * HOUR_MS])
+async def test_restore_prefers_the_newest_backup_to_one_from_a_fast_clock(later_ms: int) -> None:
     cluster = test_project_backups.Shop()
     files = test_project_backups.FILES
     jump(cluster, HOUR_MS)
     cluster.backups.append(cluster.backup("a", files, 3_600 + 100))
     jump(cluster, -HOUR_MS)
-    cluster.backups.append(cluster.backup("b", files, 150))
-    cluster.now_ms += 100_000
+    [setback] = cluster.state.storage.clock_jumps.setbacks
+    cluster.backups.append(cluster.backup("b", files, 150, after_setback_ms=setback.at_ms))
+    cluster.now_ms += later_ms
     await cluster.begin(f"restore {files} --as copy --node b -y")
     assert cluster.parts()[files].snapshot == "b" * 64

@@ -6,13 +6,10 @@ import pytest
 from msgspec.structs import replace
 
 from cube.model import commands as c
-from cube.model.commands.storage import ReportVolumes, SeenVolume
 from cube.model.job import VERSIONS_MAX
 from cube.model.levels import LEVEL, OLDEST_LEVEL
 from cube.model.outcome import Done, JobAccepted
-from cube.model.storage.operations import Contents
 from cube.model.storage.requests import StartUndo
-from cube.model.storage.volumes import RelocateVolume
 from tests.support.compose_cluster import LINE, ComposeCluster, Tree, service
 from tests.support.volume_operations import advance, complete, finish_failover, start
 from tests.unit.manager.test_project_verdicts import MARIADB, MIGRATED, POSTGRES
@@ -30,11 +27,11 @@ class Shop(ComposeCluster):
         self.may_migrate = False
         [self.primary] = self.hosts()
 
-    def release(self, tag: int, database: Tree) -> None:
+    def release(self, tag: int, database: Tree, **migration: Tree) -> None:
         self.now_ms += 2_000
         services = {
             "db": database,
-            "migrate": service(f"app:{tag}", depends_on=["db"], restart="no"),
+            "migrate": service(f"app:{tag}", depends_on=["db"], restart="no", **migration),
             "web": service(f"app:{tag}", "uploads:/uploads", **MIGRATED),
             "worker": service(f"app:{tag}", depends_on=["web"], scale=3),
             "mail": service("mail"),
@@ -202,29 +199,25 @@ def test_raising_the_level_repeats_no_migration_of_an_earlier_rollback() -> None
     shop.state = replace(shop.state, level=OLDEST_LEVEL)
     roll_back(shop, 1)
     shop.roll()
-    assert not shop.shop.versions[-1].first_versions
+    assert not shop.shop.versions[-1].migration_ranks
     shop.state = replace(shop.state, level=LEVEL)
     shop.do(c.RestartJob("shop", group="mail"))
     assert shop.live_groups() == SERVICES
 
 
-@pytest.mark.parametrize("way", ["import", "lost", "missing"])
-def test_migration_runs_again_on_data_that_is_imported_or_given_up(way: str) -> None:
+def test_migration_runs_again_on_imported_data() -> None:
     shop = Shop(MARIADB)
-    node = shop.node(shop.primary)
-    if way == "import":
-        complete(shop, "import", shop.primary, shop.primary, ("shop_tables",))
-    else:
-        if way == "lost":
-            shop.down(shop.primary)
-            shop.now_ms += 60_000
-            assert shop.do(c.RemoveNode(node)) == Done()
-            assert shop.do(RelocateVolume("shop_uploads", node)) == Done()
-        else:
-            shop.see("shop_tables", shop.primary, is_unchanged=False)
-            gone = SeenVolume("shop_tables", "shop_tables", Contents.ABSENT)
-            shop.do(ReportVolumes(node, seen=(gone,)))
-        assert shop.do(RelocateVolume("shop_tables", node)) == Done()
+    complete(shop, "import", shop.primary, shop.primary, ("shop_tables",))
     assert shop.live_groups() == {"db", "mail", "migrate"}
     shop.may_migrate = True
     assert shop.live_groups() == SERVICES
+
+
+def test_edited_migration_of_an_earlier_image_does_not_stand_in_for_a_later_one() -> None:
+    shop = Shop(MARIADB)
+    shop.may_migrate = True
+    shop.release(1, MARIADB, environment={"LOG": "debug"})
+    shop.restore()
+    finish(shop)
+    roll_back(shop, 2)
+    assert "migrate" in shop.live_groups()

@@ -55,7 +55,7 @@ from cube.model.views.dry_runs import (
 )
 from cube.model.views.volumes import TakeoverView
 from cube.scheduler import weakenings
-from cube.scheduler.gathering import must_gather, needed_moves
+from cube.scheduler.gathering import as_if_gathered, mounts_across_hosts, must_gather, needed_moves
 from cube.scheduler.project_plans import cut_off_terms
 from cube.statemachine.handlers.apps import free_names, not_granted, not_owned
 
@@ -105,6 +105,10 @@ async def plan_job(call: Call) -> Reply[JobPlanView]:
     if call.identity.app:
         state = _with_new_names(call, state, spec)
     state = adoption.as_if_adopted(state, data)
+    is_run = edited is None and is_operator(call.whole_state.trust, call.actor)
+    if is_run and mounts_across_hosts(state, spec):
+        notes = (*notes, *(move.describe() for move in needed_moves(state, spec)))
+        state = as_if_gathered(state, spec)
     replaced = _replacement(call, spec, spelling, checkout) if edited is None else PreparedJob()
     lost = (*unset.values(), *replaced.signs_of_other_job, *replaced.losses)
     risks = await risks_of(call, state, spec, command)

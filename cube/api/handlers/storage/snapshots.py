@@ -41,10 +41,9 @@ async def read_snapshots(call: Call, name: str, prefix: str = "") -> list[Volume
     if listing.failure is not None:
         raise VolumeFailed(listing.failure.code, listing.failure.detail)
     jumps = call.state.storage.clock_jumps
-    now_ms = call.api.now_ms()
     dated = (
-        msgspec.structs.replace(snapshot, at_ms=jumps.likeliest_ms(snapshot.at_ms, now_ms))
-        for snapshot in listing.snapshots
+        msgspec.structs.replace(one, at_ms=jumps.corrected_ms(one.at_ms, one.after_setback_ms))
+        for one in listing.snapshots
     )
     return sorted(dated, key=lambda snapshot: snapshot.at_ms)
 

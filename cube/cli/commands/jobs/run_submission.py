@@ -232,11 +232,7 @@ def may_have_data(new: Submission) -> bool:
 
 def ask_about_moves(new: Submission, moves: Sequence[NeededMove], again: str, *, yes: bool) -> None:
     """Ask before the moves that bring the job's data together restart any task."""
-    lines = [
-        f"{clean(move.data)} will move from {move.source} to {move.target}"
-        + (f", which restarts {', '.join(move.tasks)}" if move.tasks else "")
-        for move in moves
-    ]
+    lines = [clean(move.describe()) for move in moves]
     if any(move.tasks for move in moves):
         why = "a service can mount only volumes that are on its own host"
         if _tree(new).get("max_loss"):
@@ -307,7 +303,7 @@ def submit(
     def read_and_write() -> JobChanged:
         nonlocal adopt
         reviewed = Review(-1) if consent is None else review(client, new)
-        if expected is not None and new.to_store:
+        if expected is not None and (new.to_store or may_have_data(new)):
             _check_version(client, new, expected)
         if (
             consent is not None
@@ -367,7 +363,7 @@ def offer_upgrade(
 def _check_version(client: Client, new: Submission, expected: int) -> None:
     """Raise CommandError unless the job is at the expected version.
 
-    This check runs before any of the job's secrets or configs are replaced.
+    This check runs before any of the job's secrets or configs are replaced, or its volumes move.
     """
     name = str(_tree(new)["name"])
     present = next((job.version for job in client.jobs() if job.name == name), 0)

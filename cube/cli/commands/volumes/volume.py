@@ -237,7 +237,12 @@ def volume_recover(
             if node_name
             else f"volume {item.name} will start empty"
         )
-    note(f"next: cube ps {lost[0].job}")
+    job = lost[0].job
+    note(
+        f"next: cube restart {job}    (runs its migrations again)"
+        if empty
+        else f"next: cube ps {job}"
+    )
 
 
 def _refuse_set_aside(client: Client, names: set[str]) -> None:
