@@ -10,10 +10,13 @@ from collections import defaultdict
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field
 
+from msgspec.structs import replace
+
 from cube.data.data_names import data_names
 from cube.data.volume_claims import NAMES_SHOWN_MAX, node_name, volume_reference
 from cube.data.volume_sets import VolumeSet, set_or_alone, tasks_of_set
 from cube.model.cluster import ClusterState, Job, Node
+from cube.model.ids import NodeId
 from cube.model.job import JobSpec
 from cube.model.outcome import Done
 from cube.model.storage.operations import AdvanceVolumeOperation, OperationStep, id_from_seed
@@ -66,6 +69,19 @@ def _scattered(state: ClusterState, job: Job) -> list[_Neighbours]:
                     if volume_set not in neighbours.sets:
                         neighbours.sets.append(volume_set)
     return [neighbours for neighbours in found.values() if _are_apart(neighbours.sets)]
+
+
+def left_behind(
+    state: ClusterState, spec: JobSpec, volume_set: VolumeSet, target: NodeId
+) -> list[VolumeSet]:
+    """Return the sets that must follow to `target` if the spec is to run with `volume_set` there."""
+    draft = _draft(state)
+    for record in volume_set.records:
+        draft.put_volume(replace(record, node_id=target, lost_with=""))
+    moved = draft.finish()
+    scattered = _scattered(moved, as_submitted(moved, spec))
+    sets = (found for neighbours in scattered for found in neighbours.sets)
+    return [found for found in sets if found.node_id != target]
 
 
 def _are_apart(sets: Sequence[VolumeSet]) -> bool:

@@ -7,11 +7,12 @@ from pathlib import Path
 
 import pytest
 import yaml
+from msgspec.structs import replace
 
 from cube.api import forwarding
 from cube.model import commands as c
 from cube.model.deployment import DeploymentStatus
-from cube.model.outcome import Done
+from cube.model.outcome import Done, JobAccepted
 from cube.scheduler.gathering import must_gather, needed_moves
 from tests.fakes.local_volumes import FakeLocalVolumes
 from tests.fakes.served import served
@@ -181,3 +182,26 @@ async def test_advice_for_a_lost_volume_without_a_backup_works(tmp_path: Path) -
         assert (await cube(api, "run", "--detach", write(tmp_path))).code == 0
     cluster.roll()
     assert [task.version for task in cluster.tasks_of("db")] == [cluster.shop.version]
+
+
+async def test_undo_of_an_upgrade_first_needs_the_volumes_of_its_version_together() -> None:
+    def postgres(major: int, *more: str) -> Tree:
+        return {"db": service(f"postgres:{major}", "tables:/var/lib/postgresql/data", *more)}
+
+    cluster = ComposeCluster()
+    cluster.deploy(postgres(15, "uploads:/dumps"), **LINE)
+    submit = cluster.command(postgres(16, "uploads:/dumps"), **LINE)
+    upgrade = cluster.do(replace(submit, new_major=c.NewMajor.UPGRADE))
+    assert isinstance(upgrade, JobAccepted)
+    for step in "holding", "done":
+        advance(cluster, step, upgrade.operation_id)
+    cluster.roll()
+    cluster.deploy(postgres(16), **LINE)
+    [home] = cluster.hosts("db")
+    other = min({"a", "b", "c"} - {home})
+    complete(cluster, "move", home, other, ("shop_uploads",))
+    async with served(cluster, "a") as api:
+        refused = await cube(api, "volume undo shop_tables")
+        assert (refused.code, f"cube volume move shop_uploads {home}" in refused.err) == (5, True)
+        complete(cluster, "move", other, home, ("shop_uploads",), id_="second2")
+        assert "will return to v1" in (await cube(api, "volume undo shop_tables")).err

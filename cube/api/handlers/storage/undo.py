@@ -18,14 +18,16 @@ from cube.api.handlers.storage.plans import (
 )
 from cube.data.major_upgrades import version_for
 from cube.data.project_backups import is_project, project_records
-from cube.data.volume_claims import records_named
-from cube.data.volume_sets import set_of, set_or_alone
-from cube.model.cluster import ClusterState
+from cube.data.volume_claims import records_named, volume_reference
+from cube.data.volume_sets import VolumeSet, set_of, set_or_alone
+from cube.model.cluster import ClusterState, JobVersion
+from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage.operations import SetAsideCopy, SetAsideReason
 from cube.model.storage.requests import OperationKind, StartUndo
 from cube.model.units import format_time
 from cube.model.views.volumes import OperationView, ReplacePlan
+from cube.scheduler.gathering import left_behind
 
 
 async def plan_undo(call: Call) -> Reply[ReplacePlan]:
@@ -135,6 +137,7 @@ def _plan_volume(state: ClusterState, id_: str, reference: str) -> tuple[StartUn
         lines.append("a failover left that data behind; for other data, see cube volume history")
     if found := version_for(state, request):
         job, entry = found
+        _require_together(state, entry, volume_set, copy.node_id)
         lines.append(
             f"{job.name} will return to v{entry.version}, whose PostgreSQL reads that data"
         )
@@ -143,6 +146,24 @@ def _plan_volume(state: ClusterState, id_: str, reference: str) -> tuple[StartUn
     if copy.reason is SetAsideReason.STANDBY:
         lines.append("warning: this was a standby's copy, which may be old or half-written")
     return request, replace_plan(state, request, f"{copy.reference}@{copy.node_id}", lines)
+
+
+def _require_together(
+    state: ClusterState, entry: JobVersion, volume_set: VolumeSet, target: NodeId
+) -> None:
+    """Raise Problem if the version that an undo returns to would find its volumes apart."""
+    if not (sets := left_behind(state, entry.spec, volume_set, target)):
+        return
+    node = state.name_of_node(target)
+    references = [volume_reference(state, found.node_id, found.names[0]) for found in sets]
+    raise Problem(
+        "refused",
+        f"that data needs v{entry.version}, which also mounts {references[0]}, but that volume is "
+        f"not on {node}",
+        hint="\n".join(
+            f"cube volume move {name} {node}    (then try again)" for name in references
+        ),
+    )
 
 
 def _last_replaced(state: ClusterState, reference: str) -> SetAsideCopy:
