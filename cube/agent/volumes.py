@@ -326,7 +326,9 @@ class NodeVolumes:
 
         async def undo(operation: RunningOperation[StartUndo]) -> None:
             await backup_runners.undo(operation, self.disk, pull_image)
-            await self.databases.detach(operation.request.set_aside)  # it may have been a standby
+            # A database in any of the copies may have been a standby, or have waited for one.
+            for copy in operation.state.storage.set_aside_for(operation.request).values():
+                await self.databases.detach(copy.engine_name)
 
         async def restore(operation: RunningOperation[StartRestore]) -> BackupRecord | None:
             if operation.request.until_ms:

@@ -32,6 +32,9 @@ _REWINDS = {"restore": RESTORE, "undo": UNDO, "failover": FAILOVER}
 _PROBLEM = re.compile(r"^! .*|^ +try: .*|; fix: .*", re.MULTILINE)
 _NEXT_STEP = re.compile(r"^next: .*", re.MULTILINE)
 _LOST_VOLUME = re.compile(r"lost with the former node .*\n +try: (cube .*?)  ")
+_LAST_VERSION_FAILED = re.compile(
+    r"^shop .* (v\d+), (?s:.*)^! shop \1 failed.*\n.*deploy again", re.MULTILINE
+)
 _LOOKS = re.compile(r"cube (status|why|ps|logs|plan|events|\w+ (ls|show|history|runs))\b")
 
 
@@ -199,6 +202,9 @@ class Team:
         The faults are over, so advice to give up writes is ignored.
         """
         status = await self.cube("status")
+        if _LAST_VERSION_FAILED.search(status.output):  # even its rollback, so Cube has given up
+            self._cluster.counts["advice: deploy again"] += 1
+            await self._deploy(await self._observer.deployed())
         for command in _advice("\n".join(_PROBLEM.findall(status.output))):
             if not _LOOKS.match(command):
                 await self._obey(command)
