@@ -234,7 +234,7 @@ class Tools:
         ledger = self.world.ledger
         lacking = {}
         for record in set(old.records) - set(current.records) if old.lineage != "forum" else ():
-            written_s = ledger.writes[record].file_ms / 1000
+            written_s = ledger.writes[record].wall_ms / 1000
             lacking[b"%d" % record] = Entry(b"f", 1, written_s, written_s)
         selection = select(Differences(lacking, {}, set()), copy.status.since_ms / 1000 - 1)
         for record in () if is_dry_run else map(int, selection.files):

@@ -9,7 +9,6 @@ from __future__ import annotations
 import bisect
 import dataclasses
 import math
-import statistics
 from collections.abc import Callable, Container, Iterable, Iterator
 from typing import NamedTuple
 
@@ -20,16 +19,17 @@ from tests.simulation.volumes import Data
 from tests.simulation.year.project import MAX_LOSS_S
 
 CUT_OFF_S = 27  # the guide: a host that is cut off accepts writes until its lease has ended
+CLOCK_DOUBT_S = 15  # how long the cluster's time may follow clocks that have been corrected
 FAILOVER, RESTORE, UNDO = "a failover", "a restore", "an undo"  # the ways back in time
 Records = tuple[int, ...]
 
 
 class Write(NamedTuple):
-    """The true time of a write, its true time on the calendar, and the time that its file has."""
+    """The true time of a write, its time on the calendar, and whether most clocks showed that."""
 
     at_s: float
     wall_ms: int
-    file_ms: int
+    has_true_time: bool
 
 
 @dataclasses.dataclass
@@ -91,10 +91,9 @@ class Ledger:
         return len(self.writes) - 1
 
     def stamp(self) -> Write:
-        true_ms = wall_ms(self._cluster.time)
-        # Cube allows for one host's wrong clock, but cannot know if most of them are wrong.
-        off_ms = statistics.median_high(host.clock.off_ms for host in self._cluster.hosts.values())
-        return Write(self.now_s, true_ms, true_ms + off_ms)
+        hosts = self._cluster.hosts.values()
+        wrong = sum(host.clock.off_ms != 0 for host in hosts)
+        return Write(self.now_s, wall_ms(self._cluster.time), 2 * wrong < len(hosts))
 
     def acknowledge(self, host: Host, engine_name: str, records: Records, started_s: float) -> None:
         """Note that a program which started at `started_s` has acknowledged these records."""
@@ -155,12 +154,20 @@ class Ledger:
         if cause in self.may_rewind or is_late:
             self.salvageable.clear()
             return
-        if name == "uploads":
+        if name == "uploads" and self._have_true_times(lost):
             self.salvageable |= lost
         if data.database and old.database and data.database.timeline > old.database.timeline:
             self._violate(f"a standby of {name} takes over without {len(lost)} commits")
         if cause != FAILOVER or span_s > MAX_LOSS_S + CUT_OFF_S:
             self._violate(f"{cause} gives up {span_s:.0f} s of writes to {name} without a question")
+
+    def _have_true_times(self, lost: set[int]) -> bool:
+        """Return True if the clocks can tell these writes from those that the copy has.
+
+        Otherwise a salvage may take some for deleted files, which it lists but does not copy.
+        """
+        since_s = min(self.writes[record].at_s for record in lost) - CLOCK_DOUBT_S
+        return all(write.has_true_time for write in self.writes if write.at_s >= since_s)
 
     def _origin_of(self, standby: Data) -> str:
         """Return FAILOVER, unless the copy merely repeats a restore or an undo that was agreed."""
