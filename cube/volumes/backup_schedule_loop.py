@@ -23,6 +23,9 @@ POLL_S = 5.0
 # A check starts after it has been due for this long, so that it does not lock the repository right
 # after the first backup, or after each restart of the agent.
 CHECK_DELAY_S = 600.0
+# These failures say nothing about the backups, and a recorded one would be shown for hours.
+_TRANSIENT = (FailureCode.ENGINE, FailureCode.UNREACHABLE)
+CHECK_ATTEMPTS_MAX = 3
 TRIAL_SPACE_FACTOR = 2  # a trial restore leaves at least half of the free space to the tasks
 
 
@@ -58,10 +61,20 @@ class BackupScheduleLoop:
     async def run_checks(self) -> None:
         while True:
             await self._wait_for_repository()
-            if self._is_check_due():
-                await asyncio.sleep(CHECK_DELAY_S)
-                if self._is_check_due():
-                    await self._node.try_to_propose(await self.check())
+            if self._is_check_due() and (result := await self._check_later()):
+                await self._node.try_to_propose(result)
+
+    async def _check_later(self) -> RecordRepositoryCheck | None:
+        """Check after a delay, and again after a transient error. Return None if no longer due."""
+        result = None
+        for _ in range(CHECK_ATTEMPTS_MAX):
+            await asyncio.sleep(CHECK_DELAY_S)
+            if not self._is_check_due():
+                return None
+            result = await self.check()
+            if result.failure is None or result.failure.code not in _TRANSIENT:
+                break
+        return result
 
     async def check(self) -> RecordRepositoryCheck:
         """Check the repository, restore one backup as a trial, and then delete old backups.

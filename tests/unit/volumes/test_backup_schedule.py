@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 from typing import Any
 from unittest.mock import AsyncMock, MagicMock
 
@@ -35,6 +37,7 @@ from cube.volumes.backup_schedule_loop import BackupScheduleLoop
 from cube.volumes.core import backup_schedule as schedule
 from cube.volumes.core.backup_schedule import MINUTE_MS
 from tests.fakes.scheduler_cluster import Cluster
+from tests.support.virtual_time import run_virtual
 from tests.support.volume_operations import node_context
 from tests.support.volume_operations import start as start_operation
 from tests.unit.volumes.test_backup_status import (
@@ -208,6 +211,37 @@ async def test_files_that_fail_a_trial_restore_do_not_keep_other_backups_from_ex
     assert (result.stage, result.volume) == (CheckStage.RESTORE, "data")
     assert result.failure is not None
     repository.forget.assert_awaited_once_with(["other"])
+
+
+@pytest.mark.parametrize(
+    ("codes", "recorded"),
+    [
+        ([FailureCode.ENGINE, FailureCode.UNREACHABLE], None),
+        ([FailureCode.UNREACHABLE] * 3, FailureCode.UNREACHABLE),
+        ([FailureCode.REPOSITORY], FailureCode.REPOSITORY),
+    ],
+)
+def test_check_is_repeated_before_a_transient_error_is_recorded(
+    codes: list[FailureCode], recorded: FailureCode | None
+) -> None:
+    cluster = running(spec("data"))
+    back_up(cluster)
+    repository = AsyncMock(**{"backups.return_value": [STORED]})
+    repository.check.side_effect = [*map(VolumeFailed, codes), None]
+    propose = AsyncMock(side_effect=asyncio.CancelledError)  # which ends the loop
+
+    async def run() -> None:
+        loop = BackupScheduleLoop(
+            node_context(A, cluster, propose),
+            repository=lambda: repository,
+            disk=lambda: AsyncMock(**{"free_bytes.return_value": 1 << 40}),
+        )
+        with contextlib.suppress(asyncio.CancelledError):
+            await loop.run_checks()
+
+    run_virtual(run())
+    [result] = propose.call_args.args
+    assert (result.failure and result.failure.code) == recorded
 
 
 async def check(state: ClusterState, repository: AsyncMock) -> RecordRepositoryCheck:
