@@ -23,6 +23,7 @@ from cube.model.cluster import ClusterState
 from cube.model.encoding.content import default_of
 from cube.model.errors import TooOld
 from cube.model.restarts import AnnounceRestart
+from cube.model.storage.streams import ReleaseCommits
 from cube.model.units import listed
 
 LEVEL = 8  # the highest feature level that this release supports
@@ -36,6 +37,7 @@ SINCE: dict[str, int] = {
     "CorrectTime.skipped_to_ms": 8,
     "JobVersion.migration_ranks": 8,
     "MigrationRank": 8,
+    "ReleaseCommits.status_at_ms": 8,
     "Storage.clock_jumps": 8,
 }
 LEVEL_0_7 = 8  # the state machine applies the rules that are new in Cube 0.7 from this level on
@@ -60,6 +62,7 @@ AUTOMATIC_COMMANDS = (
     c.SetNodeStatus,
     c.CorrectTime,
     c.AdvanceCertificate,
+    ReleaseCommits,
 )
 
 # How long all nodes must have supported a level before the cluster moves to it. After that, nodes

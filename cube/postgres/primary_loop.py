@@ -334,6 +334,7 @@ class _Watch:
             await self._release(is_final=True)
 
     async def _release(self, *, has_waited: bool = False, is_final: bool = False) -> bool:
+        own = self._loop.node.state.nodes.get(self._loop.node.id)
         return await self._loop.node.is_accepted(
             ReleaseCommits(
                 node_id=self._loop.node.id,
@@ -341,6 +342,7 @@ class _Watch:
                 copy_id=self._copy_id,
                 has_waited=has_waited,
                 is_final=is_final,
+                status_at_ms=own.status_at_ms if own else 0,
             )
         )
 

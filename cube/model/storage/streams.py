@@ -122,6 +122,9 @@ class ReleaseCommits(msgspec.Struct, frozen=True, kw_only=True, tag="stream_rele
     It is accepted only if `copy_id` is the volume's current copy, and its standby, if it has one, is
     not being promoted. `has_waited` means that commits have waited for the standby until now.
     `is_final` means that the database no longer has any of Cube's settings.
+
+    `status_at_ms` is that of the node as the primary last saw it, or 0. A request that was delayed
+    past a change of status is rejected if commits still wait, and a living primary asks again.
     """
 
     node_id: NodeId
@@ -129,6 +132,7 @@ class ReleaseCommits(msgspec.Struct, frozen=True, kw_only=True, tag="stream_rele
     copy_id: CopyId
     has_waited: bool = False
     is_final: bool = False
+    status_at_ms: int = 0
 
 
 class StartStandbyTask(msgspec.Struct, frozen=True, kw_only=True, tag="stream_task"):

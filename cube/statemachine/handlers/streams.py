@@ -67,6 +67,10 @@ def _release(draft: Draft, body: ReleaseCommits) -> Outcome:
         return Rejected(RejectReason.REFUSED, f"this is no longer the current copy of {body.name}")
     if draft.storage.promotion_of(body.node_id, body.name):
         return _PROMOTING
+    node = draft.node(body.node_id)
+    if body.has_waited and node and body.status_at_ms not in (0, node.status_at_ms):
+        # The node may have died since, and the release would then only prevent the failover.
+        return Rejected(RejectReason.REFUSED, "the node's status has changed since it asked")
     standby = draft.storage.standby_of(body.node_id, body.name)
     if standby is not None and (stream := standby.stream) is not None:
         copy = standby.copy and out_of_sync(standby.copy, draft.now_ms if body.has_waited else 0)

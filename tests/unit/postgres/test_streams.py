@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from cube.data.explain.missing_data import missing_data_warnings
 from cube.data.failovers import usable_copy
@@ -192,6 +193,27 @@ def test_old_home_is_never_released(switch: Action) -> None:
     cluster = Streaming()
     switch(cluster)
     assert isinstance(cluster.release(), Rejected)
+
+
+@pytest.mark.parametrize("has_waited", [True, False])
+def test_release_that_was_delayed_past_the_homes_death_counts_only_if_commits_went_on(
+    has_waited: bool,
+) -> None:
+    cluster = Streaming()
+    home = cluster.state.nodes[cluster.node("a")]
+    release = ReleaseCommits(
+        node_id=home.id,
+        name="data",
+        copy_id="",
+        has_waited=has_waited,
+        status_at_ms=home.status_at_ms,
+    )
+    cluster.now_ms += 2_000
+    cluster.down("a", NodeStatus.SUSPECT)
+    cluster.do(release)
+    assert cluster.standby.in_sync == has_waited
+    assert cluster.do(replace(release, status_at_ms=cluster.now_ms)) == Done()
+    assert not cluster.standby.in_sync
 
 
 def test_home_that_returns_during_the_promotion_can_be_released() -> None:
