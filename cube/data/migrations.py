@@ -70,7 +70,7 @@ def _has_image(old: JobVersion, new: JobVersion, name: str) -> bool:
 
 
 def _rank(entry: JobVersion, name: str) -> MigrationRank | None:
-    """Return a group's rank in a version, or None for a rollback that has not recorded it."""
+    """Return the group's rank, or None if the version is a rollback without a recorded rank."""
     own = None if entry.is_rollback else MigrationRank(entry.version, entry.version)
     return entry.migration_ranks.get(name, own)
 

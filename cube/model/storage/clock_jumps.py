@@ -29,7 +29,7 @@ class ClockJumps(msgspec.Struct, frozen=True):
         skip = self.skip
         if skip is None or until_ms <= skip.at_ms:
             return until_ms - since_ms
-        # A node that has yet to hear of the jump counts on from the old time for a few seconds.
+        # A node that has not yet learned of the jump dates its copies by the old time.
         is_old_time = since_ms < skip.at_ms + skip.by_ms // 2
         return until_ms - since_ms - (skip.by_ms if is_old_time else 0)
 

@@ -158,8 +158,7 @@ def _require_together(
     references = [volume_reference(state, found.node_id, found.names[0]) for found in sets]
     raise Problem(
         "refused",
-        f"that data needs v{entry.version}, which also mounts {references[0]}, but that volume is "
-        f"not on {node}",
+        f"that data needs v{entry.version}, and its volume {references[0]} is not on {node}",
         hint="\n".join(
             f"cube volume move {name} {node}    (then try again)" for name in references
         ),
