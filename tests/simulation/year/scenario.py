@@ -165,7 +165,10 @@ class Year:
         rewinds = len(self._ledger.rewinds)
 
         async def outages() -> list[str]:
-            return self._observer.outages(data, since_s=began_s + self._world.tick_s)
+            # A rollback that overlaps the death may have removed a volume.
+            mounted = (await self._observer.deployed()).data
+            kept = [name for name in data if name in mounted]
+            return self._observer.outages(kept, since_s=began_s + self._world.tick_s)
 
         with self._faults.inject(HostFaults.host_killed, name):
             await asyncio.sleep(DOWN_S)
