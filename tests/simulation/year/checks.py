@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from cube.client.transport import Request
+from cube.model.lifecycle import NodeStatus
 from tests.simulation.year.adapters import World
 from tests.simulation.year.project import DATA_AT, MAX_LOSS_S, Project
 from tests.simulation.year.terminal import Terminal
@@ -152,7 +153,10 @@ class Observer:
         )
         wrong = sorted((wanted - running) + (running - wanted))
         volumes = (await self._read("/v1/volumes"))["items"]
+        nodes = self._cluster.watch.state.nodes.values()
         return [
+            # A host that has only just returned is not reported, but commands may still refuse it.
+            *(f"{node.name} is suspect" for node in nodes if node.status is NodeStatus.SUSPECT),
             *(f"{volume['name']} is busy" for volume in volumes if volume["operation"]),
             *(f"{name} runs {running[name]} times, not {wanted[name]}" for name in wrong),
             *(f"{name} does not work" for name in self.outages(project.data)),
