@@ -126,3 +126,9 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     stats = terminalreporter.stats
     for reason, count in Counter(map(_skip_reason, stats.get("skipped", []))).most_common():
         terminalreporter.line(f"skipped {count}: {reason}")
+
+
+@pytest.fixture
+def unowned_volumes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let any job mount any volume, to build the states that Cube 0.6 may have left behind."""
+    monkeypatch.setattr("cube.data.volume_owners._foreign_volumes", lambda *_: ())

@@ -24,6 +24,7 @@ from cube.model.previews import is_preview
 from cube.model.reasons import NodeReason
 from cube.model.views.forecast import ProjectView
 from cube.model.views.summary import ProjectSummary
+from cube.scheduler.restart import has_finished
 from cube.sites.core.failing_sites import failing_site_findings
 
 _ENDED = (JobStatus.STOPPING, JobStatus.STOPPED, JobStatus.COMPLETED)
@@ -50,7 +51,7 @@ def summarize(
         serving = {
             name: counts.healthy - silent[job.id, name] for name, counts in slots.groups.items()
         }
-        word = "down" if job.name in failing else _state(job, slots, serving)
+        word = "down" if job.name in failing else _state(state, job, slots, serving)
         data = _data(state, sets, standbys, is_protected.get(job.name), now_ms) if sets else ""
         copied_at_ms = min((copy.at_ms for copy in copies), default=0)
         is_changing = any(
@@ -64,7 +65,7 @@ def summarize(
             state=word,
             services=len(slots.groups),
             services_up=sum(
-                serving[name] + _done(job, slots, name) >= counts.count
+                serving[name] + _done(state, job, slots, name) >= counts.count
                 for name, counts in slots.groups.items()
             ),
             version=job.version,
@@ -103,19 +104,20 @@ def _is_service(job: Job) -> bool:
     return job.spec.type in (JobType.SERVICE, JobType.SYSTEM)
 
 
-def _done(job: Job, slots: JobSummary, name: str) -> int:
+def _done(state: ClusterState, job: Job, slots: JobSummary, name: str) -> int:
     """Return how many of the group's tasks have ended as intended."""
-    may_have_quit = slots.status is JobStatus.DEGRADED and not job.spec.groups[name].one_shot
-    return 0 if may_have_quit else slots.groups[name].completed
+    completed = slots.groups[name].completed
+    is_known = slots.status is not JobStatus.DEGRADED or job.spec.groups[name].one_shot
+    return completed if completed and (is_known or has_finished(state, job, name)) else 0
 
 
-def _state(job: Job, slots: JobSummary, serving: Mapping[str, int]) -> str:
+def _state(state: ClusterState, job: Job, slots: JobSummary, serving: Mapping[str, int]) -> str:
     if not _is_service(job) or slots.status in _ENDED:
         return slots.status.value
     groups = slots.groups
     lasting = [name for name in groups if groups[name].count and not job.spec.groups[name].one_shot]
-    missing = [name for name in lasting if serving[name] + _done(job, slots, name) <= 0]
-    is_down = is_down_without(job, missing)
+    missing = [name for name in lasting if serving[name] + _done(state, job, slots, name) <= 0]
+    is_down = is_down_without(state, job, missing)
     if any(serving[name] < groups[name].healthy for name in groups):
         return "unreachable" if is_down else "degraded"
     if job.deployment is not None and job.deployment.status is DeploymentStatus.RUNNING:

@@ -19,12 +19,13 @@ from cube.model.ids import NodeId
 from cube.model.lifecycle import GIVE_UP_MS, NodeStatus
 from cube.model.units import format_duration, listed
 from cube.scheduler.failovers import Blocker, failover_outlook
+from cube.scheduler.restart import has_finished
 
 START_MS = 5_000  # the assumed time to start a task; estimates are multiples of it
 NAMES_SHOWN_MAX = 3
 
 
-def is_down_without(job: Job, missing: Collection[str]) -> bool:
+def is_down_without(state: ClusterState, job: Job, missing: Collection[str]) -> bool:
     """Return True if the missing groups take visitors, are needed by others, or are all there is."""
     groups = {name: group for name, group in job.spec.groups.items() if not group.one_shot}
     needed = {
@@ -37,8 +38,9 @@ def is_down_without(job: Job, missing: Collection[str]) -> bool:
         for name, group in groups.items()
         if group.ingress or any(port.publish or port.host for port in group.ports.values())
     }
-    remaining = [name for name, group in groups.items() if group.count and name not in missing]
-    return bool(missing) and (not remaining or not needed.isdisjoint(missing))
+    others = (name for name, group in groups.items() if group.count and name not in missing)
+    remaining = (name for name in others if not has_finished(state, job, name))
+    return bool(missing) and (not needed.isdisjoint(missing) or not any(remaining))
 
 
 def has_failed(state: ClusterState, node_id: NodeId | None) -> bool:
@@ -75,7 +77,7 @@ def job_down(state: ClusterState, job: Job, outages: Sequence[Gap], now_ms: int)
 
 def _on_node(state: ClusterState, job: Job, node: Node, gaps: list[Gap], now_ms: int) -> JobDown:
     groups = {gap.group for gap in gaps}
-    names = [] if is_down_without(job, groups) else sorted(map(job.spelling.service, groups))
+    names = [] if is_down_without(state, job, groups) else sorted(map(job.spelling.service, groups))
     is_stuck, detail = _outlook(state, job, node, gaps, now_ms)
     return JobDown(
         job.name,

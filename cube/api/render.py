@@ -15,6 +15,7 @@ import msgspec
 from cube.api.slots import JobSummary
 from cube.cluster.core.voter_selection import LAG_ENTRIES_MAX
 from cube.data.database_accounts import account_changes
+from cube.data.image_choice import revived_builds
 from cube.jobfile.render import render as render_spec
 from cube.model import exposure
 from cube.model.autoscaling import describe, describe_policy
@@ -167,7 +168,7 @@ def version_view(state: ClusterState, job: Job, version: JobVersion) -> JobVersi
 def rollback_losses(state: ClusterState, job: Job, target: JobVersion) -> tuple[str, ...]:
     """Return the reasons to ask before the job is rolled back to `target`."""
     protection = weakenings.of_deploy(state, target.spec, job.spelling, is_rollback=True)
-    return (*_reverted_logins(state, job, target), *protection)
+    return (*_reverted_logins(state, job, target), *protection, *revived_builds(job, target.pins))
 
 
 def _reverted_logins(state: ClusterState, job: Job, target: JobVersion) -> tuple[str, ...]:

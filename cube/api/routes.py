@@ -147,7 +147,7 @@ _JOBS = (
     ),
     _route(
         "POST", "/v1/jobs/prepare", _VIEWER, _READ, plans.prepare_job, "project", "origin",
-        "format", "inputs_changed", "stored", body=jobs.BODY,
+        "format", "inputs_changed", "stored", "edit", "image", body=jobs.BODY,
     ),
     _route("GET", "/v1/jobs/{job}", _VIEWER, _READ, jobs.show_job),
     _route("DELETE", "/v1/jobs/{job}", _DEPLOYER, _WRITE, jobs.delete_job, statuses=(202,)),

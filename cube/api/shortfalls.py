@@ -16,7 +16,7 @@ from itertools import pairwise
 import msgspec
 from msgspec.structs import replace
 
-from cube.api.slots import JobStatus, has_quit, wanted_slots
+from cube.api.slots import JobStatus, wanted_slots
 from cube.model.cluster import ClusterState, Job
 from cube.model.deployment import DeploymentStatus
 from cube.model.diagnostics.explain import Explanation, ExplanationKind
@@ -45,7 +45,7 @@ from cube.scheduler.failures import (
     is_failure,
     last_run_ms,
 )
-from cube.scheduler.restart import Next, has_run_once, slot_history
+from cube.scheduler.restart import Next, has_quit, has_run_once, slot_history
 from cube.sites.core.failing_sites import failing_groups
 
 EMPTY_SLOTS_MAX = 50  # a job with more is trimmed before it is examined

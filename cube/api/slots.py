@@ -18,7 +18,7 @@ import msgspec
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.cron_runs import CronState, RunStatus
 from cube.model.ids import JobId, NodeId, TaskId, task_name
-from cube.model.job import GroupSpec, JobType, RestartCondition
+from cube.model.job import GroupSpec, JobType
 from cube.model.lifecycle import Desired, Health, TaskState
 from cube.model.tally import GroupTally
 from cube.model.task import Task
@@ -26,12 +26,11 @@ from cube.model.task_ids import JobTaskIds
 from cube.model.views.jobs import GroupCounts
 from cube.scheduler import dependencies, filters
 from cube.scheduler.precheck import tally_if_one_task_per_slot
-from cube.scheduler.restart import Next, slot_history, up_to_date
+from cube.scheduler.restart import Next, has_quit, slot_history, up_to_date
 
 SUMMARIES_MAX = 2_000  # maximum number of jobs whose summaries are cached
 # maximum number of jobs whose slots are cached; clients rarely watch more jobs at once
 CACHED_JOBS_MAX = 256
-SET_UP_MS_MAX = 60_000  # a service's task that exits sooner may have been a set-up step
 # makes an unplaced slot sort after the tasks that previously ran in that slot
 _LAST = (1 << 63) - 1
 
@@ -462,22 +461,6 @@ def state_of_slot(
     if has_failed and up_to_date(job, newest):
         return SlotState.FAILED, False
     return SlotState.PENDING, False
-
-
-def has_quit(job: Job, spec: GroupSpec, completed: Task) -> bool:
-    """Return True if a task that has completed was meant to keep serving.
-
-    Compose files often have set-up steps and long imports that nothing marks as such. A task with
-    `restart: "no"` is expected to end, unless it has ports or a site.
-    """
-    if spec.one_shot or job.spec.type not in (JobType.SERVICE, JobType.SYSTEM):
-        return False
-    if spec.restart.policy is RestartCondition.NEVER:
-        return bool(spec.ports or spec.ingress)
-    ran_ms = completed.finished_at_ms - (completed.started_at_ms or completed.finished_at_ms)
-    is_needed = any(completed.group in other.depends_on for other in job.spec.groups.values())
-    was_server = ran_ms >= SET_UP_MS_MAX and (is_needed or bool(completed.listening))
-    return spec.has_clients or was_server
 
 
 def _is_troubled(newest: Task) -> bool:

@@ -340,13 +340,16 @@ class Client(DnsClient, NotificationClient, VolumeClient):
         format_: str = "",
         inputs_changed: bool = False,
         stored: Sequence[str] = (),
+        image: str = "",
     ) -> PreparedJob:
         """Return what to ask before submitting a job.
 
-        With `project`, the nodes are searched for the data of that Docker Compose project.
+        With `project`, the nodes are searched for the data of that Docker Compose project. With
+        `image`, the job is an edit that names this image, as in `update`.
         """
         query = given(origin=origin, project=project, inputs_changed="1" if inputs_changed else "")
         query |= given(format=format_, stored=",".join(stored))
+        query |= given(edit="1" if image else "", image=image)
         return self._plan("/v1/jobs/prepare", PreparedJob, data, content_type, query)
 
     def delete_job(self, name: str) -> JobChanged:
@@ -428,8 +431,12 @@ class Client(DnsClient, NotificationClient, VolumeClient):
         slot: int,
         attach: bool,
         time_limit: str | None = None,
+        tool: Mapping[str, object] | None = None,
     ) -> TaskView:
-        body = {"command": command, "entrypoint": entrypoint, "slot": slot, "attach": attach}
+        body: dict[str, object] = {"command": command, "entrypoint": entrypoint}
+        body |= {"slot": slot, "attach": attach}
+        if tool is not None:
+            body["tool"] = tool
         if time_limit is not None:
             body["time_limit"] = time_limit
         return self._write_json("POST", _job(job, "/tasks"), TaskView, {"group": group, **body})

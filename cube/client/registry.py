@@ -14,6 +14,7 @@ import msgspec
 
 from cube.client.errors import ApiProblem, ClientError, NoAgent
 from cube.client.transport import Address, Request, Transport
+from cube.model.images.repository import BUILD_HEADER
 from cube.model.views.answers import ProblemView
 
 PIECE_BYTES = 1 << 20
@@ -159,9 +160,19 @@ class ClusterRegistry:
                 if attempt == ATTEMPTS:
                     raise
 
-    def put_manifest(self, repository: str, reference: str, media_type: str, data: bytes) -> str:
+    def put_manifest(
+        self,
+        repository: str,
+        reference: str,
+        media_type: str,
+        data: bytes,
+        *,
+        is_build: bool = False,
+    ) -> str:
         """Upload a manifest and return the cluster's warning, or "" if there is none."""
         headers = {"Content-Type": media_type, "Content-Length": str(len(data))}
+        if is_build:
+            headers[BUILD_HEADER] = "1"
         path = f"/v2/{repository}/manifests/{reference}"
         reply = self._ask("PUT", path, iter([data]), headers)
         if reply.status != 201:

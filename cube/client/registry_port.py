@@ -34,6 +34,7 @@ from cube.client.registry import (
 )
 from cube.client.transport import Address, Request
 from cube.model.images.manifests import MANIFEST_BYTES_MAX
+from cube.model.images.repository import BUILD_HEADER, digest_of
 
 # long enough for a hexadecimal chunk size; HTTP chunk extensions are not used in practice
 CHUNK_LINE_BYTES_MAX = 64
@@ -68,6 +69,7 @@ _RESPONSE_HEADERS = (
 class Passed(msgspec.Struct):
     """Statistics for an image push that is in progress."""
 
+    is_build: bool = False  # see PushImage
     asked: int = 0  # number of requests from the engine
     sent_bytes: int = 0
     sent: set[str] = msgspec.field(default_factory=set)  # digests of uploaded blobs
@@ -77,6 +79,11 @@ class Passed(msgspec.Struct):
     warning: str = ""
     refused: ApiProblem | NoAgent | None = None  # the most recent error
     is_final: bool = False  # True if retrying cannot fix the error
+
+    @property
+    def digest(self) -> str:
+        """Return the image's digest, once it has been pushed."""
+        return digest_of(self.manifest)
 
     @property
     def layers(self) -> dict[str, int]:
@@ -108,9 +115,9 @@ class RegistryPort:
     def port(self) -> int:
         return int(self._server.server_address[1])
 
-    def begin(self) -> Passed:
+    def begin(self, *, is_build: bool = False) -> Passed:
         """Start collecting statistics for a new push, and return the statistics object."""
-        self._server.passed = Passed()
+        self._server.passed = Passed(is_build)
         return self._server.passed
 
     def __enter__(self) -> RegistryPort:
@@ -200,12 +207,19 @@ class _Handler(BaseHTTPRequestHandler):
         with self.server.lock:
             passed.asked += 1
         path = urllib.parse.urlsplit(self.path).path
-        body = _Body(self, passed, is_manifest=_MANIFEST.fullmatch(path) is not None)
+        is_manifest = _MANIFEST.fullmatch(path) is not None
+        if is_manifest and self.command == "HEAD":
+            # Some engines would skip a manifest that exists, but each push has to be recorded.
+            self._respond(404, b"")
+            return
+        body = _Body(self, passed, is_manifest=is_manifest)
         headers = {
             name: ", ".join(found)
             for name in _REQUEST_HEADERS
             if (found := self.headers.get_all(name))
         }
+        if passed.is_build:
+            headers[BUILD_HEADER] = "1"
         request = Request(
             self.command, self.path, {}, iter(body) if body.is_there else None, headers, fresh=False
         )

@@ -232,15 +232,6 @@ def _note_network_use(reading: Reading, spec: JobSpec, name: str, text: str) -> 
         reading.note(
             at, f"the container has no {interface[0]}; use eth0, which reaches all of its networks"
         )
-    for network in group.networks:
-        if network == spec.name or "_" in network or "." in network:
-            continue
-        for found in re.finditer(rf"(?<![\w.-])([\w-]+)\.{re.escape(network)}(?![\w.-])", text):
-            if found[1] in reading.groups:
-                sentence = (
-                    f"{found[0]} refers to a service of the job {network}; use {found[1]} instead"
-                )
-                reading.note(at, sentence, Weight.DANGER)
 
 
 def _note_shared_resolver(reading: Reading, spec: JobSpec, name: str, group: GroupSpec) -> None:

@@ -226,10 +226,9 @@ def _own_mounts(
         # A tmpfs hides whatever the image has in this directory, as a bind mount would.
         shipped = _files(reading, at, target, path, files, is_copied=False)
         return cover + shipped if mounted.is_directory else shipped
-    if mounted.is_directory and "" in mounted.kept_owners:
-        mount = (
-            mount | _owner_keys(mounted.kept_owners[""]) | {"mode": f"{mounted.mode | 0o700:04o}"}
-        )
+    if mounted.is_directory and ("" in mounted.kept_owners or mounted.mode & stat.S_ISGID):
+        owner = _owner_keys(mounted.kept_owners.get("", NO_OWNER))
+        mount = mount | owner | {"mode": f"{mounted.mode | 0o700:04o}"}
     volume = _volume(reading, at, mount, path, files)
     return volume + _files(reading, at, target, path, files, is_copied=True) if volume else []
 
@@ -270,7 +269,8 @@ def _owner_keys(owner: KeptOwner) -> dict[str, object]:
 def _ownership(directory: LocalFiles) -> dict[str, object]:
     """Return the mount keys for an empty directory that is private or meant for another user."""
     uid, gid = directory.owner
-    if not (uid or gid or directory.mode & stat.S_IWOTH or not directory.mode & 0o077):
+    is_shared = directory.mode & (stat.S_IWOTH | stat.S_ISGID)
+    if not (uid or gid or is_shared or not directory.mode & 0o077):
         return {}
     return {"uid": uid, "gid": gid, "mode": f"{directory.mode:04o}"}
 

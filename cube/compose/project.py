@@ -411,6 +411,7 @@ def _active_services(reading: Reading, services: dict[str, tuple[str, object]]) 
         text = (reading.inputs.variables or {}).get(PROFILES_VARIABLE, "")
         requested = tuple(profile.strip() for profile in text.split(","))
     active = set(requested)
+    for_tool = _with_dependencies(services, reading.inputs.tool)
     known: dict[str, None] = {}
     active_services = []
     for name, (path, tree) in services.items():
@@ -419,7 +420,8 @@ def _active_services(reading: Reading, services: dict[str, tuple[str, object]]) 
             reading.errors.add(join(path, "profiles"), f"must be a list, not {kind(profiles)}")
         elif profiles:
             known |= dict.fromkeys(map(str, profiles))
-            if "*" not in active and not active.intersection(map(str, profiles)):
+            is_active = "*" in active or active.intersection(map(str, profiles))
+            if not is_active and name not in for_tool:
                 profile_names = _format_profiles(profiles)
                 problem = f"is skipped: none of its profiles ({profile_names}) is active"
                 reading.note(path, problem, Weight.WARNING if _has_schedule(tree) else Weight.QUIET)
@@ -436,6 +438,13 @@ def _active_services(reading: Reading, services: dict[str, tuple[str, object]]) 
             )
             reading.note("profiles", f"no service has the profile {shown(profile)}; {available}")
     return active_services
+
+
+def _with_dependencies(services: dict[str, tuple[str, object]], name: str) -> list[object]:
+    """Return the name, and those in the `depends_on` of the service that has it."""
+    _, tree = services.get(name, ("", None))
+    needed = tree.get("depends_on") if isinstance(tree, dict) else None
+    return [name, *(needed if isinstance(needed, list | dict) else ())]
 
 
 def _container_names(services: dict[str, object]) -> dict[str, str]:

@@ -322,7 +322,7 @@ def _depends_on(section: ComposeSection, group: GroupDraft, known: ProjectDefini
         elif name not in known.left_out:
             hint = spelling_hint(name, list(known.groups))
             section.reading.errors.add(path, "there is no such service", hint)
-        elif required:
+        elif required and not section.reading.inputs.tool:  # a one-off starts no other service
             profiles = known.left_out[name]
             words = ", ".join(profile[:40] for profile in profiles)
             section.reading.errors.add(

@@ -76,3 +76,4 @@ class ProjectInputs(msgspec.Struct, frozen=True):
     may_nest_volumes: bool = True  # nodes refuse nested volumes in an application's job
     # active profiles; if this is empty, COMPOSE_PROFILES is used instead
     profiles: tuple[str, ...] = ()
+    tool: str = ""  # a service that is read whatever its profiles are, to be run once

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from cube.data.anonymous_volumes import clean_path, is_within, keeps_volume_at
+from cube.data.database_servers import DIRECTORY_OPTION, MONGO_PATHS, MYSQL_PATHS, POSTGRES_PATHS
 from cube.data.databases import is_database_path
 from cube.data.volume_claims import records_named
 from cube.model.cluster import ClusterState
@@ -21,7 +22,6 @@ from cube.model.storage.stored_values import KIND_OF_MOUNT, StoredKind, StoredRe
 from cube.model.storage.volumes import Account, AccountKind, plain_path, retired_id, written_by
 
 Uses = Mapping[str, int]  # as JobVersion.uses; the secrets that it lacks have their newest version
-_DIRECTORY_OPTION = re.compile(r"--(?:datadir|dbpath)[= ](/[\w./-]+)")
 
 
 class _Convention(NamedTuple):
@@ -32,14 +32,11 @@ class _Convention(NamedTuple):
     default_user: str = ""
 
 
-_POSTGRES = ("/bitnami/postgresql", "/home/postgres/pgdata", "/home/postgres/pgdata/data")
-_MYSQL = ("/var/lib/mysql", "/bitnami/mariadb", "/bitnami/mysql", "/bitnami/mysql/data")
-_MONGO = ("/data/db", "/bitnami/mongodb")
 _CONVENTIONS = {
-    AccountKind.POSTGRES: _Convention(_POSTGRES, ("POSTGRES_", "POSTGRESQL_"), "postgres"),
-    AccountKind.MYSQL: _Convention(_MYSQL, ("MARIADB_", "MYSQL_")),
-    AccountKind.MYSQL_ROOT: _Convention(_MYSQL, ("MARIADB_ROOT_", "MYSQL_ROOT_"), "root"),
-    AccountKind.MONGO: _Convention(_MONGO, ("MONGO_INITDB_ROOT_", "MONGODB_ROOT_")),
+    AccountKind.POSTGRES: _Convention(POSTGRES_PATHS, ("POSTGRES_", "POSTGRESQL_"), "postgres"),
+    AccountKind.MYSQL: _Convention(MYSQL_PATHS, ("MARIADB_", "MYSQL_")),
+    AccountKind.MYSQL_ROOT: _Convention(MYSQL_PATHS, ("MARIADB_ROOT_", "MYSQL_ROOT_"), "root"),
+    AccountKind.MONGO: _Convention(MONGO_PATHS, ("MONGO_INITDB_ROOT_", "MONGODB_ROOT_")),
 }
 
 
@@ -73,7 +70,7 @@ def accounts_of(
     for record in state.volumes.get(job.id if job else retired_id(spec.name), {}).values():
         if record.group == name and record.target and keeps_volume_at(group, record.target):
             targets[record.name] = record.target
-    directories = _DIRECTORY_OPTION.findall(" ".join(group.command))
+    directories = DIRECTORY_OPTION.findall(" ".join(group.command))
     for source, target in sorted(targets.items()):
         is_named = any(is_within(clean_path(path), [target]) for path in directories)
         for kind, (paths, prefixes, default_user) in _CONVENTIONS.items():

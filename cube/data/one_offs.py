@@ -1,15 +1,23 @@
-"""Let a one-off use its group's volumes safely. See cube.model.one_offs."""
+"""Let a one-off use its group's volumes safely. See cube.model.one_offs.
+
+A *tool* is a one-off whose group is not part of the job, such as a service behind an inactive
+profile. It has no volume records, which would join its volumes into one set. The volumes that only
+it mounts are recorded as retired, so that its next run finds them.
+"""
 
 from __future__ import annotations
 
 import msgspec
 
+from cube.data.database_servers import are_rivals, running_server, server_of
+from cube.data.volume_claims import records_named
 from cube.data.volume_contents import anonymous_volumes
+from cube.data.volume_owners import shared_records
 from cube.model.cluster import ClusterState, Job
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, JobSpec, JobType, OnPartition, RestartCondition, RestartPolicy
 from cube.model.storage.requests import OperationKind
-from cube.model.storage.volumes import volumes_of
+from cube.model.storage.volumes import Volume, volumes_of
 from cube.model.units import DURATION_MS_MAX
 
 
@@ -26,6 +34,44 @@ def blocking_operation(
                 minds_backups or kind is not OperationKind.BACKUP
             ):
                 return f"a {kind.value} of volume {volume} is in progress"
+    return ""
+
+
+def with_tool(job: Job, tool: JobSpec) -> Job:
+    """Return the job as if its newest version also had the tool's group and external volumes."""
+    groups = job.spec.groups | tool.groups
+    spec = msgspec.structs.replace(job.spec, groups=groups, volumes=tool.volumes | job.spec.volumes)
+    confidential = tuple(sorted({*spec.confidential, *tool.confidential}))
+    newest = msgspec.structs.replace(
+        job.versions[-1], spec=msgspec.structs.replace(spec, confidential=confidential)
+    )
+    return msgspec.structs.replace(job, versions=(*job.versions[:-1], newest))
+
+
+def tool_volumes(state: ClusterState, job: Job, name: str) -> list[Volume]:
+    """Return a record of each existing volume of a tool. `job` is the result of with_tool()."""
+    found = []
+    for volume in volumes_of(job.spec.groups[name]):
+        own = [record for record in records_named(state, volume) if record.job == job.name]
+        own.sort(key=lambda record: (record.is_retired, record.slot, record.group))
+        found += (own or shared_records(state, job, volume))[:1]
+    return found
+
+
+def second_server(
+    state: ClusterState, name: str, group: GroupSpec, node_id: NodeId, command: tuple[str, ...] = ()
+) -> str:
+    """Say why a one-off with this spec must not run `command`, or its own, or return "" if it may."""
+    server = server_of(msgspec.structs.replace(group, command=command or group.command))
+    if server is None:
+        return ""
+    for task in state.tasks_of_node(node_id):
+        other = running_server(state, task)
+        if other and are_rivals(name, server, task.group, other):
+            return (
+                f"{task.name} keeps its database in {server.source}, and a second server would "
+                "corrupt it"
+            )
     return ""
 
 

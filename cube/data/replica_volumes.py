@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from cube.data.anonymous_volumes import clean_path, keeps_volume_at
+from cube.data.database_servers import server_of
 from cube.data.databases import is_database_path
 from cube.data.project_files import FILE_VOLUME_SUFFIX, copied_volumes
 from cube.data.volume_claims import NAMES_SHOWN_MAX
@@ -67,6 +68,8 @@ def _conflict(spec: JobSpec, group: GroupSpec) -> str:
     for mount in group.mounts:
         if mount.is_sticky and is_database_path(group, clean_path(mount.target)):
             return "two PostgreSQL servers would corrupt one data directory"
+    if (server := server_of(group)) and server.is_certain and server.source in volumes_of(group):
+        return "two database servers would corrupt one data directory"
     return ""
 
 

@@ -12,6 +12,7 @@ from collections.abc import Collection, Container
 from typing import IO, NamedTuple
 
 from cube.data.project_files import DIRECTORY_MARK, link_mark
+from cube.model.storage.bundles import DIRECTORY_BITS
 
 ARCHIVES_MAX = 64
 _PIECE_BYTES = 1 << 20
@@ -60,7 +61,10 @@ def read_survey(
                 is_large = header.size > bytes_max
                 mark = "" if is_large else _mark(tar, header)
                 found[name] = Present(
-                    mark, header.mode & 0o777, (header.uid, header.gid), header.issym()
+                    mark,
+                    header.mode & (DIRECTORY_BITS if header.isdir() else 0o777),
+                    (header.uid, header.gid),
+                    header.issym(),
                 )
                 if is_large and name == root:
                     break

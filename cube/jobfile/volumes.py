@@ -109,7 +109,11 @@ VOLUME = Section(
         example='["redis-cli", "save"]',
     ),
     Key("move", type=Boolean(), help="`false` leaves the volume on a node that is being drained."),
-    Key("external", type=Boolean(), help="`true` keeps the volume when the job is purged."),
+    Key(
+        "external",
+        type=Boolean(),
+        help="`true` uses the volume even if another job owns it, and keeps it when the job is purged.",
+    ),
     Key(
         "max_loss",
         field="max_loss_ms",

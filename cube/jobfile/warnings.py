@@ -26,8 +26,8 @@ PATHS_MAX = 3  # maximum number of settings that one warning lists
 _GROUP: tuple[tuple[str, Callable[[GroupSpec], bool], str], ...] = (
     (
         "update.order",
-        lambda g: g.update.order is UpdateOrder.START_FIRST and g.forbids_overlap,
-        "updates stop the old task first: with a fixed host port, a volume, a shared network_mode or "
+        lambda g: g.update.order is UpdateOrder.START_FIRST and g.is_exclusive,
+        "updates stop the old task first: with a fixed host port, a shared network_mode or "
         "at_most_one, the old and new tasks cannot run at the same time",
     ),
 )

@@ -40,6 +40,7 @@ from cube.model.views.forecast import (
 from cube.scheduler import filters
 from cube.scheduler.failures import FAILED_STATES
 from cube.scheduler.locality import local_volumes
+from cube.scheduler.restart import has_finished
 from cube.scheduler.why.shared_hosts import shared_hosts
 
 # The limit on the work for all hosts together. A unit takes about a microsecond.
@@ -176,6 +177,8 @@ def _job_before(real: ClusterState, before: HostLoss, job: Job) -> JobForecastVi
         if job.spec.type is JobType.BATCH and name not in serving:
             continue
         if group.one_shot or not (group.count or job.spec.is_everywhere(group)):
+            continue
+        if name not in serving - failing and has_finished(real, job, name):
             continue
         if job.cron is not None or name in serving - failing:
             groups.append(GroupForecastView(group=name, outcome=STAYS_UP))

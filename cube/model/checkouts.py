@@ -10,6 +10,8 @@ from __future__ import annotations
 import msgspec
 
 CHECKOUT_KEY = "checkout"  # holds the record in a job that is sent as JSON
+BUILDS_KEY = "builds"  # holds SubmitJob.builds there
+BUILDS_LEVEL = 8  # the feature level of the first agents that accept that key
 BYTES_MAX = 256 << 10
 ROOTS_MAX = 256  # per volume and field
 NAMES_SHOWN_MAX = 5

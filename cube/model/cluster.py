@@ -313,6 +313,11 @@ class JobVersion(msgspec.Struct, frozen=True):
     notes: tuple[str, ...] = ()
     migration_ranks: dict[str, MigrationRank] = {}
 
+    @property
+    def pins(self) -> dict[str, str]:
+        """Return the digests that were pinned when the version was submitted, by image name."""
+        return {image: self.digests[image] for image in self.pinned}
+
     def same_digest(self, other: JobVersion, image: str) -> bool:
         """Return True unless either version pins the image to a digest that the other lacks."""
         is_pinned = image in self.pinned or image in other.pinned
@@ -388,6 +393,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     databases: dict[str, ProjectDatabase] = {}  # by group, if the job has `max_loss`
     schedules: tuple[CronState, ...] = ()  # run histories of the groups that have a schedule
     scheduled_group: str = ""  # for a run of such a group, the group's name
+    # For each image digest that a rollback has replaced, the last version that ran it.
+    rolled_back: dict[str, int] = {}
 
     @property
     def crons(self) -> tuple[CronState, ...]:

@@ -529,17 +529,21 @@ class GroupSpec(msgspec.Struct, frozen=True):
 
     @property
     def forbids_overlap(self) -> bool:
-        """Return True if a slot's old and new tasks cannot run at the same time.
+        """Return True if a slot's old and new tasks must not run at the same time by default.
 
-        A fixed port or a volume, for example, prevents this.
+        A fixed port or a volume, for example, prevents this. See also `updates_side_by_side`.
         """
         return (
-            self.at_most_one
-            or bool(self.partner)
-            or any(port.host for port in self.ports.values())
+            self.is_exclusive
             or any(mount.is_sticky for mount in self.mounts)
             or any(mount.is_network and not mount.read_only for mount in self.mounts)
         )
+
+    @property
+    def is_exclusive(self) -> bool:
+        """Return True if a slot's tasks cannot overlap even if they may share their volumes."""
+        has_fixed_port = any(port.host for port in self.ports.values())
+        return self.at_most_one or bool(self.partner) or has_fixed_port
 
     @property
     def has_clients(self) -> bool:
@@ -571,7 +575,7 @@ class VolumeOptions(msgspec.Struct, frozen=True, kw_only=True):
     pause_max_ms: int = 30_000  # a backup that would freeze the tasks for longer is abandoned
     before: tuple[str, ...] = ()  # a command that runs in the task before each backup
     move: bool = True  # if False, a drain leaves the volume on its node
-    external: bool = False  # if True, a purge of the job keeps the volume
+    external: bool = False  # if True, another job may own the volume, and a purge keeps it
     max_loss_ms: int | None = None  # 0 means no standby, and None the job's own value
 
 

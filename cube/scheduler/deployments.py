@@ -509,6 +509,7 @@ def untried_until_ms(draft: WorkDraft) -> int:
         entry.task
         for request in draft.requests
         for entry in writers.writers_by_node(request).values()
+        if not entry.task.live
     ]
     if leases:
         removed = [state.tasks_of_job(job_id) for job_id in state.removed.get(job.name, ())]

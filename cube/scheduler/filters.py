@@ -441,6 +441,8 @@ def describe_obstacle(code: Obstacle, nodes: str, count: int = 1) -> str:
             return f"{nodes} {are} draining"
         case Obstacle.IN_USE:
             return f"volume or directory in use on {nodes}"
+        case Obstacle.SECOND_SERVER:
+            return f"another database server uses its directory on {nodes}"
         case Obstacle.VOLUME_ELSEWHERE:
             return f"only some of its volumes are on {nodes}"
         case Obstacle.HELD:

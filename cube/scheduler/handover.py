@@ -4,6 +4,8 @@ A new task waits only for tasks that are being stopped, because running jobs may
 or a volume. Within one job, group_pass handles this for slots, and removed_groups handles it for
 groups. A stopping task never waits for anything, so there is no deadlock. The drawback is that a
 shared directory can delay a new task by the stop_timeout of an unrelated task.
+
+Only a database server also waits for a running task, if that is another server on its directory.
 """
 
 from __future__ import annotations
@@ -12,6 +14,7 @@ from collections.abc import Mapping
 
 import msgspec
 
+from cube.data.database_servers import rival_tasks, server_of, servers_in
 from cube.model.cluster import ClusterState
 from cube.model.ids import JobId, NodeId
 from cube.model.storage.volumes import retired_id, written_by
@@ -30,6 +33,8 @@ class Writer(msgspec.Struct, frozen=True):
     @property
     def describe(self) -> str:
         kind = "directory" if self.source.startswith("/") else "volume"
+        if self.task.live:
+            return f"{self.task.name} already runs a database server in {kind} {self.source}"
         return f"{kind} {self.source} is in use until {self.task.name} ({self.task.id}) has stopped"
 
 
@@ -64,7 +69,23 @@ class Writers:
         """
         declared = self._of_declared(request)
         anonymous = self._of_namesakes(request)
-        return anonymous | declared if anonymous else declared
+        found = anonymous | declared if anonymous else declared
+        servers = self._of_servers(request)
+        return found | servers if servers else found
+
+    def _of_servers(self, request: PlacementRequest) -> dict[NodeId, Writer]:
+        """Find the other servers that use the directory of the requested database."""
+        state = self._state
+        if (server := server_of(request.spec)) is None:
+            return {}
+        tasks = (
+            task
+            for job in sorted(state.jobs.values(), key=lambda job: job.id)
+            if any(servers_in(entry.spec) for entry in job.versions)
+            for task in state.tasks_of_job(job.id)
+        )
+        rivals = rival_tasks(state, tasks, request.job, request.group, server, request.slots)
+        return {task.node_id: Writer(task, server.source) for task in rivals}
 
     def _of_namesakes(self, request: PlacementRequest) -> dict[NodeId, Writer]:
         """Find the tasks of removed jobs of the same name that still use an anonymous volume."""

@@ -19,6 +19,7 @@ from cube.data.volume_contents import (
     may_keep_data,
     needs_existing,
 )
+from cube.data.volume_owners import shared_records
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.derived import once_per_object
 from cube.model.ids import NodeId
@@ -41,9 +42,7 @@ def local_volumes(
 
     This includes the volumes of groups that share the task's network.
     """
-    if (job.volumes_id not in state.volumes and not state.storage.data) or job.spec.is_everywhere(
-        group
-    ):
+    if not (state.volumes or state.storage.data) or job.spec.is_everywhere(group):
         return ()
     if not group.shares_volumes and job.spec.groups.get(name, group).shares_volumes:
         # Until a rollout is promoted, new slots get the previous version.
@@ -97,8 +96,16 @@ def _existing(state: ClusterState, job: Job, group: str, slot: int, name: str) -
     """Return a record that ties a slot to data that it has not used yet, or None.
 
     Slot 0 gets a volume that was restored, imported or adopted. In a compose job all slots do,
-    because Docker Compose's replicas share their volumes.
+    because Docker Compose's replicas share their volumes. All slots get an external volume.
     """
+    is_shared = group in job.spec.groups and name in shared_by(job.spec.groups[group])
+    if is_shared and state.volume(job.volumes_id, "", 0, name):
+        return None
+    if theirs := shared_records(state, job, name):
+        record = theirs[0 if is_shared else slot % len(theirs)]
+        return msgspec.structs.replace(
+            record, job_id=job.volumes_id, job=job.name, group=group, slot=slot, target=""
+        )
     is_external = needs_existing(job, name)
     if slot and job.versions[-1].format != "compose":
         return None
@@ -109,9 +116,6 @@ def _existing(state: ClusterState, job: Job, group: str, slot: int, name: str) -
         known = [data for data in unassigned_copies(state) if data.name == name]
     nodes = [data.node_id for data in known if data.node_id in state.nodes]
     if not nodes:
-        return None
-    is_shared = group in job.spec.groups and name in shared_by(job.spec.groups[group])
-    if is_shared and state.volume(job.volumes_id, "", 0, name):
         return None
     at = nodes[0 if is_shared else slot % len(nodes)]
     return Volume(
@@ -129,7 +133,7 @@ def pin_to_volumes(draft: WorkDraft) -> None:
         names = {name for _, name in arriving if not records_named(draft.state, name)}
         draft.requests = [one for one in draft.requests if not _awaits_import(draft, one, names)]
     has_homes = draft.job.volumes_id in draft.state.volumes or bool(draft.state.storage.data)
-    if has_homes or any(shared_by(request.spec) for request in draft.requests):
+    if has_homes or any(volumes_of(request.spec) for request in draft.requests):
         claimed_volumes: set[str] = set()
         draft.requests = [
             part for request in draft.requests for part in _pinned(draft, request, claimed_volumes)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from cube.data.one_offs import tool_volumes
 from cube.data.plan import stores_joined_data
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.ids import NodeId
@@ -13,14 +14,16 @@ from cube.model.one_offs import ONE_OFF_KEPT_MS
 from cube.model.reasons import StopReason
 from cube.model.task import Task
 from cube.scheduler import filters
-from cube.scheduler.locality import describe_location, local_volumes
+from cube.scheduler.locality import describe_location, format_locations, local_volumes
 from cube.scheduler.projects import project_host
 from cube.scheduler.work import WorkDraft
 
 UNSTARTED_KEPT_MS = 10_000  # lets the waiting client learn why its task did not start
 
 
-def node_for(state: ClusterState, job: Job, name: str, slot: int) -> Node | str:
+def node_for(
+    state: ClusterState, job: Job, name: str, slot: int, *, is_tool: bool = False
+) -> Node | str:
     """Return the node for a one-off in a slot of the group `name`, or the reason why there is none.
 
     The slot's volumes or network decide, even if their node is cordoned. Otherwise, the node of the
@@ -35,7 +38,13 @@ def node_for(state: ClusterState, job: Job, name: str, slot: int) -> Node | str:
             if task.group == group.partner and task.live and task.state is TaskState.RUNNING:
                 return _ready(state, task.node_id) or f"the node of {task.name} is not ready"
         return f"{job.name}.{group.partner}.{slot}, whose network it uses, is not running"
-    if volumes := local_volumes(state, job, name, group, slot):
+    volumes = (
+        tool_volumes(state, job, name) if is_tool else local_volumes(state, job, name, group, slot)
+    )
+    if is_tool and len({volume.node_id for volume in volumes}) > 1:
+        places = format_locations(state, volumes)
+        return f"its volumes are on different nodes ({places}); use cube volume move"
+    if volumes:
         if volumes[0].lost_with:
             return f"its volume {volumes[0].name} was lost with node {volumes[0].lost_with}"
         return _ready(state, volumes[0].node_id) or describe_location(state, volumes[:1])

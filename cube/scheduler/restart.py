@@ -57,6 +57,7 @@ RETURNED_WAIT_MS = 5_000
 RELEASE_WAIT_MS = 30_000  # how long a slot with data waits for its last task's address
 # if a task ran this long before failing, the backoff is reset (Kubernetes: 10 min)
 GOOD_RUN_MS = 600_000
+SET_UP_MS_MAX = 60_000  # a service's task that exits sooner may have been a set-up step
 
 
 class Next(enum.Enum):
@@ -141,6 +142,39 @@ def has_run_once(job: Job, tasks: Iterable[Task], version: int = 0) -> bool:
         and is_same(last.group, entry.version, version)
         for entry in job.versions
     )
+
+
+def has_quit(job: Job, spec: GroupSpec, completed: Task) -> bool:
+    """Return True if a task that has completed was meant to keep serving.
+
+    Compose files often have set-up steps and long imports that nothing marks as such. A task with
+    `restart: "no"` is expected to end, unless it has ports or a site.
+    """
+    if spec.one_shot or job.spec.type not in (JobType.SERVICE, JobType.SYSTEM):
+        return False
+    if spec.restart.policy is RestartCondition.NEVER:
+        return bool(spec.ports or spec.ingress)
+    ran_ms = completed.finished_at_ms - (completed.started_at_ms or completed.finished_at_ms)
+    is_needed = any(completed.group in other.depends_on for other in job.spec.groups.values())
+    was_server = ran_ms >= SET_UP_MS_MAX and (is_needed or bool(completed.listening))
+    return spec.has_clients or was_server
+
+
+def has_finished(state: ClusterState, job: Job, name: str) -> bool:
+    """Return True if each of the group's tasks has ended as intended, so that none is missing."""
+    group = job.spec.groups[name]
+    by_slot: dict[int, list[Task]] = {}
+    for task in sorted(state.tasks_of_job(job.id), key=lambda one: (one.live, one.fence)):
+        if task.group == name and (task.slot < group.count or job.spec.is_everywhere(group)):
+            by_slot.setdefault(task.slot, []).append(task)
+
+    def is_done(tasks: list[Task]) -> bool:
+        if not tasks[-1].ended or has_quit(job, group, tasks[-1]):
+            return False
+        return slot_history(job, group, tasks, state, state.now_ms).verdict is Next.DONE
+
+    wanted = 1 if job.spec.is_everywhere(group) else max(group.count, 1)
+    return len(by_slot) >= wanted and all(map(is_done, by_slot.values()))
 
 
 def slot_history(

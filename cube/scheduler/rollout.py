@@ -17,10 +17,11 @@ from collections.abc import Container, Mapping, Sequence
 
 import msgspec
 
+from cube.data.database_servers import server_of, updates_side_by_side
 from cube.model.cluster import Job, Node
 from cube.model.deployment import DeploymentStatus
 from cube.model.ids import NodeId, TaskId
-from cube.model.job import GroupSpec, UpdateOrder
+from cube.model.job import GroupSpec
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.reasons import StopReason
 from cube.model.task import Task
@@ -79,12 +80,12 @@ def phase_of(job: Job, name: str) -> RolloutPhase:
 
 
 def forbids_overlap(job: Job, group: GroupSpec) -> bool:
-    """Return True if the group's replacements must be stop-first, regardless of its update order.
+    """Return True if the group's replacements must be stop-first, unless an update asks otherwise.
 
     This applies to groups that run on every node, where each slot is tied to one node. It also
     applies to groups that cannot run two tasks side by side.
     """
-    return job.spec.is_everywhere(group) or group.forbids_overlap
+    return job.spec.is_everywhere(group) or group.forbids_overlap or server_of(group) is not None
 
 
 def settled_at_ms(group: GroupSpec, task: Task) -> int | None:
@@ -176,7 +177,7 @@ def next_steps(
     """
     group = job.spec.groups[name]
     needs_stop_first = forbids_overlap(job, group)
-    is_start_first = group.update.order is UpdateOrder.START_FIRST and not needs_stop_first
+    is_start_first = updates_side_by_side(group) and not job.spec.is_everywhere(group)
     chosen: list[RolloutStep] = []
     # In each tuple, the boolean is True if only the task's health checks have changed.
     pending: list[tuple[Task, StopReason, bool]] = []
@@ -191,7 +192,9 @@ def next_steps(
             if phase.is_gated:
                 if task.slot not in canaries:
                     continue
-                if needs_stop_first or not backlog.may_overlap(task, group):
+                if (needs_stop_first and not is_start_first) or not backlog.may_overlap(
+                    task, group
+                ):
                     pending.append((task, StopReason.UPDATE, False))
                 else:  # canaries run alongside the old tasks, regardless of the update order
                     chosen.append(_step(task, StopReason.UPDATE, is_start_first=True))
@@ -221,7 +224,9 @@ def next_steps(
         if is_recheck:
             chosen.append(RolloutStep(task, reason, StepAction.UPDATE))
         else:
-            runs_alongside = is_start_first and backlog.may_overlap(task, group)
+            # A task's volumes stay on its node, so only an update can share them.
+            is_possible = reason is StopReason.UPDATE or not needs_stop_first
+            runs_alongside = is_start_first and is_possible and backlog.may_overlap(task, group)
             chosen.append(_step(task, reason, runs_alongside))
         moving += 1
         unavailable += not is_unreliable

@@ -23,7 +23,14 @@ from cube.model.storage.stored_values import CERT, Stored
 from cube.ports.clock import Clock
 from cube.sites.core.balancer_config import wants_visitors
 from cube.sites.core.certificates import served_secret
-from cube.sites.core.proxy_config import Certificate, Site, SitePlanner, challenges_of, document
+from cube.sites.core.proxy_config import (
+    Certificate,
+    Site,
+    SitePlanner,
+    challenges_of,
+    document,
+    held_groups,
+)
 from cube.sites.core.proxy_interface import SiteCertificates, SiteProxy
 from cube.trust.stored_values import StoredValues
 
@@ -75,6 +82,7 @@ class SiteLoop:
         # replaces any that a previous agent process left behind.
         self._served_challenges: dict[str, str] | None = None
         self._is_passing: bool | None = None  # likewise for the health check
+        self._held: frozenset[str] | None = None  # likewise for the groups whose requests wait
         self._last_error = ""
 
     def on_caught_up(self) -> None:
@@ -112,6 +120,7 @@ class SiteLoop:
         wanted = self.document(state)
         challenges = dict(challenges_of(state))
         is_passing = wants_visitors(state, self._node_id)
+        held = held_groups(state, self._planner.plan(state))
         try:
             if is_passing != self._is_passing:
                 self._proxy.set_health(is_passing=is_passing)
@@ -119,6 +128,9 @@ class SiteLoop:
             if challenges != self._served_challenges:
                 self._proxy.answer(challenges)
                 self._served_challenges = challenges
+            if held != self._held:
+                self._proxy.hold(held)
+                self._held = held
             if self._sent == (mark, wanted):
                 return
             refusal = await self._proxy.load(wanted)

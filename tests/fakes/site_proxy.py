@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from cube.model.errors import Unavailable
 from cube.model.job import MountSpec, MountType
@@ -18,6 +18,7 @@ class FakeSiteProxy:
         self.user = ""
         self.serving = b""
         self.answers_to: dict[str, str] = {}
+        self.held: set[str] = set()
         self.is_passing = False
         self.loads = 0
         self.refusal = ""
@@ -35,6 +36,9 @@ class FakeSiteProxy:
 
     def answer(self, challenges: Mapping[str, str]) -> None:
         self.answers_to = dict(challenges)
+
+    def hold(self, groups: Collection[str]) -> None:
+        self.held = set(groups)
 
     def set_health(self, *, is_passing: bool) -> None:
         self.is_passing = is_passing

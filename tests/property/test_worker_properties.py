@@ -25,6 +25,7 @@ from cube.model.job import (
     OnPartition,
     RestartCondition,
     RestartPolicy,
+    VolumeOptions,
 )
 from cube.model.launch import Observation, RunState
 from cube.model.lifecycle import Desired, NodeStatus, TaskState
@@ -225,7 +226,8 @@ class World:
             mounts=volumes("data"),
             count=2,
         )
-        self.leader.submit(builders.job(name, {"g": group}, type=job_type))
+        shared = {"data": VolumeOptions(external=True)}
+        self.leader.submit(builders.job(name, {"g": group}, type=job_type, volumes=shared))
         self.leader.place(name, "g", (0, "a", ()), (1, "b", ()))
         self.has_latest_state = False
 

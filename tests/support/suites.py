@@ -151,6 +151,9 @@ FEATURES = {
         "tests/contract/docker/test_docker_torn_images.py"
         "::test_images_that_were_pulled_just_before_a_power_cut_are_pulled_again"
     ),
+    "running the build that was deployed": (
+        "tests/e2e/jobs/test_deploys.py::test_image_changes_only_through_a_deploy_that_built_it_or_a_push"
+    ),
     "changed passwords": "tests/e2e/jobs/test_database_passwords.py",
     "building images": "tests/faults/test_own_images.py::test_image_built_from_source_runs_on_every_host",
     "the single file": (

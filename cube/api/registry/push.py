@@ -29,7 +29,8 @@ from cube.model.images.manifests import (
     parse_manifest,
     platform_of,
 )
-from cube.model.images.repository import BLOBS_MAX, Blob, PushedImage, digest_of
+from cube.model.images.repository import BLOBS_MAX, BUILD_HEADER, Blob, PushedImage, digest_of
+from cube.model.levels import LEVEL_0_7
 from cube.ports.blobs import ClusterBlobs, FoundBlob, Secured
 
 # allows an index to contain other indexes; deeper nesting has not been seen in practice
@@ -63,7 +64,10 @@ async def put_manifest(call: Call) -> web.StreamResponse:
         subject=manifest.subject,
     )
     tag = reference if is_tag else ""
-    await call.propose(c.PushImage(name, tag, image, call.api.settings.image_versions), data)
+    is_build = BUILD_HEADER in call.request.headers and call.state.level >= LEVEL_0_7
+    await call.propose(
+        c.PushImage(name, tag, image, call.api.settings.image_versions, is_build), data
+    )
     headers = {"Location": f"/v2/{name}/manifests/{digest}", DIGEST: digest, **_warning(secured)}
     if manifest.subject:
         headers["OCI-Subject"] = manifest.subject

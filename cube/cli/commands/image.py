@@ -186,7 +186,7 @@ def push(settings: Settings, names: tuple[str, ...], file: str | None) -> None:
     if file is None:
         from cube.cli.images.push import send
 
-        send(settings, names)
+        send(settings, {name: name for name in names})
         pushed = list(names)
     else:
         from cube.cli.images.archive import send_archive

@@ -62,7 +62,7 @@ def make_bundle(
 
 
 def _directory_mode(mode: int) -> int:
-    return shipped_mode(mode) | (0o111 if mode & 0o044 else 0o100)
+    return shipped_mode(mode) | mode & bundles.DIRECTORY_BITS | (0o111 if mode & 0o044 else 0o100)
 
 
 def _link_target(top: Path, name: str) -> str:

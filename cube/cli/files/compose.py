@@ -28,6 +28,7 @@ def read_compose(
     project: str = "",
     *,
     client: Client | None = None,
+    tool: str = "",
 ) -> Composed:
     """Convert compose files to a job, merging each file over the previous ones.
 
@@ -69,6 +70,7 @@ def read_compose(
                 file_modes=modes,
                 mounted=mounted,
                 profiles=profiles,
+                tool=tool,
             )
             parsed = _parse(composed, surroundings, client)
             if isinstance(parsed, Composed):

@@ -37,8 +37,8 @@ _IMAGE = re.compile(
 )
 _PROJECT = re.compile(r"[a-z0-9][a-z0-9_-]*")  # the project names that Docker Compose accepts
 _BY_SUFFIX = {".toml": "toml", ".json": "json", ".yaml": "compose", ".yml": "compose"}
-# The file names that Docker Compose looks for by default. Cube only suggests these files and never
-# selects one automatically.
+# The file names that Docker Compose looks for by default. Cube only suggests these files, and never
+# deploys one automatically.
 _COMPOSE_NAMES = ("compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml")
 
 
@@ -49,6 +49,7 @@ class JobFiles(NamedTuple):
     format_: str | None = None
     profiles: tuple[str, ...] = ()
     project: str = ""
+    tool: str = ""  # see ProjectInputs
 
     @property
     def are_compose(self) -> bool:
@@ -152,18 +153,23 @@ def resolve_job_files(
     return JobFiles(tuple(names), format_, profiles, project or "")
 
 
-def default_compose_command(verb: str) -> str:
-    """Return a command that uses the default compose files in the current directory.
-
-    The files are located in the same way as in Docker Compose. Return "" if there are none.
-    """
+def default_compose_files() -> tuple[str, ...]:
+    """Return the compose files that Docker Compose would use in the current directory."""
     from cube.cli.files.compose import override_of
 
-    for name in _COMPOSE_NAMES:
-        if Path(name).is_file():
-            found = override_of(name)
-            return f"cube {verb} -f {name} -f {found}" if found else f"cube {verb} {name}"
-    return ""
+    name = next((name for name in _COMPOSE_NAMES if Path(name).is_file()), "")
+    return tuple(filter(None, (name, override_of(name))))
+
+
+def default_compose_command(verb: str) -> str:
+    """Return a command that uses the default compose files, or "" if there are none."""
+    match default_compose_files():
+        case (name,):
+            return f"cube {verb} {name}"
+        case (name, override):
+            return f"cube {verb} -f {name} -f {override}"
+        case _:
+            return ""
 
 
 class ReadJob(NamedTuple):
@@ -198,10 +204,10 @@ def read_job(files: JobFiles, client: Client | None = None) -> ReadJob:
     from cube.cli.files.checkouts import describe_checkout
     from cube.cli.files.compose import notes_on, read_compose, with_free_sites
     from cube.jobfile.render import render
-    from cube.model.checkouts import CHECKOUT_KEY
+    from cube.model.checkouts import BUILDS_KEY, BUILDS_LEVEL, CHECKOUT_KEY
     from cube.model.job import DriverName
 
-    composed = read_compose(found, files.profiles, files.project, client=client)
+    composed = read_compose(found, files.profiles, files.project, client=client, tool=files.tool)
     notes = notes_on(composed, files.names)
     checkout = None
     deletions: list[str] = []
@@ -210,6 +216,8 @@ def read_job(files: JobFiles, client: Client | None = None) -> ReadJob:
         notes += left_out
         checkout, deletions = describe_checkout(client, composed, directory_of(files.names[0]))
     added = {CHECKOUT_KEY: msgspec.to_builtins(checkout)} if checkout else {}
+    if client and composed.builds and all(node.level >= BUILDS_LEVEL for node in client.nodes()):
+        added[BUILDS_KEY] = {image: "" for build in composed.builds for image in build.images}
     data = json.dumps(render(composed.spec) | added).encode()
     has_processes = any(
         group.driver is DriverName.PROCESS for group in composed.spec.groups.values()

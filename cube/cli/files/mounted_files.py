@@ -39,7 +39,7 @@ def files_at(path: Path) -> LocalFiles | None:
                 _small_directory(top, info) or LocalFiles({}, is_large=True),
                 is_directory=True,
                 owner=(info.st_uid, info.st_gid),
-                mode=info.st_mode & 0o777,
+                mode=info.st_mode & bundles.DIRECTORY_BITS,
                 pack=pack,
             )
     except FileNotFoundError:
@@ -65,6 +65,7 @@ def _small_directory(top: Path, top_info: os.stat_result) -> LocalFiles | None:
             for name in sorted(directories)
             if owners.get(name) != owners.get("")
             or (name in owners and (name in empty or infos[name].st_mode != top_info.st_mode))
+            or (infos[name].st_mode ^ top_info.st_mode) & stat.S_ISGID
         )
         return LocalFiles(
             {name: _file(top / name) for name in names},

@@ -6,7 +6,7 @@ import errno
 import functools
 import os
 import shlex
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -69,13 +69,19 @@ class ReadGate:
     If the project's `files` are all tracked in Git, it may also read the other tracked files.
     """
 
-    def __init__(self, directory: Path, files: Sequence[str] = ()) -> None:
+    def __init__(
+        self, directory: Path, files: Sequence[str] = (), allowed: Sequence[Path] = ()
+    ) -> None:
         from cube.client.contexts import Contexts
         from cube.model.paths import default_data_dir
 
         self._directory = real_path(directory)
         self._files = files
-        self._allowed = [self._directory, *map(real_path, allowed_paths())]
+        self._allowed = [
+            self._directory,
+            *map(real_path, allowed_paths()),
+            *map(real_path, allowed),
+        ]
         private = (
             Contexts(os.environ).directory,
             Contexts({"HOME": os.environ.get("HOME", "")}).directory,
@@ -102,8 +108,18 @@ class ReadGate:
         """
         self._check(real_path(path), "write")
 
-    def _check(self, real: Path, verb: str) -> None:
-        what = f"refusing to {verb} {str(real)!r}"
+    def untracked_in(self, path: Path) -> list[Path]:
+        """Return the parts of a tracked directory that the project may not read, as real paths.
+
+        Return [] for any other path. Raise CommandError if it holds Cube's credentials.
+        """
+        real = real_path(path)
+        if self._is_allowed(real) or not (self._tracked and self._tracked.has_files_in(real)):
+            return []
+        self._check_private(real, f"refusing to read {str(real)!r}")
+        return sorted(self._untracked(real, self._tracked))
+
+    def _check_private(self, real: Path, what: str) -> None:
         for private in self._private:
             # A Mac's file system ignores case, and real_path() keeps the spelling that it is given.
             one, other = (Path(str(path).casefold()) for path in (real, private))
@@ -114,11 +130,15 @@ class ReadGate:
                 raise CommandError(
                     USAGE, what, why, "use a path that contains only the project's files"
                 )
+
+    def _check(self, real: Path, verb: str) -> None:
+        what = f"refusing to {verb} {str(real)!r}"
+        self._check_private(real, what)
         if self._is_allowed(real):
             return
         why = f"it is outside of the project's directory, {self._directory}"
         if verb == "read" and self._tracked:
-            untracked = self._first_untracked(real, self._tracked)
+            untracked = next(self._untracked(real, self._tracked), None)
             if untracked is None:
                 return
             subject = "it" if untracked == real else repr(str(untracked))
@@ -139,20 +159,20 @@ class ReadGate:
         paths = (real_path(path.parent) / path.name for path in map(Path, self._files))
         return tracked if all(map(tracked.has, paths)) else None
 
-    def _first_untracked(self, real: Path, tracked: TrackedFiles) -> Path | None:
-        """Return the path, or a part of it, that is neither tracked nor allowed in another way."""
+    def _untracked(self, real: Path, tracked: TrackedFiles) -> Iterator[Path]:
+        """Yield the path, or the parts of it, that are neither tracked nor allowed in another way."""
         pending = [real]
         while pending:
             path = pending.pop()
             if self._is_allowed(path) or tracked.has(path):
                 continue
             if not tracked.has_files_in(path):
-                return path
+                yield path
+                continue
             try:
                 pending += path.iterdir()
             except OSError:
-                return path
-        return None
+                yield path
 
     def check_file(self, path: Path) -> None:
         """Apply `check`, and also reject FIFOs and devices, which could block forever."""

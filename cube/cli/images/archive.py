@@ -240,7 +240,7 @@ class _Sender:
 
     def _manifest(self, reference: str, media_type: str, data: bytes) -> None:
         self._passed.warning = self._registry.put_manifest(
-            self._repository, reference, media_type, data
+            self._repository, reference, media_type, data, is_build=self._passed.is_build
         )
         self._passed.manifest = data
 
@@ -296,30 +296,40 @@ def send_archive(settings: Settings, file: str, names: Sequence[str]) -> list[st
     Return their names. May raise CommandError, ApiProblem or NoAgent.
     """
     with _opened(file) as opened:
-        return _send(settings, opened, "standard input" if file == "-" else file, names)
+        return list(_send(settings, opened, "standard input" if file == "-" else file, names))
 
 
-def send_saved(settings: Settings, image: str) -> None:
-    """Push an image by exporting it with `docker save`.
+def send_saved(settings: Settings, image: str, source: str, *, is_build: bool = False) -> str:
+    """Export the local image `source` with `docker save`, push it as `image`, and return its digest.
 
     This is used when the Docker Engine cannot connect to this process. May raise CommandError,
     ApiProblem or NoAgent.
     """
-    with subprocess.Popen(["docker", "save", image], stdout=subprocess.PIPE) as saving:
+    with subprocess.Popen(["docker", "save", source], stdout=subprocess.PIPE) as saving:
         assert saving.stdout is not None
         with _spooled(saving.stdout) as archive:
             if saving.wait():  # docker has already printed the details to stderr
                 raise CommandError(
                     FAILED, f"docker save {image} exited with code {saving.returncode}"
                 )
-            _send(settings, archive, f"the output of docker save {image}", [image])
+            what = f"the output of docker save {image}"
+            [digest] = _send(settings, archive, what, [image], is_build=is_build).values()
+            return digest
 
 
-def _send(settings: Settings, archive: IO[bytes], what: str, names: Sequence[str]) -> list[str]:
-    """Push the selected images and return their names.
+def _send(
+    settings: Settings,
+    archive: IO[bytes],
+    what: str,
+    names: Sequence[str],
+    *,
+    is_build: bool = False,
+) -> dict[str, str]:
+    """Push the selected images, and return their digests by name.
 
     `what` identifies the archive in error messages.
     """
+    digests = {}
     try:
         saved = SavedImages(archive)
         chosen = _select_images(saved, names)
@@ -327,19 +337,20 @@ def _send(settings: Settings, archive: IO[bytes], what: str, names: Sequence[str
         check_rights(registry, cluster_image_name(next(iter(chosen)))[0])
         for name, image in chosen.items():
             repository, tag = cluster_image_name(name)
-            passed = Passed()
+            passed = Passed(is_build)
             progress = Progress(name)
             try:
                 _Sender(saved, registry, repository, passed, progress).image(image, tag)
             finally:
                 progress.clear()
             print_push_summary(name, passed)
+            digests[name] = passed.digest
     except (ArchiveRefused, tarfile.TarError, EOFError, zlib.error, ValueError) as error:
         hint = "docker save NAME:TAG | cube image push -"
         raise CommandError(
             USAGE, f"{what} is not a valid image archive", str(error), hint
         ) from None
-    return list(chosen)
+    return digests
 
 
 def _select_images(saved: SavedImages, names: Sequence[str]) -> dict[str, Descriptor]:

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import subprocess
 import sys
-from collections.abc import Sequence
+import tempfile
+from collections.abc import Mapping, Sequence
 from http import HTTPStatus
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from cube.cli.context import Settings
 from cube.cli.exits import FAILED, NOT_FOUND, USAGE, CommandError, clean
@@ -20,14 +24,16 @@ from cube.cli.images.build_paths import check_build
 from cube.cli.images.copied_files import copied_private_files, ignore_file
 from cube.cli.images.platforms import Builder, choose, find_builder, left_out, nodes_for, processor
 from cube.cli.images.push import send
+from cube.cli.images.staging import Staging
 from cube.cli.images.transfer import check_rights, cluster_image_name
 from cube.cli.output import note
 from cube.cli.waiting.progress import still
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
 from cube.compose.preparation import Build
+from cube.host.entropy import short_id
 from cube.model.images.platforms import runs_on
-from cube.model.images.repository import split_own
+from cube.model.images.repository import split, split_own
 from cube.model.job import JobSpec
 from cube.model.parsing.addresses import split_address
 from cube.model.units import listed
@@ -51,21 +57,21 @@ def ensure_images(
     spec: JobSpec | None = None,
     *,
     is_built: bool,
-) -> None:
+) -> dict[str, str]:
     """Ensure that images exist for all services that have a `build` key.
 
-    If `is_built` is True, build and push new images, for the nodes that may run the job `spec`. May
-    raise CommandError, ApiProblem or NoAgent.
+    If `is_built` is True, build and push new images, for the nodes that may run the job `spec`, and
+    return their digests by name. May raise CommandError, ApiProblem or NoAgent.
     """
     if is_built:
-        _build(settings, files, builds, spec)
-    else:
-        _check_built(settings, files, builds)
+        return _build(settings, files, builds, spec)
+    _check_built(settings, files, builds)
+    return {}
 
 
 def _build(
     settings: Settings, files: JobFiles, builds: Sequence[Build], spec: JobSpec | None
-) -> None:
+) -> dict[str, str]:
     if not files.are_compose or not builds:
         reason = "has no service with `build`" if files.are_compose else "is a job file"
         what = f"nothing to build: {files.names[0]} {reason}"
@@ -79,11 +85,34 @@ def _build(
             error.hint = "image: shop/web:1    (set this for the service in the compose file)"
             raise
     directory = directory_of(files.names[0])
-    for build in builds:
-        check_build(build, directory, files.names)
-    check_rights(settings.client.registry(), cluster_image_name(images[0])[0])
-    engine.check()
-    _check_buildkit(builds)
+    # Another deploy that uses this engine can move an image's tag before the image has been pushed.
+    suffix = f"cube-{short_id()}"
+    private = {image: f"{split(image)[0]}:{suffix}-{number}" for number, image in enumerate(images)}
+    with contextlib.ExitStack() as stack:
+        root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="cube-build-")))
+        staged = list(map(Staging(root, directory, files.names).stage, builds))
+        for build in staged:
+            check_build(build, directory, files.names, [root])
+        check_rights(settings.client.registry(), cluster_image_name(images[0])[0])
+        engine.check()
+        _check_buildkit(builds)
+        stack.callback(engine.remove_tags, *private.values())
+        _build_all(settings, files, staged, spec, private)
+        for build in builds:  # after Docker's output, which would scroll the warnings away
+            _note_private_files(build, directory)
+        with still("sending images"):
+            return send(settings, private, is_build=True)
+
+
+def _build_all(
+    settings: Settings,
+    files: JobFiles,
+    builds: Sequence[Build],
+    spec: JobSpec | None,
+    private: Mapping[str, str],
+) -> None:
+    """Build the images, and give each the second name that `private` has for it."""
+    directory = directory_of(files.names[0])
     builder = find_builder()
     nodes, tasks = ([], []) if spec is None else _nodes_and_tasks(settings.client, spec.name)
     for build in bases_first(builds, directory):
@@ -94,16 +123,13 @@ def _build(
         }
         candidates = nodes_for(list(groups.values()), nodes)
         platforms = choose(build.platforms, candidates, homes, builder)
+        tagged = replace(build, tags=(*build.tags, *(private[image] for image in build.images)))
         with still(f"building {', '.join(build.services)}"):
             _build_for(
-                build, platforms, directory, _elsewhere(files, platforms, builder, candidates)
+                tagged, platforms, directory, _elsewhere(files, platforms, builder, candidates)
             )
         if len(platforms) != len(build.platforms):
             _note_left_out(build, platforms, builder, candidates)
-    for build in builds:  # after Docker's output, which would scroll the warnings away
-        _note_private_files(build, directory)
-    with still("sending images"):
-        send(settings, images)
 
 
 def _note_private_files(build: Build, directory: Path) -> None:

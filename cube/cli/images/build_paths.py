@@ -19,9 +19,14 @@ _AWS_FILE_VARIABLES = ("AWS_SHARED_CREDENTIALS_FILE", "AWS_CONFIG_FILE")
 LINKS_MAX = 40  # maximum number of symlinks followed in one path, as in Linux
 
 
-def check_build(build: Build, directory: Path, files: Sequence[str] = ()) -> None:
-    """Raise CommandError if the build would use a path that the compose `files` may not read."""
-    gate = ReadGate(directory, files)
+def check_build(
+    build: Build, directory: Path, files: Sequence[str] = (), staged: Sequence[Path] = ()
+) -> None:
+    """Raise CommandError if the build would use a path that the compose `files` may not read.
+
+    They may also read the `staged` directories (see cube.cli.images.staging).
+    """
+    gate = ReadGate(directory, files, staged)
     for path in _interpretations(directory, _paths(build)):
         _check_route(path)
         gate.check(path)

@@ -9,6 +9,7 @@ import itertools
 import os
 import posixpath
 import re
+from collections.abc import Iterator
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import NamedTuple
@@ -52,11 +53,11 @@ def copied_private_files(build: Build, directory: Path) -> list[str]:
     return [
         name
         for name in sorted(file.relative_to(context).as_posix() for file in inside)
-        if not _is_ignored(name, ignored) and _is_copied(name, dockerfile, target)
+        if not is_ignored(name, ignored) and _is_copied(name, dockerfile, target)
     ]
 
 
-def _is_ignored(name: str, dockerignore: str) -> bool:
+def is_ignored(name: str, dockerignore: str) -> bool:
     # The docker library's matcher is not installed on macOS, and it ignores case.
     for line in reversed(dockerignore.removeprefix("\ufeff").splitlines()):
         pattern = line.strip().removeprefix("!").strip()
@@ -65,17 +66,32 @@ def _is_ignored(name: str, dockerignore: str) -> bool:
     return False
 
 
+def is_named_in_copy(name: str, dockerfile: str) -> bool:
+    """Return True if any stage copies this path of the context, or something below it."""
+    for verb, flags, words in _instructions(dockerfile):
+        is_from_context = verb in ("COPY", "ADD") and not _values(flags, "--from=")
+        for source in words[:-1] if is_from_context else ():
+            if _below(source, name) is not None or _below(name, source) is not None:
+                return True
+    return False
+
+
+def _instructions(dockerfile: str) -> Iterator[tuple[str, list[str], list[str]]]:
+    """Yield the verb of each instruction in upper case, its flags, and its other words."""
+    for line in _CONTINUATION.sub(" ", _COMMENT.sub("", dockerfile)).splitlines():
+        verb, *words = line.split() or [""]
+        flags = list(itertools.takewhile(lambda word: word.startswith("--"), words))
+        rest = " ".join(words[len(flags) :]).removeprefix("[").removesuffix("]")
+        yield verb.upper(), flags, [quoted or plain for quoted, plain in _WORD.findall(rest)]
+
+
 def _is_copied(name: str, dockerfile: str, target: str) -> bool:
     stages: dict[str, _Stage] = {}
     labels: list[str] = []  # the number and name of the current stage
     stage = _Stage()
     numbers = itertools.count()
-    for line in _CONTINUATION.sub(" ", _COMMENT.sub("", dockerfile)).splitlines():
-        verb, *words = line.split() or [""]
-        flags = list(itertools.takewhile(lambda word: word.startswith("--"), words))
-        rest = " ".join(words[len(flags) :]).removeprefix("[").removesuffix("]")
-        words = [quoted or plain for quoted, plain in _WORD.findall(rest)]
-        match verb.upper(), words:
+    for verb, flags, words in _instructions(dockerfile):
+        match verb, words:
             case "FROM", [base, *alias]:
                 stage = stages.get(base.lower(), _Stage())
                 labels = [str(next(numbers)), *(word.lower() for word in alias[1:])]

@@ -132,11 +132,11 @@ def is_podman() -> bool:
     return "podman" in docker("--version").stdout.lower()
 
 
-def remove_tag(name: str) -> None:
-    """Remove an image tag from the Docker Engine, ignoring Ctrl-C during the removal."""
+def remove_tags(*names: str) -> None:
+    """Remove image tags from the Docker Engine, ignoring Ctrl-C during the removal."""
     before = signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:
         with contextlib.suppress(subprocess.TimeoutExpired):
-            docker("image", "rm", "--no-prune", name, timeout=UNTAG_TIMEOUT_S)
+            docker("image", "rm", "--no-prune", *names, timeout=UNTAG_TIMEOUT_S)
     finally:
         signal.signal(signal.SIGINT, before)

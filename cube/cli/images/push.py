@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import signal
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Mapping
 from typing import Any
 
 from cube.cli.context import Settings
@@ -20,27 +20,36 @@ EXIT_TIMEOUT_S = 10.0  # time allowed for `docker push` to exit after SIGTERM
 ATTEMPTS_MAX = 3  # with containerd's image store, the engine does not repeat a broken upload
 
 
-def send(settings: Settings, images: Sequence[str]) -> None:
-    """Push local images to the cluster. May raise CommandError, ApiProblem or NoAgent."""
-    named = {image: cluster_image_name(image) for image in images}
-    layers = {image: engine.count_layers(image) for image in named}
+def send(
+    settings: Settings, sources: Mapping[str, str], *, is_build: bool = False
+) -> dict[str, str]:
+    """Push local images to the cluster, and return their digests by name.
+
+    `sources` maps each name in the cluster to the image's name in the local engine. See PushImage
+    for `is_build`. May raise CommandError, ApiProblem or NoAgent.
+    """
+    named = {image: cluster_image_name(image) for image in sources}
+    layers = {image: engine.count_layers(source) for image, source in sources.items()}
     check_rights(settings.client.registry(), next(iter(named.values()))[0])
+    digests = {}
     with RegistryPort(settings.another_client) as port:
         for image, (repository, tag) in named.items():
-            passed = port.begin()
+            passed = port.begin(is_build=is_build)
             address = f"127.0.0.1:{port.port}/{repository}:{tag}"
-            stderr = _push(image, address, passed, layers[image])
+            stderr = _push(image, sources[image], address, passed, layers[image])
             if stderr is None:
                 print_push_summary(image, passed)
+                digests[image] = passed.digest
             elif passed.asked:
                 raise _push_error(image, passed, stderr)
             # The engine runs on another host or in a virtual machine, as with Docker Desktop.
             else:
                 note(f"Docker Engine runs elsewhere; sending {image} through `docker save`")
-                send_saved(settings, image)
+                digests[image] = send_saved(settings, image, sources[image], is_build=is_build)
+    return digests
 
 
-def _push(image: str, address: str, passed: Passed, layers: int) -> str | None:
+def _push(image: str, source: str, address: str, passed: Passed, layers: int) -> str | None:
     """Push an image under a temporary tag. Return Docker's error output, or None on success."""
     progress = Progress(image, layers)
 
@@ -49,7 +58,7 @@ def _push(image: str, address: str, passed: Passed, layers: int) -> str | None:
 
     before = signal.signal(signal.SIGTERM, end)  # CI systems send SIGTERM to cancel a pipeline
     try:
-        tagged = engine.docker("tag", image, address)
+        tagged = engine.docker("tag", source, address)
         if tagged.returncode:
             raise CommandError(FAILED, f"cannot tag {image}", engine.last_line(tagged.stderr))
         for _ in range(ATTEMPTS_MAX - 1):
@@ -60,7 +69,7 @@ def _push(image: str, address: str, passed: Passed, layers: int) -> str | None:
         return _run_push(address, passed, progress)
     finally:
         progress.clear()
-        engine.remove_tag(address)
+        engine.remove_tags(address)
         signal.signal(signal.SIGTERM, before)
 
 

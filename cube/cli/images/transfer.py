@@ -67,10 +67,7 @@ def print_push_summary(image: str, passed: Passed) -> None:
         text = f"sent {format_size(passed.sent_bytes)}"
     else:
         text = "all layers already existed"
-    # The number of nodes that store the image is known only if the manifest was pushed. Some Docker
-    # Engines do not push a manifest that already exists.
-    is_known = passed.manifest and not passed.warning
-    note(f"pushed {image}: {text}" + ("; stored on two nodes" if is_known else ""))
+    note(f"pushed {image}: {text}" + ("" if passed.warning else "; stored on two nodes"))
     if passed.warning:
         note(f"warning: {passed.warning}")
 

@@ -29,6 +29,8 @@ class SubmitJob(msgspec.Struct, frozen=True, tag="submit"):
     - `same_images`: images that keep their current digests even if their tags have moved.
     - `tags`: current registry digests of the newest version's images, if they were looked up.
     - `platforms`: the platforms of the spec's external images, if they were looked up.
+    - `builds`: for each image that the project builds itself, the digest that this deploy has
+      pushed, or "" if it has built nothing.
     """
 
     spec: JobSpec
@@ -45,6 +47,7 @@ class SubmitJob(msgspec.Struct, frozen=True, tag="submit"):
     trusted_roles: tuple[str, ...] = ()  # see StartCheck
     commit: str = ""
     notes: tuple[str, ...] = ()
+    builds: dict[str, str] = {}
 
 
 class ScaleJob(msgspec.Struct, frozen=True, tag="scale"):
@@ -61,8 +64,7 @@ class ScaleJob(msgspec.Struct, frozen=True, tag="scale"):
 class RestartJob(msgspec.Struct, frozen=True, tag="restart_job"):
     """A command to replace a job's containers without changing its spec, or to rerun a batch job.
 
-    Image tags are resolved again. If `group` is set, only that group's containers are replaced, and
-    they keep their image.
+    They keep their images. If `group` is set, only that group's containers are replaced.
     """
 
     job: str
@@ -117,6 +119,7 @@ class StartOneOff(msgspec.Struct, frozen=True, kw_only=True, tag="start_one_off"
     entrypoint: tuple[str, ...] = ()
     is_attached: bool = False
     time_limit_ms: int = 0  # 0 keeps the group's limit
+    tool: JobSpec | None = None  # defines `group` if the job lacks it; see cube.data.one_offs
 
 
 class DeleteJob(msgspec.Struct, frozen=True, tag="delete_job"):

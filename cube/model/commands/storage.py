@@ -88,13 +88,14 @@ class PushImage(msgspec.Struct, frozen=True, tag="image"):
 
     If the tag is empty, the image is known only by its digest. The time of the push and the actor
     come from the log entry. `keep` is the number of images that the repository retains in addition
-    to those needed by jobs or tags.
+    to those needed by jobs or tags. `is_build` is True if a deploy has built the image for itself.
     """
 
     repository: str
     tag: str
     image: PushedImage
     keep: int
+    is_build: bool = False
 
 
 class RemoveImage(msgspec.Struct, frozen=True, tag="unimage"):

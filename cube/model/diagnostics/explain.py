@@ -30,6 +30,7 @@ class Obstacle(enum.StrEnum):
     HELD = "held"
     KEPT = "kept"  # the free room is kept for a failover
     IN_USE = "in_use"  # a stopping task still uses a volume or directory
+    SECOND_SERVER = "second_server"  # another database server runs on the task's directory
     VOLUME_ELSEWHERE = "volume_elsewhere"  # only some of the task's volumes are on this node
 
 

@@ -30,6 +30,7 @@ BLOBS_IN_ALL_MAX = 200_000
 MEDIA_TYPE_CHARS_MAX = 255  # RFC 6838 allows 127 characters each for type and subtype
 PLATFORMS_MAX = 100  # maximum number of platforms per image
 PLATFORM_CHARS_MAX = 100
+BUILD_HEADER = "X-Cube-Build"  # marks a manifest that a deploy pushes for itself
 
 
 class Blob(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -69,13 +70,15 @@ class Repository(msgspec.Struct, frozen=True, kw_only=True):
     """A repository of images, ordered by push time, oldest first.
 
     `tags` maps tag names to digests. `tag_order` lists the tag names in the order they were pushed,
-    and may include removed tags.
+    and may include removed tags. `published` holds the tags that a user pushed last, as opposed to
+    a deploy that built the image for itself.
     """
 
     name: str
     images: tuple[PushedImage, ...] = ()
     tags: dict[str, str] = {}
     tag_order: tuple[str, ...] = ()
+    published: tuple[str, ...] = ()
 
     def image(self, reference: str) -> PushedImage | None:
         """Return the image with this tag or digest, or None."""
@@ -113,6 +116,13 @@ def resolve_tag(repositories: Repositories, image: str) -> str:
     own = None if digest_in(image) else split_own(image)
     repository = None if own is None else repositories.get(own[0])
     return "" if own is None or repository is None else repository.tags.get(own[1], "")
+
+
+def is_published(repositories: Repositories, image: str) -> bool:
+    """Return True if the image's tag is in the cluster, and was not last pushed by a deploy."""
+    own = split_own(image)
+    repository = None if own is None else repositories.get(own[0])
+    return own is not None and repository is not None and own[1] in repository.published
 
 
 def has(repositories: Repositories, image: str, digest: str) -> bool:

@@ -24,6 +24,7 @@ REPOSITORY_SUFFIX = "/cube-files"
 VOLUME_PREFIX = "cube-files-"  # of the engine's volumes that hold read-only bundles
 ARTIFACT_TYPE = "application/vnd.cube.files.v1"
 EMPTY_CONFIG = b"{}"
+DIRECTORY_BITS = 0o3777  # the permissions, setgid and the sticky bit; a file keeps only the first
 ENTRIES_MAX = 100_000
 BYTES_MAX = 4 << 30
 LISTING_BYTES_MAX = 32 << 20
@@ -151,7 +152,10 @@ def parse_listing(data: bytes, stored: Iterable[Blob]) -> Listing:
         raise ValueError("it is too large")
     if not set(raw.packs) <= set(stored):
         raise ValueError("it refers to a blob that it does not contain")
-    if sum(entry.size_bytes for entry in raw.entries) != raw.size_bytes or raw.mode & ~0o777:
+    if (
+        sum(entry.size_bytes for entry in raw.entries) != raw.size_bytes
+        or raw.mode & ~DIRECTORY_BITS
+    ):
         raise ValueError("its size or mode is wrong")
     ids = {number or 0 for owner in raw.all_owners for number in owner}
     if len(raw.all_owners) != 1 + len(raw.entries) or min(ids) < 0 or max(ids) > ID_MAX:
@@ -177,7 +181,7 @@ def parse_listing(data: bytes, stored: Iterable[Blob]) -> Listing:
 
 
 def _is_valid(entry: Entry) -> bool:
-    if entry.mode & ~0o777:
+    if entry.mode & ~(DIRECTORY_BITS if entry.kind is EntryKind.DIRECTORY else 0o777):
         return False
     if entry.kind is EntryKind.FILE:
         return entry.size_bytes >= 0 and _HEX_DIGEST.fullmatch(entry.digest) is not None

@@ -131,6 +131,8 @@ class PreparedJob(msgspec.Struct, frozen=True, kw_only=True):
     signs_of_other_job: tuple[str, ...] = ()
     # the edits, data and protection that submitting would discard
     losses: tuple[str, ...] = ()
+    # the builds that would run again, although they were rolled back
+    rolled_back: tuple[str, ...] = ()
     # maps each site that the job may not have to the reason
     refused_sites: dict[str, str] = {}
     takeover: TakeoverView = TakeoverView()

@@ -244,6 +244,8 @@ class _JobPartBuilder:
     ) -> None:
         """Add a group with its unreleased tasks. `kept` maps its kept addresses to their slots."""
         group = newest_group(self._job, name)
+        if name not in self._job.spec.groups and tasks and all(task.one_off for task in tasks):
+            group = self._state.group_of(tasks[-1]) or group  # a tool brings its own spec
         wanted = openings(group)
         networks = networks_of(self._job, group) + self._extra_networks
         if group.ingress or is_behind_proxy(self._job, name):

@@ -4,7 +4,7 @@
                              else in the only other job that has it on a shared network
     shop-db-1, 3f2a9c1d7b40  the address of a task, by its name in Compose or its host name
     db.shop, db.shop.cube    the address of a service in another job
-    db.shop_default          the same as `db`, but only on that network
+    db.NETWORK               the same as `db`, but only on that network
     tasks.db…                the addresses of the service's healthy tasks
     0.db…                    the address of the task in slot 0, even if it is unhealthy
     _http._tcp.db…           the SRV records of the named port
@@ -180,6 +180,11 @@ class NameTable:
         """
         client = self._clients.get(address)
         match = None if client is None else self._lookup_in_own_job(name, address, client)
+        # If a network has the name of a job, GROUP.JOB takes precedence over NAME.NETWORK.
+        if client is not None and name.rpartition(".")[2] in client.networks:
+            in_job = _lookup(self._entry_with_one_label, name)
+            if in_job is not None and not in_job.networks.isdisjoint(client.networks):
+                return in_job
         if match is None and name.endswith(_DOMAIN_SUFFIX):
             short = name.removesuffix(_DOMAIN_SUFFIX)
             if not is_task and (entry := self._entry_in_any_job(short)):
@@ -345,9 +350,6 @@ def _without_network(name: str, network: str) -> str:
     short, _, last = name.rpartition(".")
     if last.endswith("_default") and last.removesuffix("_default").replace("_", "-") == network:
         return short
-    # A job can have any name without these signs, and would then take the name as GROUP.JOB.
-    if "_" not in network and "." not in network:
-        return ""
     suffix = f".{network.lower()}"
     return name.removesuffix(suffix) if name.endswith(suffix) else ""
 

@@ -124,7 +124,11 @@ def _nodes(view: GroupView, request: PlacementRequest) -> list[NodeExplanation]:
 
 def _in_use(writers: Mapping[NodeId, Writer], node_id: NodeId) -> list[Reason]:
     writer = writers.get(node_id)
-    return [] if writer is None else [Reason(Obstacle.IN_USE, writer.describe)]
+    if writer is None:
+        return []
+    return [
+        Reason(Obstacle.SECOND_SERVER if writer.task.live else Obstacle.IN_USE, writer.describe)
+    ]
 
 
 def _is_in_use(explanation: NodeExplanation) -> bool:

@@ -2,7 +2,7 @@
 
 The proxy faces the internet, so nothing that it can write is trusted. It has two directories:
 
-- `proxy/config`, mounted read-only, holds the ACME challenge responses, the health check's file
+- `proxy/config`, mounted read-only, holds the ACME challenge responses, some empty marker files
   and the last accepted configuration, so that the proxy can start without an agent.
 - `proxy/admin`, mounted writable, holds the admin socket and the access log (see request_spool).
 
@@ -17,7 +17,7 @@ import json
 import os
 import re
 import stat
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 
 import aiohttp
@@ -31,6 +31,7 @@ from cube.model.network.ingress import (
     CONFIG_FILE,
     DIRECTORY,
     HEALTH_FILE,
+    HOLDS,
     PROXY_UID,
     SOCKET,
 )
@@ -104,6 +105,17 @@ class CaddyProxy:
                 path.unlink(missing_ok=True)
         except OSError as error:
             raise Unavailable(f"cannot change {path}: {error.strerror}") from error
+
+    def hold(self, groups: Collection[str]) -> None:
+        directory = self._config / HOLDS
+        with contextlib.suppress(OSError):  # on a full disk, requests wait only as long as usual
+            directory.mkdir(exist_ok=True)
+            directory.chmod(0o755)
+            for path in directory.iterdir():
+                if path.name not in groups:
+                    path.unlink()
+            for name in groups:
+                (directory / name).touch()
 
     def _write(self, name: str, data: bytes) -> None:
         try:

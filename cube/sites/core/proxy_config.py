@@ -16,6 +16,7 @@ import immutables
 import msgspec
 
 from cube.model.cluster import ClusterState, Job, Node, in_mesh
+from cube.model.deployment import DeploymentStatus
 from cube.model.derived import Derived, are_same
 from cube.model.exposure import newest_group
 from cube.model.ids import JobId, NodeId
@@ -27,6 +28,7 @@ from cube.model.network.ingress import (
     CHALLENGES,
     DIRECTORY,
     FORWARDED_PORT,
+    HOLDS,
     HTTP_PORT,
     HTTPS_PORT,
     INGRESS_GROUP,
@@ -69,6 +71,8 @@ CHALLENGES_PATH = "/.well-known/acme-challenge/"
 # How long the proxy retries a request while all of the site's tasks are unreachable, such as while
 # a task is being replaced. A last replica may use up HANDOVER_MS_MAX of this before it stops.
 TRY_FOR = "10s"
+# The same during a deploy, in which the old task may need its grace period before the new one starts.
+HOLD_FOR = "60s"
 TRY_EVERY = "100ms"
 DIAL_TIMEOUT = "3s"
 # A stopping task waits until the proxies have closed their connections, so idle ones must not last.
@@ -77,6 +81,17 @@ _POOL = {"idle_timeout": "500ms", "max_idle_conns_per_host": 256}
 # would fail, so it gets a new connection.
 _REPEATABLE = {"method": ["GET", "HEAD", "OPTIONS"], "header": {"Content-Length": None}}
 _UPGRADE = {"header": {"Upgrade": ["*"]}}
+# Caddy 2.6 closes a request's body when it cannot connect, and then has none for the next attempt.
+# The placeholder reads the body into memory, so only those of less than a megabyte are kept.
+_KEEP_BODY = {
+    "handler": "subroute",
+    "routes": [
+        {
+            "match": [{"header_regexp": {"Content-Length": {"pattern": "^[0-9]{1,6}$"}}}],
+            "handle": [{"handler": "vars", "kept_body": "{http.request.body}"}],
+        }
+    ],
+}
 # After an upgrade to another version of HTTP, or to HTTP over TLS (RFC 2817), the proxy would relay
 # further requests without checking them. A server may ignore any upgrade (RFC 9110, section 7.8).
 _HTTP_UPGRADE = {"Upgrade": {"pattern": r"(?i)(^|[\s,])(h[0-9]|(http|tls)([^a-z-]|$))"}}
@@ -135,6 +150,20 @@ def challenges_of(state: ClusterState) -> Mapping[str, str]:
     Every node serves these challenges on port 80.
     """
     return {challenge.token: challenge.answer for challenge in state.acme_challenges.values()}
+
+
+def held_groups(state: ClusterState, sites: Iterable[Site]) -> frozenset[str]:
+    """Return `JOB.GROUP` for each site whose only task a running deployment may be replacing."""
+
+    def is_held(site: Site) -> bool:
+        job = state.job_named(site.job)
+        deployment = None if job is None else job.deployment
+        if job is None or deployment is None or deployment.status is not DeploymentStatus.RUNNING:
+            return False
+        group = job.spec.groups.get(site.group)
+        return bool(deployment.from_version) and group is not None and group.count == 1
+
+    return frozenset(f"{site.job}.{site.group}" for site in sites if is_held(site))
 
 
 class SitePlanner:
@@ -462,7 +491,14 @@ def _route(
         first = {"match": [_UPGRADE], "handle": [_proxy(http1, trusted_proxies, is_pooled=False)]}
     else:
         first = {"match": [_REPEATABLE], "handle": [_proxy(site, trusted_proxies, is_pooled=True)]}
-    routes = [first, {"handle": [_proxy(site, trusted_proxies, is_pooled=False)]}]
+    unpooled = _proxy(site, trusted_proxies, is_pooled=False)
+    # A file selects the longer wait, because a reload would fail the requests that are waiting.
+    marker = {"root": f"{DIRECTORY}/{HOLDS}", "try_files": [f"{site.job}.{site.group}"]}
+    held = {
+        "match": [{"file": marker, "not": [_UPGRADE]}],
+        "handle": [_KEEP_BODY, _proxy(site, trusted_proxies, is_pooled=False, try_for=HOLD_FOR)],
+    }
+    routes = [held, first, {"handle": [unpooled]}]
     if site.agent_cas is not None:
         hop = agent_hop(site.agent_cas, DIAL_TIMEOUT)
         routes = [{"handle": [_proxy(site, trusted_proxies, is_pooled=False) | hop]}]
@@ -470,9 +506,11 @@ def _route(
     return {"match": [match], "handle": [*steps, proxies], "terminal": True}
 
 
-def _proxy(site: Site, trusted_proxies: Sequence[str], *, is_pooled: bool) -> dict[str, object]:
+def _proxy(
+    site: Site, trusted_proxies: Sequence[str], *, is_pooled: bool, try_for: str = ""
+) -> dict[str, object]:
     addresses: Iterable[str] = map(_expiring, site.upstreams) if is_pooled else site.upstreams
-    balancing: dict[str, object] = {"try_duration": TRY_FOR, "try_interval": TRY_EVERY}
+    balancing: dict[str, object] = {"try_duration": try_for or TRY_FOR, "try_interval": TRY_EVERY}
     if site.sticky:
         addresses = site.sticky.upstreams
         balancing["selection_policy"] = site.sticky.policy

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Protocol
 
 from cube.model.job import MountSpec
@@ -30,6 +30,9 @@ class SiteProxy(Protocol):
         `challenges` maps each token to its response. May raise Unavailable.
         """
         ...
+
+    def hold(self, groups: Collection[str]) -> None:
+        """Let the requests for these groups, named JOB.GROUP, wait longer for a task."""
 
     def set_health(self, *, is_passing: bool) -> None:
         """Make the health check for load balancers pass or fail. May raise Unavailable."""

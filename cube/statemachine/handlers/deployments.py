@@ -14,6 +14,7 @@ from __future__ import annotations
 import msgspec
 
 from cube.data.database_guests import routes_of
+from cube.data.image_choice import rolled_back_after
 from cube.data.migrations import migration_ranks
 from cube.model import commands as c
 from cube.model.cluster import Job, JobVersion
@@ -48,8 +49,8 @@ def add_version(
 
     A stopped job is started again, and a deployment begins if the job's type supports deployments.
     In addition to the newest versions, the job keeps the rollback target and any version that a
-    task still uses. Only the pinned digests in `wanted` are carried over. `may_go_back` is False if
-    the earlier versions cannot read the job's data any more.
+    task still uses. `may_go_back` is False if the earlier versions cannot read the job's data any
+    more.
     """
     job, wanted = _settle(draft, job), autoscaling.with_current_counts(job, wanted)
     if routes_of(job.spec) != routes_of(wanted.spec):
@@ -70,20 +71,24 @@ def add_version(
         *job.versions[1 - VERSIONS_MAX :],
     ]
     kept = _trim_to_size_limit(draft, job, wanted, kept, in_use)
-    pins = images.pins_of(wanted)
+    if draft.level < LEVEL_0_7:
+        wanted = images.with_pins(wanted, wanted.pins)
     entry = msgspec.structs.replace(
-        images.with_pins(wanted, pins),
+        wanted,
         version=job.version + 1,
         created_at_ms=draft.now_ms,
         stable=False,
         is_rollback=is_rollback and wanted.stable,
-        looked_up=images.looked_up(draft, pins),
+        looked_up=images.looked_up(draft, wanted.pins),
     )
     if draft.level >= LEVEL_0_7:
         entry = msgspec.structs.replace(entry, migration_ranks=migration_ranks(job, entry))
     after = msgspec.structs.replace(job, versions=(*kept, entry), stopped=False)
-    after = autoscaling.without_stale_decisions(after)
-    after = network.with_addresses(draft, images.with_inherited_digests(after), entry.spec)
+    after = images.with_inherited_digests(autoscaling.without_stale_decisions(after))
+    if draft.level >= LEVEL_0_7:
+        rolled_back = rolled_back_after(job, after.versions[-1], is_rollback=is_rollback)
+        after = msgspec.structs.replace(after, rolled_back=rolled_back)
+    after = network.with_addresses(draft, after, entry.spec)
     return begin(draft, after, from_version, rolls_back, may_restore_groups)
 
 

@@ -2,32 +2,29 @@
 
 A tag can be moved to another image at any time. A version therefore records the first digest that a
 node reports for the tag. That digest is then used on every node, in every slot and after every
-restart. A new version resolves the tag again, except for groups whose tasks keep running.
+restart. Only a submission resolves the tag again, and not for groups whose tasks keep running.
 
 An image in the cluster's own registry is pinned when the job is submitted, before any node runs it.
-Later changes to the job, other than a restart, keep that pin. An external image is also pinned on
-submission if its registry was queried and returned a digest that differs from the running one.
+An external image is also pinned on submission if its registry was queried and returned a digest that
+differs from the running one. cube.data.image_choice chooses these digests.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
-from types import MappingProxyType
+from collections.abc import Mapping
 
 import msgspec
 
+from cube.data.image_choice import commit_of, kept_digests, pins
 from cube.model.cluster import Job, JobVersion
 from cube.model.commands import SubmitJob
+from cube.model.ids import JobId
 from cube.model.images.references import digest_in, is_digest
-from cube.model.images.repository import has, resolve_tag
-from cube.model.job import JobSpec
+from cube.model.images.repository import has
+from cube.model.levels import LEVEL_0_7
+from cube.model.outcome import Rejected, RejectReason
 from cube.model.task import Task
 from cube.statemachine.draft import Draft
-
-
-def pins_of(entry: JobVersion) -> dict[str, str]:
-    """Return the digests that were pinned when the version was submitted, by image name."""
-    return {image: entry.digests[image] for image in entry.pinned}
 
 
 def with_pins(entry: JobVersion, found: dict[str, str]) -> JobVersion:
@@ -35,44 +32,38 @@ def with_pins(entry: JobVersion, found: dict[str, str]) -> JobVersion:
     return msgspec.structs.replace(entry, digests=found, pinned=tuple(found))
 
 
-def pins(
-    draft: Draft,
-    spec: JobSpec,
-    newest: JobVersion | None,
-    same: Collection[str] = (),
-    tags: Mapping[str, str] = MappingProxyType({}),
-) -> dict[str, str]:
-    """Return the pinned digests, by image name, for a new version that follows `newest`.
+def of_submission(draft: Draft, job: Job | None, body: SubmitJob, entry: JobVersion) -> JobVersion:
+    """Return the submitted version with its digests, and with the commit that they came from."""
+    newest = None if job is None else job.versions[-1]
+    entry = with_pins(entry, pins(draft.repositories, body, newest))
+    if draft.level < LEVEL_0_7:
+        return entry
+    digests = kept_digests(draft.repositories, body, newest) | entry.digests
+    commit = commit_of(body, entry.pins, () if job is None else job.versions)
+    return msgspec.structs.replace(entry, digests=digests, commit=commit)
 
-    Images listed in `same`, and images whose tag was removed, keep their previous digest. `tags`
-    holds the images' current digests in their registries, if they were looked up (see SubmitJob).
+
+def missing_build(draft: Draft, body: SubmitJob) -> Rejected | None:
+    """Reject a deploy whose build is no longer in the cluster."""
+    for image, digest in sorted(body.builds.items()):
+        if digest and not has(draft.repositories, image, digest):
+            return Rejected(
+                RejectReason.REFUSED,
+                f"this deploy's build of {image} is not in the cluster; deploy again with --build",
+            )
+    return None
+
+
+def for_restart(draft: Draft, newest: JobVersion) -> JobVersion:
+    """Return the version with the digests that a restart runs.
+
+    Under Cube 0.6, a restart resolved all tags again.
     """
-    before = {} if newest is None else pins_of(newest)
-    known = {} if newest is None else newest.digests
-    always = {group.image for group in spec.groups.values() if group.docker.pull == "always"}
-    by_image = {}
-    for image in sorted({group.image for group in spec.groups.values()}):
-        digest = "" if image in same else resolve_tag(draft.repositories, image)
-        if (
-            not digest
-            and image not in same
-            and known.get(image, "") not in ("", tags.get(image, ""))
-        ):
-            digest = tags.get(image, "")
-        if newest is None or image not in newest.looked_up or image in always or image in same:
-            digest = digest or before.get(image, "")
-        if digest:
-            by_image[image] = digest
-    return by_image
-
-
-def pins_for_restart(draft: Draft, newest: JobVersion) -> dict[str, str]:
-    """Return the pinned digests for a job restart.
-
-    Images from external registries are left out, because only nodes query those registries.
-    """
-    found = pins(draft, newest.spec, newest)
-    return {image: digest for image, digest in found.items() if image not in newest.looked_up}
+    if draft.level >= LEVEL_0_7:
+        return newest
+    found = pins(draft.repositories, SubmitJob(newest.spec, JobId("")), newest)
+    own = {image: digest for image, digest in found.items() if image not in newest.looked_up}
+    return with_pins(newest, own)
 
 
 def platforms(body: SubmitJob, newest: JobVersion | None) -> dict[str, tuple[str, ...]]:

@@ -33,6 +33,7 @@ from cube.statemachine.handlers.schedules import sync_schedules
 from cube.statemachine.handlers.tasks import set_desired
 from cube.statemachine.handlers.volumes import (
     follow_spec,
+    foreign_data,
     keep_accounts,
     mark_external,
     mark_guests,
@@ -55,11 +56,12 @@ def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
         or network.refusal(draft, body.spec, spelling)
         or sites.refusal(draft, body.spec, spelling)
         or project_operations.job_refusal(draft.base, body.spec)
+        or images.missing_build(draft, body)
+        or foreign_data(draft, body.spec, spelling)
     )
     if refusal is not None:
         return refusal
     newest = None if job is None else job.versions[-1]
-    pins = images.pins(draft, body.spec, newest, body.same_images, body.tags)
     wanted = JobVersion(
         1,
         body.spec,
@@ -70,11 +72,10 @@ def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
         origin=body.origin,
         commit=body.commit,
         notes=body.notes,
-        digests=pins,
-        pinned=tuple(pins),
         platforms=images.platforms(body, newest),
         checkout=body.checkout,
     )
+    wanted = images.of_submission(draft, job, body, wanted)
     if job is None:
         if draft.job_count() >= JOBS_MAX:
             return Rejected(
@@ -269,9 +270,8 @@ def restart(draft: Draft, body: c.RestartJob) -> Outcome:
     if body.group:
         return _restart_group(draft, job, body.group)
     newest = job.versions[-1]
-    pins = images.pins_for_restart(draft, newest)
     generation = max(entry.generation for entry in job.versions) + 1
-    wanted = msgspec.structs.replace(images.with_pins(newest, pins), generation=generation)
+    wanted = msgspec.structs.replace(images.for_restart(draft, newest), generation=generation)
     return _new_version(draft, job, wanted, "restarted")
 
 

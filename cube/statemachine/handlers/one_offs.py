@@ -6,7 +6,8 @@ from collections.abc import Callable
 
 import msgspec
 
-from cube.data.one_offs import blocking_operation, one_off_spec
+from cube.data.image_choice import pins
+from cube.data.one_offs import blocking_operation, one_off_spec, tool_volumes, with_tool
 from cube.data.project_leases import starts_with_project_lease
 from cube.model import commands as c
 from cube.model.cluster import Job, JobVersion, Node, OneOff
@@ -23,21 +24,32 @@ from cube.model.one_offs import (
 )
 from cube.model.outcome import Outcome, Rejected, RejectReason, RunStarted
 from cube.model.reasons import StopReason
+from cube.model.storage.volumes import Volume, volumes_of
 from cube.model.task import HistoryEntry, Task
 from cube.model.token_traces import one_offs_by_token
 from cube.model.units import DURATION_MS_MAX
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import removals, stored
-from cube.statemachine.handlers.apps import actor_app
+from cube.statemachine.handlers.apps import actor_app, check_spec
 from cube.statemachine.handlers.task_addresses import task_number
 from cube.statemachine.handlers.tasks import set_desired
-from cube.statemachine.handlers.volumes import assign_to_node, is_on_other_node, sticky
+from cube.statemachine.handlers.volumes import (
+    assign_to_node,
+    foreign_data,
+    is_on_other_node,
+    retire,
+    sticky,
+)
 
 
 def start(draft: Draft, body: c.StartOneOff) -> Outcome:
     """Create a one-off from the job's newest version, and place its task."""
     job = draft.job_named(body.job)
     node = draft.node(body.node_id)
+    if job is not None and body.tool is not None:
+        if rejection := _check_tool(draft, job, body.tool, body.group):
+            return rejection
+        job = with_tool(job, body.tool)
     group = None if job is None else job.spec.groups.get(body.group)
     if job is None or group is None:
         return Rejected(RejectReason.NOT_FOUND, f"there is no group {body.job}/{body.group}")
@@ -58,6 +70,13 @@ def start(draft: Draft, body: c.StartOneOff) -> Outcome:
     if refusal := refusal or _make_room(draft, job):
         return refusal
     newest = job.versions[-1]
+    if body.tool is not None:
+        pinned = pins(
+            draft.repositories, c.SubmitJob(spec, job.id, same_images=tuple(newest.digests)), newest
+        )
+        newest = msgspec.structs.replace(
+            newest, digests=newest.digests | pinned, pinned=tuple(pinned)
+        )
     version = JobVersion(
         job.version,
         spec,
@@ -72,6 +91,15 @@ def start(draft: Draft, body: c.StartOneOff) -> Outcome:
     )
     child = _add(draft, body, job, (version,), OneOff(body.is_attached))
     return RunStarted(child.id, child.name, child.run)
+
+
+def _check_tool(draft: Draft, job: Job, tool: JobSpec, name: str) -> Rejected | None:
+    """Reject a tool that the job could not be deployed with."""
+    if tool.name != job.name or list(tool.groups) != [name] or name in job.spec.groups:
+        return Rejected(RejectReason.CONFLICT, f"{job.name} has a group {name} by now; try again")
+    spec = with_tool(job, tool).spec
+    forbidden = check_spec(draft, spec) if draft.apps else None
+    return forbidden or foreign_data(draft, spec, job.spelling)
 
 
 def place_run(draft: Draft, job: Job, child: Job, node_id: NodeId, task_id: TaskId) -> bool:
@@ -128,14 +156,28 @@ def _take_volumes(
     draft: Draft, job: Job, group: GroupSpec, body: c.StartOneOff, *, minds_backups: bool = True
 ) -> Rejected | None:
     """Record the slot's new volumes on the node, or return why the volumes cannot be used there."""
-    records = sticky(job, body.group, group, body.slot)
-    if is_on_other_node(draft, job, records, body.node_id):
+    records = () if body.tool else sticky(job, body.group, group, body.slot)
+    existing = tool_volumes(draft.base, job, body.group) if body.tool else ()
+    is_apart = any(volume.node_id != body.node_id for volume in existing)
+    if is_apart or is_on_other_node(draft, job, records, body.node_id):
         return Rejected(RejectReason.REFUSED, "the group's volumes are on another node")
     if why := blocking_operation(
         draft.base, job, body.group, body.slot, body.node_id, minds_backups=minds_backups
     ):
         return Rejected(RejectReason.REFUSED, f"{why}; try again when it has finished")
     assign_to_node(draft, job, records, body.node_id)
+    new = set(volumes_of(group) if body.tool else ()) - {volume.name for volume in existing}
+    for name in sorted(new):
+        record = Volume(
+            name=name,
+            node_id=body.node_id,
+            job_id=job.id,
+            job=job.name,
+            group=body.group,
+            slot=0,
+            created_at_ms=draft.now_ms,
+        )
+        retire(draft, [record])
     return None
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from cube.data.database_servers import Server, rival_tasks, server_of
 from cube.data.project_leases import starts_with_project_lease
 from cube.data.volume_contents import anonymous_volumes
 from cube.model import commands as c
@@ -11,6 +12,7 @@ from cube.model.cluster import Job, Node, in_mesh, port_key
 from cube.model.exposure import loopback_ports, newest_group
 from cube.model.ids import NodeId, TaskId, TaskIds
 from cube.model.job import GroupSpec
+from cube.model.levels import LEVEL_0_7
 from cube.model.lifecycle import PARTITIONED, Desired, Health, TaskState
 from cube.model.outcome import (
     REFUSED_MAX,
@@ -165,6 +167,7 @@ class _GroupPlacer:
         self._ids = TaskIds(plan.seed)
         self._placed: dict[TaskId, Task] = {}
         self._is_sticky = self._has_anonymous = False
+        self._server: Server | None = None
 
     def run(self, first_ordinal: int) -> tuple[int, list[RefusedPlacement]]:
         placement = self._placement
@@ -175,6 +178,7 @@ class _GroupPlacer:
             has_volumes = job.id in self._draft.base.volumes
             self._has_anonymous = has_volumes and not job.spec.is_everywhere(group)
             self._template = self._template_of(job, group)
+            self._server = server_of(group) if self._draft.level >= LEVEL_0_7 else None
         refused: list[RefusedPlacement] = []
         for position, slot in enumerate(placement.slots):
             node_id = self._plan.nodes[placement.node_at[position]]
@@ -236,6 +240,15 @@ class _GroupPlacer:
             lease_index=draft.index if is_leased else 0,
         )
 
+    def _has_rival(self, job: Job, node_id: NodeId, slot: int) -> bool:
+        """Return True if the group is a database whose directory has another server on the node."""
+        if self._server is None:
+            return False
+        placed = (task for task in self._placed.values() if task.node_id == node_id)
+        tasks = (*self._draft.tasks_of_node(node_id), *placed)
+        name = self._placement.group
+        return any(rival_tasks(self._draft.base, tasks, job, name, self._server, (slot,)))
+
     def _place(
         self, job: Job, group: GroupSpec, position: int, node_id: NodeId, ordinal: int
     ) -> str | None:
@@ -256,6 +269,8 @@ class _GroupPlacer:
             return refusal
         records = sticky(job, placement.group, group, slot) if self._is_sticky else ()
         if records and is_on_other_node(draft, job, records, node_id):
+            return "volume"
+        if self._has_rival(job, node_id, slot):
             return "volume"
         has_data = bool(records)
         if self._has_anonymous:

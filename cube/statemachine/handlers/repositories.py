@@ -29,6 +29,7 @@ from cube.model.images.repository import (
     is_repository,
     short,
 )
+from cube.model.levels import LEVEL_0_7
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.storage.bundles import is_bundle_repository, repository_of
 from cube.statemachine.actors import announce
@@ -60,7 +61,8 @@ def _push(draft: Draft, body: c.PushImage) -> Outcome:
     others = tuple(other for other in before.images if other.digest != image.digest)
     after = msgspec.structs.replace(before, images=(*others, image))
     if body.tag:
-        after = _tagged(after, body.tag, image.digest)
+        is_published = draft.level >= LEVEL_0_7 and not body.is_build
+        after = _tagged(after, body.tag, image.digest, is_published=is_published)
     # The parts of a multi-platform image are pushed first, untagged, and do not count as versions.
     # Bundles are removed when their job changes, because a job may need any number of new ones.
     is_bundle = is_bundle_repository(after.name)
@@ -97,7 +99,7 @@ def _validation_error(body: c.PushImage) -> str:
     return "" if body.keep > 0 else "at least one image must be kept"
 
 
-def _tagged(repository: Repository, tag: str, digest: str) -> Repository:
+def _tagged(repository: Repository, tag: str, digest: str, *, is_published: bool) -> Repository:
     """Return the repository with the tag added, dropping the oldest tags if there are too many.
 
     The limit matters because an unchanged image may get a new tag for every commit.
@@ -106,7 +108,12 @@ def _tagged(repository: Repository, tag: str, digest: str) -> Repository:
     order = [name for name in repository.tag_order if name in tags and name != tag] + [tag]
     order = order[-TAGS_MAX:]
     tags = {name: tags[name] for name in order}
-    return msgspec.structs.replace(repository, tags=tags, tag_order=tuple(order))
+    published = [name for name in repository.published if name in tags and name != tag]
+    if is_published:
+        published.append(tag)
+    return msgspec.structs.replace(
+        repository, tags=tags, tag_order=tuple(order), published=tuple(published)
+    )
 
 
 def _over_limits(draft: Draft, after: Repository) -> str:

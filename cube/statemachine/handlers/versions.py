@@ -10,7 +10,6 @@ from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import (
     cycles,
     deployments,
-    images,
     network,
     repositories,
     sites,
@@ -21,7 +20,7 @@ from cube.statemachine.handlers.volumes import follow_spec, moved_volumes
 
 def is_same(entry: JobVersion, other: JobVersion) -> bool:
     """Return True if both job versions would run identical tasks."""
-    return images.pins_of(entry) == images.pins_of(other) and (
+    return entry.pins == other.pins and (
         (entry.spec, entry.generation, entry.uses) == (other.spec, other.generation, other.uses)
         and entry.group_restarts == other.group_restarts
     )

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
+from cube.data import volume_owners
 from cube.data.anonymous_volumes import is_scratch, keeps_volume_at
 from cube.data.belongings import external_volumes
 from cube.data.database_accounts import accounts_of
@@ -23,10 +24,12 @@ from cube.data.volume_sets import VolumeSet, set_or_alone, tasks_of_set
 from cube.model.cluster import Job, Node
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, JobSpec
+from cube.model.levels import LEVEL_0_7
 from cube.model.lifecycle import Desired, TaskState
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.reasons import StopReason
 from cube.model.security.apps import App, NameKind
+from cube.model.spelling import Spelling
 from cube.model.storage.operations import SetAsideCopy, data_key
 from cube.model.storage.requests import OperationKind
 from cube.model.storage.state import NO_STORAGE
@@ -406,6 +409,14 @@ def _is_unused_copy(draft: Draft, body: RelocateVolume) -> bool:
 
 def _is_recorded(draft: Draft, node_id: NodeId, name: str) -> bool:
     return any((one.node_id, one.name) == (node_id, name) for one in _every_record(draft))
+
+
+def foreign_data(draft: Draft, spec: JobSpec, spelling: Spelling) -> Rejected | None:
+    """Reject a spec that would use another job's volume unasked, or run two servers on a database."""
+    found = volume_owners.refusal(draft.base, spec, spelling) if draft.level >= LEVEL_0_7 else None
+    if found is None:
+        return None
+    return Rejected(RejectReason.REFUSED, "; ".join([found.why, *found.hint.splitlines()]))
 
 
 def moved_volumes(draft: Draft, job: Job, spec: JobSpec, stable: int) -> Rejected | None:

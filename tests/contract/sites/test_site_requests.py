@@ -32,6 +32,7 @@ from tests.contract.sites.test_site_proxy import TO_SHOP, CaddyProcess
 from tests.fakes.mesh_cluster import MeshCluster, container
 from tests.support.builders import job
 from tests.support.logins import authorization
+from tests.support.ports import free_ports
 from tests.support.programs import find_program, require
 from tests.support.site_traffic import NodeTraffic
 
@@ -241,3 +242,35 @@ async def test_sites_are_served_and_the_proxy_restarts_while_the_disk_is_full(pr
     proxy.caddy.kill()
     await proxy.caddy.start()
     assert await proxy.send("/") == 200
+
+
+@pytest.mark.parametrize("method", ["GET", "POST"])
+async def test_request_waits_for_the_new_task_only_while_its_group_is_held(
+    proxy: Proxy, method: str
+) -> None:
+    async def echo(request: web.BaseRequest) -> web.Response:
+        return web.Response(body=await request.read())
+
+    [port] = free_ports(1)
+    await proxy.caddy.load(
+        proxy.caddy.document(Site("shop.org", "", "shop", "web", (f"127.0.0.1:{port}",)))
+    )
+    body = b"order" * 20_000 if method == "POST" else b""
+    runner = web.ServerRunner(web.Server(echo))
+    await runner.setup()
+    async with aiohttp.ClientSession(headers={"Host": "shop.org"}) as session:
+
+        async def ask() -> tuple[int, bytes]:
+            async with session.request(
+                method, proxy.url, data=body or None, ssl=False, server_hostname="shop.org"
+            ) as reply:
+                return reply.status, await reply.read()
+
+        proxy.caddy.proxy.hold({"shop.web"})
+        held = asyncio.create_task(ask())
+        assert not (await asyncio.wait([held], timeout=1))[0]
+        proxy.caddy.proxy.hold(())
+        assert (await ask())[0] == 502
+        await web.TCPSite(runner, "127.0.0.1", port).start()
+        assert await held == (200, body)
+    await runner.cleanup()

@@ -108,6 +108,7 @@ async def test_purge_asks_and_then_removes_all_but_external_volumes_and_paths(ap
 
 
 @pytest.mark.parametrize("is_late", [False, True])
+@pytest.mark.usefixtures("unowned_volumes")
 async def test_purge_keeps_what_an_old_version_of_a_stopped_job_uses(
     api: Served, monkeypatch: pytest.MonkeyPatch, is_late: bool
 ) -> None:
@@ -220,6 +221,7 @@ def test_set_aside_copies_are_purged_even_if_a_node_is_down() -> None:
     ]
 
 
+@pytest.mark.usefixtures("unowned_volumes")
 async def test_app_token_purges_only_names_that_its_application_owns_alone() -> None:
     async with served(access=Access(tokens=True)) as api:
         world, headers = api.world, bearer("0000000a")

@@ -82,7 +82,6 @@ def bridge(option: str, value: str) -> Tree:
         ({"volumes": ["./upstream.conf:/u:ro"]}, {"db": FIXED}, "use the name db instead"),
         ({**FIXED, "command": "serve 172.20.0.5"}, {}, "static addresses are not assigned"),
         ({"environment": {"TRUSTED": "172.20.0.0/16"}}, SUBNET, "network_range"),
-        ({"networks": ["front"], "command": "ping db.front"}, FRONT, "use db instead"),
         ({"networks": ["front", "back"], "command": "serve -i eth1"}, FRONT, "use eth0"),
         (IN_VPN, VPN, "/etc/resolv.conf is not shared"),
         ({}, bridge("host_binding_ipv4", "127.0.0.1"), "each ports entry"),

@@ -69,6 +69,7 @@ def test_volumes_of_one_task_get_the_smallest_max_loss(
 
 
 @pytest.mark.parametrize("is_owner", [True, False])
+@pytest.mark.usefixtures("unowned_volumes")
 def test_only_the_owner_can_accept_a_loss_and_the_plan_says_so(is_owner: bool) -> None:
     cluster = Cluster("a", "b", "c")
     jobs = database(), named("dump", Options())
@@ -82,6 +83,7 @@ def test_set_with_a_host_directory_has_no_standby() -> None:
     assert combined(Cluster("a", "b", "c"), database(mounts=mounts)) == (0, False)
 
 
+@pytest.mark.usefixtures("unowned_volumes")
 def test_application_cannot_start_a_standby_of_a_volume_that_is_only_granted_to_it() -> None:
     cluster = Cluster("a", "b")
     cluster.do(ChangeApp("shop", AppAction.ASSIGN, ("job=db", "volume=data")))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from cube.data.volume_sets import jobs_of_set, set_of, sets_on, tasks_of_set
 from cube.model import commands as c
 from cube.model.job import DockerOptions, MountSpec, MountType
@@ -13,6 +15,7 @@ def names_on(machine: Machine, node: str) -> list[tuple[str, ...]]:
     return [found.names for found in sets_on(machine.state, node_id(machine, node))]
 
 
+@pytest.mark.usefixtures("unowned_volumes")
 def test_volumes_form_one_set_when_slots_of_any_job_link_them() -> None:
     machine = Machine("a", "b")
     groups = {"g": group(mounts=volumes("u", "v")), "h": group(mounts=volumes("x"))}

@@ -140,4 +140,7 @@ def test_job_named_after_a_network_cannot_take_or_hide_a_name_of_another_job(
     names.cluster.submit(
         job("evil-net", {"db": on_network if is_shared else container(networks=("other",))})
     )
-    assert own_names() == before
+    assert before == ["db", "db.victim", "db.evil-net"]
+    # GROUP.JOB keeps its meaning for a job that has been let onto the network.
+    is_taken = is_shared and network == "evil-net"
+    assert own_names() == before[: 2 if is_taken else 3]

@@ -80,6 +80,7 @@ def submission(name: str, services: Tree, **options: Any) -> c.SubmitJob:
         ({"volumes": [DATA, "/etc/ssl:/ssl:ro"]}, {}, {"volumes": ["/etc/ssl:/ssl:ro"]}, False),
     ],
 )
+@pytest.mark.usefixtures("unowned_volumes")
 def test_other_project_is_a_guest_if_it_can_reach_the_server_even_after_it_is_gone(
     db: Tree, others: Tree, guest: Tree, is_guest: bool
 ) -> None:

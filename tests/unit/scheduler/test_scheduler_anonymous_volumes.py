@@ -526,6 +526,7 @@ def test_granted_volume_does_not_become_anonymous() -> None:
     assert mounted(deployed(cluster, shop(3, docker=DockerOptions(volumes=("/data",))))) == {}
 
 
+@pytest.mark.usefixtures("unowned_volumes")
 def test_job_of_another_application_cannot_mount_an_anonymous_volume() -> None:
     cluster = started()
     for name in ("shop", "spy"):

@@ -109,6 +109,7 @@ def test_recreated_job_waits_for_old_task_only_if_both_write_the_same_data(
 
 
 @pytest.mark.parametrize("command", [c.StopJob("shop"), c.DeleteJob("shop")])
+@pytest.mark.usefixtures("unowned_volumes")
 def test_new_job_waits_for_a_stopping_task_of_another_job_to_release_a_volume(
     command: c.Body,
 ) -> None:
@@ -128,6 +129,7 @@ def test_new_job_waits_for_a_stopping_task_of_another_job_to_release_a_volume(
 
 
 @pytest.mark.parametrize("shared", [VOLUME, FOLDER, WORKING_DIR])
+@pytest.mark.usefixtures("unowned_volumes")
 def test_running_jobs_may_share_a_volume_or_directory(shared: dict[str, Any]) -> None:
     cluster = Cluster("a")
     for name in ("one", "two", "three"):
@@ -146,6 +148,7 @@ def test_new_task_does_not_wait_for_a_stopping_replica_that_mounts_the_same_dire
     assert sorted(cluster.live("shop", "db")) == [1, 2, 3]
 
 
+@pytest.mark.usefixtures("unowned_volumes")
 def test_volume_handover_waits_only_for_tasks_on_the_same_host() -> None:
     for address, is_waiting in (("host-a", True), ("host-b", False)):
         cluster = Cluster("a")
@@ -169,6 +172,7 @@ def test_all_loopback_addresses_count_as_one_host_for_volume_handover() -> None:
 
 
 @pytest.mark.parametrize("is_leased", [False, True])
+@pytest.mark.usefixtures("unowned_volumes")
 def test_volume_of_a_task_whose_agent_died_is_blocked_only_until_the_lease_expires(
     is_leased: bool,
 ) -> None:

@@ -59,6 +59,7 @@ def test_standby_is_never_on_the_same_host() -> None:
     assert targets(cluster) == ["c"]
 
 
+@pytest.mark.usefixtures("unowned_volumes")
 def test_volume_that_a_group_mounts_on_every_node_gets_no_standby() -> None:
     cluster = StandbyCluster(target="")
     cluster.submit(job("agent", {"g": group(mounts=volumes("data"), everywhere=True)}))
@@ -81,6 +82,7 @@ def test_volume_that_a_group_mounts_on_every_node_gets_no_standby() -> None:
         (lambda cluster: cluster.submit(database(options=VolumeOptions(max_loss_ms=0))), "", ""),
     ],
 )
+@pytest.mark.usefixtures("unowned_volumes")
 def test_standby_is_replaced_at_once_or_after_ten_minutes(
     event: Event, at_once: str, later: str
 ) -> None:
@@ -163,6 +165,7 @@ def wait(cluster: StandbyCluster, duration_ms: int) -> None:
         (None, lambda cluster: start(cluster, "failover", "a", "b"), Blocker.IN_PROGRESS),
     ],
 )
+@pytest.mark.usefixtures("unowned_volumes")
 def test_outlook_names_what_prevents_an_automatic_failover(
     before: Event | None, after: Event | None, blocker: Blocker | None
 ) -> None:

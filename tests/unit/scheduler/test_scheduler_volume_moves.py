@@ -121,6 +121,7 @@ def pass_deadline(cluster: Cluster) -> None:
         ),
     ],
 )
+@pytest.mark.usefixtures("unowned_volumes")
 def test_target_is_refused_for_what_would_keep_the_task_from_being_placed(
     database: GroupSpec, neighbour: GroupSpec, expected: list[Obstacle]
 ) -> None:

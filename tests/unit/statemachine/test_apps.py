@@ -396,6 +396,7 @@ def test_restarted_job_does_not_fall_back_to_a_version_that_needs_a_revoked_perm
         config("shop-eu.conf", "shop-eu"),
     ],
 )
+@pytest.mark.usefixtures("unowned_volumes")
 def test_resources_claimed_by_an_application_are_denied_to_a_similarly_named_project(
     machine: Machine, body: c.Body
 ) -> None:

@@ -122,6 +122,7 @@ def report_running(cluster: StandbyCluster) -> None:
         ),
     ],
 )
+@pytest.mark.usefixtures("unowned_volumes")
 def test_interrupted_failover_gives_up_nothing_and_keeps_the_copy(
     event: Callable[[StandbyCluster], object], code: str, is_fenced: bool
 ) -> None:

@@ -97,6 +97,7 @@ async def api() -> AsyncIterator[Served]:
         yield api
 
 
+@pytest.mark.usefixtures("unowned_volumes")
 async def test_pipeline_owns_the_projects_names_and_only_uses_shared_ones(api: Served) -> None:
     configs = (MountSpec(MountType.CONFIG, f"/{name}", name) for name in ("shop.conf", "common"))
     mounts = (volume("shop_db"), volume("archive", "/archive"), *configs)

@@ -82,7 +82,7 @@ def test_new_version_keeps_pinned_digest_unless_containers_are_replaced() -> Non
     machine.do(c.RollBackJob("web", 2))
     assert digests(machine)[4] == {IMAGE: ONE}
     machine.do(c.RestartJob("web"))
-    assert digests(machine)[5] == {}
+    assert digests(machine)[5] == {IMAGE: ONE}
 
 
 def test_reported_image_digest_also_pins_newer_job_versions_with_the_same_container_spec() -> None:

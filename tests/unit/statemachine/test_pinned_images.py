@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from cube.model import commands as c
 from cube.model.cluster import Job
@@ -16,6 +17,7 @@ from cube.model.deployment import DeploymentAction
 from cube.model.ids import JobId
 from cube.model.images.repository import Blob, PushedImage
 from cube.model.job import DockerOptions, DriverName, JobSpec, SecretRef
+from cube.model.levels import OLDEST_LEVEL
 from cube.model.outcome import Done, JobAccepted, Outcome
 from cube.model.storage.stored_values import StoredKind
 from cube.statemachine import snapshot
@@ -175,7 +177,7 @@ def test_image_pushed_after_submission_is_used_once_the_job_is_resubmitted() -> 
     assert shop(machine).versions[-1].digests == {WEB: ONE}
 
 
-def test_restarting_a_job_pins_an_image_that_was_pushed_after_submission() -> None:
+def test_restart_ignores_an_image_that_was_pushed_after_submission() -> None:
     """If the image were not pinned, it would again be requested from Docker Hub, which never had it."""
     machine = Machine("a")
     machine.submit(spec())
@@ -191,7 +193,7 @@ def test_restarting_a_job_pins_an_image_that_was_pushed_after_submission() -> No
     machine.do(c.ScaleJob("shop", {"web": 2}))
     assert shop(machine).versions[-1].pinned == ()
     machine.do(c.RestartJob("shop"))
-    assert shop(machine).versions[-1].digests == {WEB: ONE, "postgres:17": ONE}
+    assert shop(machine).versions[-1].digests == {"postgres:17": TWO}
 
 
 def test_explicit_docker_io_reference_never_resolves_to_a_cluster_image() -> None:
@@ -293,13 +295,13 @@ def test_group_restart_keeps_the_image_that_its_tasks_run() -> None:
     assert shop(machine).versions[-1].digests == {EXTERNAL: ONE}
 
 
-def test_job_restart_or_spec_change_makes_nodes_resolve_the_image_tag_again() -> None:
+def test_spec_change_but_no_restart_makes_nodes_resolve_the_image_tag_again() -> None:
     machine = Machine("a")
     machine.submit(external_job())
     running(machine, ONE)
     resubmit(machine, external_job(), TWO)
     machine.do(c.RestartJob("shop"))
-    assert shop(machine).versions[-1].digests == {}
+    assert shop(machine).versions[-1].digests == {EXTERNAL: TWO}
     running(machine, TWO)
     resubmit(machine, external_job(), THREE)
     assert resubmit(machine, external_job("missing"))
@@ -315,8 +317,9 @@ def test_rollback_pins_an_external_image_to_the_digest_that_the_older_version_ra
     assert shop(machine).versions[-1].digests == {EXTERNAL: ONE}
 
 
-def test_job_restart_can_pin_the_latest_digest_of_a_tag_in_the_cluster_registry() -> None:
+def test_restart_follows_a_tag_until_the_cluster_has_left_the_level_of_cube_0_6() -> None:
     machine = submitted()
+    machine.state = replace(machine.state, level=OLDEST_LEVEL)
     push(machine, TWO)
     machine.do(c.RestartJob("shop"))
     assert shop(machine).versions[-1].digests == {WEB: TWO}

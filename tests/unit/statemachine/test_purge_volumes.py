@@ -93,6 +93,7 @@ def test_no_backup_starts_after_a_purge_unless_the_job_returns(cluster: Cluster)
 
 
 @pytest.mark.parametrize("why", ["shared", "deployer", "unconfirmed"])
+@pytest.mark.usefixtures("unowned_volumes")
 def test_purge_leaves_the_backup_of_a_volume_that_stays(cluster: Cluster, why: str) -> None:
     cluster.do(TRUST)
     cluster.do(c.CreateToken("0000000a", secret_hash(b"s"), TokenRole.DEPLOYER))

@@ -116,6 +116,7 @@ def test_set_with_a_host_directory_gets_no_standby() -> None:
     assert isinstance(cluster.assign_standby("b"), Rejected)
 
 
+@pytest.mark.usefixtures("unowned_volumes")
 def test_one_job_cannot_use_up_all_standbys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(volume_sets, "OWNER_STANDBYS_MAX", 1)
     cluster = StandbyCluster()

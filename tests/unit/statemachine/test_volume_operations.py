@@ -131,6 +131,7 @@ def test_move_switches_the_copy_and_replaces_the_task_only_when_it_is_done() -> 
         ),
     ],
 )
+@pytest.mark.usefixtures("unowned_volumes")
 def test_interrupted_move_fails_and_leaves_task_and_data_on_the_source_node(
     event: Callable[[Cluster], object], code: FailureCode
 ) -> None:
@@ -353,6 +354,7 @@ def test_recovered_volume_keeps_its_copy_and_its_series() -> None:
     assert (data.node_id, data.engine_name, data.series) == ("id-b", "data.cube-first1", "id-a")
 
 
+@pytest.mark.usefixtures("unowned_volumes")
 def test_recovery_is_rejected_when_it_would_change_the_copy_of_another_job() -> None:
     cluster = running()
     cluster.running(job("rival", {"g": group(mounts=DATA)}), "b")

@@ -81,6 +81,7 @@ def test_end_of_a_service_decides_whether_its_emptied_volume_is_missing(
 
 
 @pytest.mark.parametrize(("exit_code", "is_missing"), [(0, False), (1, True)])
+@pytest.mark.usefixtures("unowned_volumes")
 def test_batch_task_may_leave_a_volume_empty_if_it_succeeds(
     exit_code: int, is_missing: bool
 ) -> None:
@@ -91,6 +92,7 @@ def test_batch_task_may_leave_a_volume_empty_if_it_succeeds(
     assert home.is_missing == is_missing
 
 
+@pytest.mark.usefixtures("unowned_volumes")
 def test_surviving_sidecar_does_not_excuse_the_volume_of_a_crashed_database() -> None:
     home = Home()
     home.running(job("sidecar", {"g": database(failover=MANUAL).groups["g"]}), "a")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Annotated, NamedTuple
+from typing import TYPE_CHECKING, Annotated, NamedTuple, TypeVar
 
 import msgspec
 
@@ -30,20 +30,22 @@ from cube.api.lookup import find_job, shown
 from cube.api.refusals import refusals, refusals_here
 from cube.api.security.viewer_scope import has_masks
 from cube.api.slots import JobStatus, JobSummary
-from cube.data import replica_volumes
+from cube.data import replica_volumes, volume_owners
 from cube.data.database_accounts import account_changes
+from cube.data.image_choice import ignored_builds
 from cube.data.previews import as_preview
 from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render as render_spec
 from cube.jobfile.update import edits_of, reverted_edits
 from cube.jobfile.warnings import warnings
 from cube.model import commands, exposure, site_guards
-from cube.model.checkouts import CHECKOUT_KEY, Checkout, within_limit
+from cube.model.checkouts import BUILDS_KEY, CHECKOUT_KEY, Checkout, within_limit
 from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.deployment import deployment_id
 from cube.model.errors import BadConfig
 from cube.model.ids import JobId
 from cube.model.job import COUNT_MAX, NAME_CHARS_MAX, JobSpec, JobType
+from cube.model.levels import LEVEL_0_7
 from cube.model.origin import API, COMMIT, NOTE_IDS, NOTES_MAX, is_origin, note_id
 from cube.model.outcome import Done, JobAccepted
 from cube.model.parsing.tree_text import JSON_BYTES_MAX, TEXT_BYTES_MAX, json_tree, toml_tree
@@ -70,6 +72,8 @@ TOML = "application/toml"
 PROJECT = "application/vnd.cube.compose+json"
 _YAML = ("application/yaml", "application/x-yaml", "text/yaml", "text/x-yaml", PROJECT)
 NAMED_MAX = 10  # maximum number of variables named in a message
+_Digest = Annotated[str, msgspec.Meta(pattern=r"\A(sha256:[0-9a-f]{64})?\Z")]
+_T = TypeVar("_T")
 
 
 class ProjectBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -147,7 +151,8 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
     format_ = _format(call)
     origin = origin_of(call)
     commit = _commit(call)
-    spec, data, notes, edited, project, unset, spelling, checkout = await read_job(call)
+    read = await read_job(call)
+    spec, data, notes, edited, project, unset, spelling, checkout, _ = read
     if unset and not query.flag(call.query, "accept_defaults"):
         raise Problem(
             "refused",
@@ -165,10 +170,9 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
             hint="read it again with a deployer's token",
         )
     edits: tuple[str, ...] = ()
-    same: tuple[str, ...] = ()
     # An edit is based on the job's newest version, so keep that version's format and origin.
     if edited is not None:
-        newest, edits, same = edited
+        newest, edits, _ = edited
         format_ = newest.format
         origin = newest.origin
         commit = "" if "image" in call.query else newest.commit
@@ -176,7 +180,7 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
         expected = newest.version if expected is None else expected
     await call.find(images.check_bundles, spec)
     resolved, offered = await asyncio.gather(
-        tags.ask(call, spec, spelling, same), platforms.look_up(call, spec)
+        tags.ask(call, spec, spelling, read.same_images), platforms.look_up(call, spec)
     )
     notes = (*notes, *platforms.warnings(call.state, spec, offered, spelling))
     body = commands.SubmitJob(
@@ -188,13 +192,16 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
         commit=commit,
         notes=note_ids,
         edits=edits,
-        same_images=same,
+        same_images=read.same_images,
+        builds=read.builds,
         tags=resolved.digests,
         platforms=offered,
         checkout=checkout,
         new_major=_new_major(call),
         trusted_roles=tuple(call.query.get("trust_roles", "").replace(",", " ").split()),
     )
+    running = previous.versions[-1] if previous else None
+    notes = (*notes, *ignored_builds(call.state.repositories, body, running, spelling))
     logins.check_job(call, spec, spelling)
     taken = await take_over(call, await find_compose_data(call, spec, project), body)
     proposed = await call.propose(body, data)
@@ -237,18 +244,20 @@ def _format(call: Call) -> str:
 
 async def validate_job(call: Call) -> Reply[JobValid]:
     """Check a job without submitting it, and return it with every default filled in."""
-    spec, _, notes, _, _, unset, _, _ = await read_job(call)
+    read = await read_job(call)
     return call.json(
         JobValid(
             valid=True,
-            name=spec.name,
-            spec=render_spec(spec),
-            warnings=(*unset.values(), *notes),
+            name=read.spec.name,
+            spec=render_spec(read.spec),
+            warnings=(*read.unset.values(), *read.notes),
         )
     )
 
 
-class _ReadJob(NamedTuple):
+class ReadJob(NamedTuple):
+    """The job in a request, with what the client has said about its files."""
+
     spec: JobSpec
     data: bytes  # the raw request body
     notes: tuple[str, ...]
@@ -257,6 +266,11 @@ class _ReadJob(NamedTuple):
     unset: Mapping[str, str] = {}  # see JobPlanView.unset_variables
     spelling: Spelling = JOB_FILE
     checkout: Checkout | None = None
+    builds: dict[str, str] = {}  # noqa: RUF012 - never changed; see SubmitJob
+
+    @property
+    def same_images(self) -> tuple[str, ...]:
+        return () if self.edited is None else self.edited.same_images
 
 
 class _Edited(NamedTuple):
@@ -271,7 +285,7 @@ class _Edited(NamedTuple):
     same_images: tuple[str, ...]
 
 
-async def read_job(call: Call) -> _ReadJob:
+async def read_job(call: Call) -> ReadJob:
     """Parse the job in the request, and warn about settings that will have no effect.
 
     The `edit` parameter marks the request as an edit of the job's newest version rather than a new
@@ -285,7 +299,7 @@ async def read_job(call: Call) -> _ReadJob:
     state = call.state
     is_edit = query.flag(call.query, "edit")
 
-    def read() -> _ReadJob:
+    def read() -> ReadJob:
         submitted = _job_of(call, kind, data, state)
         spec = submitted.spec
         spelling = submitted.spelling
@@ -340,7 +354,7 @@ def _composed(kind: str, data: bytes, project: str) -> Composed:
     return composed
 
 
-def _job_of(call: Call, kind: str, data: bytes, state: ClusterState) -> _ReadJob:
+def _job_of(call: Call, kind: str, data: bytes, state: ClusterState) -> ReadJob:
     project = call.query.get("project", "")
     assumed = {}
     if kind in _YAML:
@@ -353,10 +367,12 @@ def _job_of(call: Call, kind: str, data: bytes, state: ClusterState) -> _ReadJob
         project = composed.project
         assumed = composed.assumed
         checkout = composed.checkout
+        builds = {image: "" for build in composed.builds for image in build.images}
         format_ = COMPOSE
     else:
         tree = tree_of(data, toml_tree if kind == TOML else json_tree)
-        checkout = _take_checkout(tree) if kind == JSON else Checkout()
+        checkout = _take(tree, CHECKOUT_KEY, Checkout) if kind == JSON else Checkout()
+        builds = _take(tree, BUILDS_KEY, dict[str, _Digest]) if kind == JSON else {}
         edited = _edited_job(call, state, tree)
         spec = _parse(tree, edited.spelling if edited else JOB_FILE)
         notes = ()
@@ -370,13 +386,15 @@ def _job_of(call: Call, kind: str, data: bytes, state: ClusterState) -> _ReadJob
         spec = as_preview(spec)
     spec = replica_volumes.with_sharing(state, spec, format_, checkout)
     spelling = spec.spelling(format_, checkout.paths)
-    if obstacle := project_plans.obstacle(state, spec, spelling):
-        raise Problem("refused", obstacle[0], hint=obstacle[1])
+    for check in (volume_owners.refusal, volume_owners.overlap_refusal, project_plans.obstacle):
+        if obstacle := check(state, spec, spelling):
+            raise Problem("refused", obstacle[0], hint=obstacle[1])
     notes += (
         *exposure.bypasses(spec, spelling),
         *site_guards.stale_proxies(state, spec, spelling),
         *warnings(spec, spelling),
         *replica_volumes.warnings(state, spec, spelling, checkout),
+        *volume_owners.overlap_warnings(spec, spelling),
         *dependencies.warnings(state, spec, spelling),
         *ports.warnings(state, spec, spelling),
         *project_plans.warnings(state, spec, spelling),
@@ -387,7 +405,11 @@ def _job_of(call: Call, kind: str, data: bytes, state: ClusterState) -> _ReadJob
         *images.warnings(state, spec, spelling),
     )
     unset = {name: f"{name} has no value, so {effect}" for name, effect in assumed.items()}
-    return _ReadJob(spec, data, notes, None, project, unset, spelling, within_limit(checkout))
+    used = {group.image for group in spec.groups.values()} if state.level >= LEVEL_0_7 else set()
+    builds = {image: digest for image, digest in builds.items() if image in used}
+    return ReadJob(
+        spec, data, notes, None, project, unset, spelling, within_limit(checkout), builds
+    )
 
 
 def _edited_job(call: Call, state: ClusterState, tree: object) -> Job | None:
@@ -404,15 +426,13 @@ def _parse(tree: object, spelling: Spelling) -> JobSpec:
         raise job_problem(error, spelling=spelling) from None
 
 
-def _take_checkout(tree: object) -> Checkout:
-    """Remove the record that `cube run` adds to a converted compose file, and return it."""
+def _take(tree: object, key: str, kind: type[_T]) -> _T:
+    """Remove a record that `cube run` adds to a converted compose file, and return it."""
     try:
-        return msgspec.convert(
-            tree.pop(CHECKOUT_KEY, {}) if isinstance(tree, dict) else {}, Checkout
-        )
+        return msgspec.convert(tree.pop(key, {}) if isinstance(tree, dict) else {}, kind)
     except msgspec.ValidationError:
         hint = "remove it; only `cube run` needs it"
-        raise Problem("invalid", f"{CHECKOUT_KEY}: is malformed", hint=hint) from None
+        raise Problem("invalid", f"{key}: is malformed", hint=hint) from None
 
 
 async def _read_text(call: Call) -> bytes:

@@ -18,13 +18,14 @@ from cube.api.call import Call, Reply, View
 from cube.api.errors import Problem, invalid, refused
 from cube.api.handlers.forecast import risks_of, surroundings
 from cube.api.handlers.jobs import platforms, tags
-from cube.api.handlers.jobs.jobs import origin_of, read_job, refused_sites
+from cube.api.handlers.jobs.jobs import ReadJob, origin_of, read_job, refused_sites
 from cube.api.handlers.storage import adoption
 from cube.api.handlers.storage.plans import drain_warnings, drained_volumes
 from cube.api.lookup import find_node
 from cube.api.security.viewer_scope import hidden_spec
 from cube.data.checkout_changes import emptied_variables
 from cube.data.database_accounts import account_changes
+from cube.data.image_choice import pins, revived_builds
 from cube.data.major_upgrades import image_changes
 from cube.data.volume_claims import all_volumes, records_named
 from cube.jobfile.diff import spec_changes
@@ -77,14 +78,14 @@ class NodePlanBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 async def plan_job(call: Call) -> Reply[JobPlanView]:
     """Show what submitting a job would change and where its tasks would run. Nothing is changed."""
-    spec, _, notes, edited, project, unset, spelling, checkout = await read_job(call)
+    read = await read_job(call)
+    spec, _, notes, edited, project, unset, spelling, checkout, _ = read
     # The job in the state is hidden in the same way, so the plan cannot confirm a guess.
     if call.is_viewer and (hidden := hidden_spec(spec)) != spec:
         spec = hidden
         notes = (*notes, NOT_COMPARED) if call.state.job_named(spec.name) else notes
-    same = () if edited is None else edited.same_images
     resolved, offered = await asyncio.gather(
-        tags.ask(call, spec, spelling, same), platforms.look_up(call, spec)
+        tags.ask(call, spec, spelling, read.same_images), platforms.look_up(call, spec)
     )
     notes = (*notes, *platforms.warnings(call.state, spec, offered, spelling))
     data = await adoption.find_compose_data(call, spec, project)
@@ -96,7 +97,8 @@ async def plan_job(call: Call) -> Reply[JobPlanView]:
         spec,
         JobId(call.api.new_id()),
         format=spelling.format,
-        same_images=same,
+        same_images=read.same_images,
+        builds=read.builds,
         tags=resolved.digests,
         platforms=offered,
         checkout=checkout,
@@ -110,7 +112,8 @@ async def plan_job(call: Call) -> Reply[JobPlanView]:
         notes = (*notes, *(move.describe() for move in needed_moves(state, spec)))
         state = as_if_gathered(state, spec)
     replaced = _replacement(call, spec, spelling, checkout) if edited is None else PreparedJob()
-    lost = (*unset.values(), *replaced.signs_of_other_job, *replaced.losses)
+    revived = _revived_builds(call.state, command)
+    lost = (*unset.values(), *replaced.signs_of_other_job, *replaced.losses, *revived)
     risks = await risks_of(call, state, spec, command)
 
     def view(found: DryRun) -> JobPlanView:
@@ -150,7 +153,25 @@ async def prepare_job(call: Call) -> Reply[PreparedJob]:
     found = _replacement(call, spec, read.spelling, read.checkout)
     if must_gather(call.state, spec) and is_operator(call.whole_state.trust, call.actor):
         found = msgspec.structs.replace(found, moves=needed_moves(call.state, spec))
+    found = msgspec.structs.replace(found, rolled_back=await _rolled_back(call, read))
     return call.json(msgspec.structs.replace(found, refused_sites=sites, takeover=takeover))
+
+
+async def _rolled_back(call: Call, read: ReadJob) -> tuple[str, ...]:
+    job = call.state.job_named(read.spec.name)
+    if job is None or not job.rolled_back:
+        return ()  # there is no need to wait for external registries
+    resolved = await tags.ask(call, read.spec, read.spelling, read.same_images)
+    command = commands.SubmitJob(
+        read.spec, job.id, same_images=read.same_images, tags=resolved.digests, builds=read.builds
+    )
+    return _revived_builds(call.state, command)
+
+
+def _revived_builds(state: ClusterState, command: commands.SubmitJob) -> tuple[str, ...]:
+    if (job := state.job_named(command.spec.name)) is None:
+        return ()
+    return tuple(revived_builds(job, pins(state.repositories, command, job.versions[-1])))
 
 
 def _replacement(

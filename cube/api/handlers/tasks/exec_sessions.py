@@ -18,6 +18,7 @@ from aiohttp import WSMsgType, web
 from cube.api import forwarding
 from cube.api.call import Call
 from cube.api.errors import Problem, problem_of
+from cube.api.handlers.tasks.one_offs import check_one_server
 from cube.api.security.browsers import EXEC_PROTOCOL, protocols_of
 from cube.api.streams import access_problem, client_is_gone, is_still_authorised
 from cube.api.websockets import CLOSE_TIMEOUT_S, Socket, accept, connect, receive, until_one_ends
@@ -109,6 +110,9 @@ async def _serve(call: Call, task: Task, socket: web.WebSocketResponse) -> None:
         order = await _read_order(call, socket)
         if order is None:
             return
+        state = call.api.cluster.state()
+        if order.attach and (group := state.group_of(task)):
+            check_one_server(state, task.job, task.group, group, task.node_id, order.argv)
         async with call.api.cluster.local_tasks.exec(task, order, _caller(call)) as session:
             await _send(socket, FromCommand(started=True))
             await until_one_ends(

@@ -71,18 +71,23 @@ def _has_max_loss(job: JobView) -> bool:
     return any(table.get("max_loss") for table in (job.spec, *options))
 
 
-def confirm_edit(client: Client, job: JobView, tree: Mapping[str, object], *, yes: bool) -> None:
-    """Ask before a protected job gets the spec `tree`, if the agent expects a loss."""
-    if not _has_max_loss(job):
+def confirm_edit(
+    client: Client, job: JobView, tree: Mapping[str, object], *, image: str = "", yes: bool
+) -> None:
+    """Ask before a job gets the spec `tree`, if that weakens its protection or undoes a rollback.
+
+    `image` is the image that the edit names.
+    """
+    if not (_has_max_loss(job) or image):
         return
     try:
-        prepared = client.prepare_job(json.dumps(tree).encode(), format_=job.format)
+        prepared = client.prepare_job(json.dumps(tree).encode(), format_=job.format, image=image)
     except ApiProblem as problem:
         if problem.code != "invalid":
             raise
         return  # the change itself gets the better message
-    if prepared.weakenings:
-        announce_and_confirm(f"change {job.name}", prepared.weakenings, yes=yes)
+    if reasons := (*prepared.weakenings, *(prepared.rolled_back if image else ())):
+        announce_and_confirm(f"change {job.name}", reasons, yes=yes)
 
 
 def check_databases(client: Client, job: JobView) -> list[str]:

@@ -28,8 +28,8 @@ FINAL_STATUSES = ("successful", "failed", "rolled_back")
 def restart(settings: Settings, name: str, detach: bool) -> None:
     """Replace all tasks of a job, following its update policy.
 
-    The spec is unchanged. A batch job runs again. JOB/GROUP replaces only that group's tasks, which
-    keep their image. A single TASK is restarted in place.
+    The spec and the images are unchanged. A batch job runs again. JOB/GROUP replaces only that
+    group's tasks. A single TASK is restarted in place.
     """
     client = settings.client
     started_at = time.monotonic()

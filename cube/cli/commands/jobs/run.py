@@ -19,6 +19,7 @@ from cube.cli.commands.jobs.run_directory import run_here
 from cube.cli.commands.jobs.run_submission import (
     Submission,
     ask,
+    ask_about_builds,
     ask_about_moves,
     ask_about_unused_data,
     ask_for_compose_data,
@@ -111,6 +112,7 @@ def run_command(
     client = settings.client
     directory = ""
     prepare = None
+    trusted = ",".join(trust_roles)
     before, after = files_and_command(words)
     if not before and not filenames:
         _check_no_file(profiles, project, is_built=is_built)
@@ -118,6 +120,7 @@ def run_command(
         new, directory = _submission_from_options(
             client, image, after, name, count, publish, env, resources
         )
+        new = new._replace(trust_roles=trusted)
         again = "the same command with --yes"
     else:
         _check_file_alone(
@@ -135,14 +138,13 @@ def run_command(
         if read.content_type == FORMATS["json"] and _is_book_task(read.data) and not is_built:
             _run_book_task(settings, client, read.data)
             return
-        new = submission_of(files, read, is_built=is_built)
+        new = submission_of(files, read, is_built=is_built)._replace(trust_roles=trusted)
         trust = "".join(f"--trust-roles {shlex.quote(roles)} " for roles in trust_roles)
         again = f"cube run --yes {trust}{'--build ' if is_built else ''}{files.words()}"
         prepare = functools.partial(_prepare, settings, files, read, new, again, yes=yes)
-    new = new._replace(trust_roles=",".join(trust_roles))
     consent = None if yes else functools.partial(ask, again=again, notes=new.notes)
     with _on_failure(new.notes):
-        changed = submit(client, new, check_version, consent, prepare)
+        changed, new = submit(client, new, check_version, consent, prepare)
         offer = functools.partial(offer_upgrade, client, new, changed.version, again, yes=yes)
         changed = wait_for_upgrade(settings, changed, offer)
     if directory:
@@ -179,10 +181,11 @@ def _prepare(
     found: PreparedJob | None,
     *,
     yes: bool,
-) -> tuple[str, ...]:
-    """Send a job's images, gather its data, and return the volumes to take over from Compose.
+) -> tuple[Submission, tuple[str, ...]]:
+    """Send a job's images and gather its data.
 
-    `found` is None if the agent has not been asked yet.
+    Return the submission with its builds, and the volumes to take over from Compose. `found` is
+    None if the agent has not been asked yet.
     """
     if found is not None:
         ask_about_unused_data(found.takeover, again, yes=yes)
@@ -195,7 +198,10 @@ def _prepare(
     if read.builds or new.is_built:
         from cube.cli.images.build import ensure_images
 
-        ensure_images(settings, files, read.builds, read.spec, is_built=new.is_built)
+        digests = ensure_images(settings, files, read.builds, read.spec, is_built=new.is_built)
+        new = new.with_digests(digests) if digests else new
+    if new.is_built and found.job is not None and not yes:
+        ask_about_builds(settings.client, new, again)
     if read.to_send:
         from cube.cli.images.bundles import send_bundles
 
@@ -206,7 +212,7 @@ def _prepare(
 
         note(f"moving {clean(move.data)} from {move.source} to {move.target}")
         wait_for(settings, settings.client.move_volume(move.reference, move.target), move.tasks)
-    return adopt
+    return new, adopt
 
 
 WITHOUT_FILE = ("cube run --image IMAGE", "cube run -- CMD...", "cube job init > job.toml")

@@ -6,6 +6,7 @@ are sent in `If-Match`, so the confirmation applies only to the state that the u
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -61,6 +62,16 @@ class Submission(NamedTuple):
     trust_roles: str = ""
     commit: str = ""
     notes: tuple[str, ...] = ()  # see ReadJob
+    has_digests: bool = False  # the images have been built
+
+    def with_digests(self, digests: Mapping[str, str]) -> Submission:
+        """Return the submission with the digests of the images that were built for it."""
+        from cube.model.checkouts import BUILDS_KEY
+
+        tree = json.loads(self.data)
+        if BUILDS_KEY in tree:  # otherwise the agents are too old
+            tree[BUILDS_KEY] = digests
+        return self._replace(data=json.dumps(tree).encode(), has_digests=True)
 
     @property
     def note_ids(self) -> list[str]:
@@ -145,7 +156,8 @@ def review(client: Client, new: Submission) -> Review:
         return Review(0, values, loss, found)
     if not new.is_named and not is_finished(job) and (program := _other_program(job.spec, tree)):
         mistaken += (f"the existing job runs {program}, and no --name was given",)
-    sentences = (*mistaken, *found.losses, *local)
+    rolled_back = () if new.is_built and not new.has_digests else found.rolled_back
+    sentences = (*mistaken, *found.losses, *local, *rolled_back)
     instead = tuple(_alternative_commands(job, new)) if mistaken else ()
     loss = (
         Loss(f"replace {spelling_of(job).job_noun} {job.name}", sentences, instead)
@@ -178,7 +190,7 @@ def _programs(tree: Mapping[str, object]) -> set[str]:
 
 def _tree(new: Submission) -> Mapping[str, object]:
     """Parse the submission into a mapping, which is empty if parsing fails."""
-    from cube.model.checkouts import CHECKOUT_KEY
+    from cube.model.checkouts import BUILDS_KEY, CHECKOUT_KEY
     from cube.model.errors import BadConfig
     from cube.model.parsing.tree_text import json_tree, toml_tree
 
@@ -188,7 +200,7 @@ def _tree(new: Submission) -> Mapping[str, object]:
     except BadConfig:
         return {}
     items = tree.items() if isinstance(tree, dict) else ()
-    return {key: value for key, value in items if key != CHECKOUT_KEY}
+    return {key: value for key, value in items if key not in (CHECKOUT_KEY, BUILDS_KEY)}
 
 
 def _spec_of(tree: Mapping[str, object]) -> JobSpec | None:
@@ -219,6 +231,14 @@ def ask_about_unused_data(found: TakeoverView, again: str, *, yes: bool) -> None
         action = f"start with empty volumes: {', '.join(found.unused_data)}"
         hint = f"{again}    if that data is meant for something else"
         confirm(action, list(found.unused_data.values()), yes=yes, hint=hint)
+
+
+def ask_about_builds(client: Client, new: Submission, again: str) -> None:
+    """Ask before an image that has just been built runs, if it was rolled back before."""
+    found = client.prepare_job(new.data, new.content_type, format_=new.format_)
+    if found.rolled_back:
+        hint = f"change the code, and deploy again\n{again}    to run this build anyway"
+        confirm("deploy a build that was rolled back", found.rolled_back, yes=False, hint=hint)
 
 
 def may_have_data(new: Submission) -> bool:
@@ -289,19 +309,19 @@ def submit(
     new: Submission,
     expected: int | None,
     consent: Callable[[Loss], None] | None,
-    prepare: Callable[[PreparedJob | None], Sequence[str]] | None = None,
-) -> JobChanged:
-    """Store the submission's secrets and configs, then submit the job.
+    prepare: Callable[[PreparedJob | None], tuple[Submission, Sequence[str]]] | None = None,
+) -> tuple[JobChanged, Submission]:
+    """Store the submission's secrets and configs, submit the job, and also return what was sent.
 
     `consent` is called if something would be replaced, and raises CommandError if the user
     declines. It is called again if the job, a secret or a config changes in the meantime. Pass None
     to skip the confirmation. `prepare` is called once, after the confirmation and before the first
-    write. It returns the volumes to take over from Docker Compose.
+    write. It returns the submission with its builds, and the volumes to take over from Compose.
     """
     adopt: Sequence[str] | None = None
 
     def read_and_write() -> JobChanged:
-        nonlocal adopt
+        nonlocal new, adopt
         reviewed = Review(-1) if consent is None else review(client, new)
         if expected is not None and (new.to_store or may_have_data(new)):
             _check_version(client, new, expected)
@@ -312,7 +332,7 @@ def submit(
         ):
             consent(reviewed.loss)
         if adopt is None:
-            adopt = prepare(reviewed.prepared) if prepare else ()
+            new, adopt = prepare(reviewed.prepared) if prepare else (new, ())
         if new.to_store:
             store(client, str(_tree(new)["name"]), new.to_store, reviewed.values)
         version = reviewed.version if expected is None and reviewed.version >= 0 else expected
@@ -329,7 +349,8 @@ def submit(
             note_ids=new.note_ids,
         )
 
-    return retry_on_conflict(read_and_write, expected)
+    changed = retry_on_conflict(read_and_write, expected)
+    return changed, new
 
 
 def offer_upgrade(

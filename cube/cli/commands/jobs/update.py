@@ -117,7 +117,7 @@ def _change(
     def read_and_write() -> JobChanged:
         found, group = _target(client, name, change)
         tree = updated(found.spec, group, change)
-        confirm_edit(client, found, tree, yes=yes)
+        confirm_edit(client, found, tree, image=change.image or "", yes=yes)
         version = found.version if check_version is None else check_version
         changed = client.update(tree, version, change.image or "")
         _warn_about_surprises(found, group, change)

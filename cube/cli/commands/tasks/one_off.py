@@ -9,12 +9,14 @@ import click
 
 from cube.cli.commands.tasks.exec import converse, order_for, session_options
 from cube.cli.context import Settings, command
-from cube.cli.exits import USAGE, CommandError
+from cube.cli.exits import NOT_FOUND, USAGE, CommandError
+from cube.cli.files.job_files import default_compose_files, job_files, resolve_job_files
 from cube.cli.job_state import spelling_of
 from cube.cli.names import find_group, find_job, names_group
 from cube.cli.output import note, out, print_json_result
 from cube.client.client import Client
 from cube.client.errors import ClientError
+from cube.model.spelling import COMPOSE
 
 
 @command("run")
@@ -28,6 +30,7 @@ from cube.client.errors import ClientError
 @click.option("--time-limit", metavar="TIME", help="Stop the command after this time, such as 10m.")
 @click.option("--rm", is_flag=True, hidden=True, expose_value=False, help="Always in effect.")
 @session_options
+@job_files
 @click.argument("name", metavar="JOB/GROUP")
 @click.argument("argv", metavar="[-- COMMAND...]", nargs=-1, type=click.UNPROCESSED)
 def task_run(
@@ -38,6 +41,10 @@ def task_run(
     time_limit: str | None,
     is_terminal: bool | None,
     no_stdin: bool,
+    filenames: tuple[str, ...],
+    format_: str | None,
+    profiles: tuple[str, ...],
+    project: str | None,
     name: str,
     argv: tuple[str, ...],
 ) -> int:
@@ -47,12 +54,32 @@ def task_run(
     traffic. Standard input and the exit code are passed through, and the task is removed when the
     command exits or you disconnect. Without a command, the group's own command runs. If the command is
     interrupted, the exit code is never 0.
+
+    A service whose profile is not deployed is read from the compose file in this directory, or
+    from those that you name with -f.
     """
     if detach and is_terminal:
         raise CommandError(USAGE, "--tty cannot be used with --detach", hint="omit --tty")
     order = order_for(argv, is_terminal, no_stdin, attach=True)
     client = settings.client
-    job, group = _group_of(client, name)
+    tool = None
+    try:
+        job, group = _group_of(client, name)
+    except CommandError as error:
+        job, separator, service = name.partition("/")
+        names = filenames or default_compose_files()
+        if error.code != NOT_FOUND or not separator or (view := client.job(job)).format != COMPOSE:
+            raise
+        if names:
+            from cube.cli.commands.tasks.tools import prepare_tool
+
+            files = resolve_job_files((), names, format_, profiles, "task run", project)
+            tool = prepare_tool(settings, view, service, files, is_chosen=bool(filenames))
+        if tool is None:
+            if not names:
+                error.hint += f"\ncube task run -f FILE {name}    if it is behind a profile"
+            raise
+        group = tool[0]
     # The command of an attached task travels only in its session, so its arguments are not stored.
     task = client.start_one_off(
         job,
@@ -62,6 +89,7 @@ def task_run(
         slot=slot,
         attach=not detach,
         time_limit=time_limit,
+        tool=tool and tool[1],
     )
     if detach:
         print_json_result(settings, task)

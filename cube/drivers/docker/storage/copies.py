@@ -7,6 +7,7 @@ import functools
 import io
 import logging
 import secrets
+import stat
 import tarfile
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
@@ -130,7 +131,7 @@ def _directories(volume: MountSpec, files: Iterable[_Wanted]) -> Iterator[_Wante
     """Yield the directories above the files, if the volume has an owner to pass on to them."""
     owner = volume.uid, volume.gid
     names = {parent for file in files for parent in parents_of(file.entry.name)}
-    for name in sorted(names) if owner != NO_OWNER else ():
+    for name in sorted(names) if owner != NO_OWNER or volume.mode & stat.S_ISGID else ():
         entry = Entry(name, EntryKind.DIRECTORY, volume.mode or 0o755)
         yield _Wanted(entry, Record(DIRECTORY_MARK, owner=owner_text(owner)), owner)
 
@@ -214,17 +215,19 @@ class _Volume:
         """Give the volume the mount's owner and mode, if it is still empty and root's.
 
         A task that is not root gets the volume itself, since the mount's owner may be an account on
-        somebody's laptop.
+        somebody's laptop. A group that is not merely that account's own is kept.
         """
         if self.copy.expected > Contents.EMPTY:
             return
         with self._session() as session:
             root = read_entry(self.client, session.id, self.mount_point, 0)
             if root is not None and root.is_empty_directory and not root.header.uid:
-                given = self.mount.uid or 0, self.mount.gid or 0
-                owner = given if self.owner[0] in (0, given[0]) else self.owner
+                uid, gid = self.mount.uid or 0, self.mount.gid or 0
                 mode = self.mount.mode or root.header.mode
-                session.write([Member("", tarfile.DIRTYPE, mode, owner)])
+                if self.owner[0] not in (0, uid):
+                    is_chosen = gid not in (0, uid) or (gid and mode & stat.S_ISGID)
+                    uid, gid = self.owner[0], gid if is_chosen else self.owner[1]
+                session.write([Member("", tarfile.DIRTYPE, mode, (uid, gid))])
 
     def add_mount_points(self, inner: Iterable[MountSpec]) -> None:
         """Create the missing mount points, which the engine cannot do in a read-only volume."""
@@ -267,7 +270,7 @@ class _Volume:
             members: list[Member] = []
             owner = resolve_owner(top_owner, self.owner)
             if manifest is None and (bundle or owner != (0, 0) or top_owner != NO_OWNER):
-                mode = bundle.mode | 0o700 if bundle else session.mode("")
+                mode = bundle.mode | 0o700 if bundle else self.mount.mode or session.mode("")
                 members.append(Member("", tarfile.DIRTYPE, mode, owner))
             # A file is still there if the image has no `rm`, so empty it instead.
             members += [

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
 from cube.drivers.task_files import Owner
-from cube.model.storage.bundles import Entry, EntryKind
+from cube.model.storage.bundles import DIRECTORY_BITS, Entry, EntryKind
 
 CHUNK_BYTES = 1 << 20
 _TYPES = {
@@ -45,7 +45,7 @@ def archive_of(root: str, members: Iterable[Member]) -> Iterator[bytes]:
         header.type = member.type
         header.size = member.size_bytes
         header.mtime = now_s
-        header.mode = member.mode & 0o777
+        header.mode = member.mode & (DIRECTORY_BITS if header.isdir() else 0o777)
         header.uid, header.gid = member.owner
         header.linkname = f"{root[1:]}/{member.target}" if header.islnk() else member.target
         chunk += header.tobuf(tarfile.GNU_FORMAT)

@@ -259,6 +259,7 @@ async def test_app_token_backs_up_its_volume_and_sees_only_its_own_results(api: 
 
 
 @pytest.mark.promise("P3")
+@pytest.mark.usefixtures("unowned_volumes")
 async def test_app_token_cannot_back_up_a_volume_that_is_granted_or_that_others_mount(
     api: Served,
 ) -> None:

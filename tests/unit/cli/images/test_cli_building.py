@@ -36,7 +36,7 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     docker.chmod(0o755)
     monkeypatch.setenv("PATH", f"{docker.parent}:{os.environ['PATH']}")
     monkeypatch.setattr("cube.cli.images.build.check_rights", lambda *_: None)
-    monkeypatch.setattr("cube.cli.images.build.send", lambda *_: None)
+    monkeypatch.setattr("cube.cli.images.build.send", lambda *_, **__: {})
     return tmp_path
 
 

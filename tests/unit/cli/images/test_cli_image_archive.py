@@ -220,7 +220,7 @@ def test_docker_save_failure_is_reported(
     settings = Settings()
     settings.addr = registry.address
     with pytest.raises(CommandError, match="docker save a:1 exited with code 7"):
-        send_saved(settings, "a:1")
+        send_saved(settings, "a:1", "a:1")
 
 
 def test_push_prints_registry_warnings_and_errors(registry: ImageRegistry) -> None:

@@ -110,12 +110,12 @@ def test_local_registry_port_answers_tls_handshake_with_plain_http() -> None:
 def test_push_summary_says_image_is_on_two_nodes_only_when_that_is_confirmed(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    print_push_summary("web", Passed())
     print_push_summary("web", Passed(manifest=b"{}"))
     print_push_summary("web", Passed(manifest=b"{}", warning="one node"))
-    assert ["two nodes" in line for line in capsys.readouterr().err.splitlines()[:3]] == [
-        False, True, False,
-    ]  # fmt: skip
+    assert ["two nodes" in line for line in capsys.readouterr().err.splitlines()[:2]] == [
+        True,
+        False,
+    ]
 
 
 def test_local_registry_does_not_trust_the_owner_uid_of_a_closed_client_socket() -> None:

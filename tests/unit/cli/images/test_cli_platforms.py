@@ -55,7 +55,8 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     docker.chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
     monkeypatch.setattr("cube.cli.images.build.check_rights", lambda *_: None)
-    monkeypatch.setattr("cube.cli.images.build.send", lambda *_: None)
+    monkeypatch.setattr("cube.cli.images.build.send", lambda *_, **__: {})
+    monkeypatch.setattr("cube.cli.images.engine.remove_tags", lambda *_: None)
     return tmp_path
 
 

@@ -1,0 +1,164 @@
+"""Tests that a deploy runs its own build and touches only its own data, on a real engine."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import uuid
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from tests.contract.docker_rig import engine_for_tests
+from tests.e2e.harness import TestCluster, wait_for
+from tests.e2e.jobs.test_docker_walkthroughs import docker_ready
+
+pytestmark = [pytest.mark.e2e, pytest.mark.docker]
+
+SLEEPER = {
+    "command": ["sleep", "9999"],
+    "stop_grace_period": "0s",
+    "deploy": {"update_config": {"monitor": "1s"}},
+}
+# Plays another deploy on the same engine, which moves the tag as soon as this one has built it.
+RACING_DOCKER = """#!/bin/sh
+{docker} "$@" || exit
+[ "$1" != build ] || {docker} tag busybox {image}
+"""
+
+
+class Project:
+    """A compose project in the directory of a cluster of one node."""
+
+    def __init__(self, cluster: TestCluster) -> None:
+        self.cube = cluster.cube
+        self.directory = cluster.directory
+        self.name = f"p{uuid.uuid4().hex[:8]}"
+
+    def write(self, services: dict[str, Any], **top: Any) -> None:
+        tree = {"name": self.name, "services": services, **top}
+        (self.directory / "compose.yaml").write_text(json.dumps(tree))
+
+    def run(self, *options: str, code: int = 0) -> str:
+        return self.cube("run", *options, "compose.yaml", code=code).stderr
+
+    def sh(self, service: str, script: str) -> str:
+        return self.cube("exec", f"{self.name}/{service}", "--", "sh", "-c", script).stdout
+
+
+@pytest.fixture
+def project(docker_cluster: TestCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Project]:
+    monkeypatch.setenv("DOCKER_HOST", engine_for_tests())
+    docker_cluster.form(1)
+    wait_for("the engine answers", lambda: docker_ready(docker_cluster))
+    made = Project(docker_cluster)
+    yield made
+    for name in (f"{made.name}-staging", made.name):
+        made.cube("rm", "--purge", "--yes", name, code=None)
+    subprocess.run(["docker", "image", "rm", f"acme/{made.name}"], capture_output=True, check=False)
+
+
+def test_image_changes_only_through_a_deploy_that_built_it_or_a_push(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    image = f"acme/{project.name}"
+    context = project.directory / "app"
+    context.mkdir()
+    (context / "Dockerfile").write_text("FROM busybox\nCOPY v /v\n")
+    web = SLEEPER | {"build": "app", "image": image}
+    project.write({"web": web})
+
+    def build(text: str, *options: str, code: int = 0) -> str:
+        (context / "v").write_text(text)
+        return project.run("--build", *options, code=code)
+
+    with monkeypatch.context() as patch:
+        wrapper = project.directory / "bin" / "docker"
+        wrapper.parent.mkdir()
+        wrapper.write_text(RACING_DOCKER.format(docker=shutil.which("docker"), image=image))
+        wrapper.chmod(0o755)
+        patch.setenv("PATH", f"{wrapper.parent}:{os.environ['PATH']}")
+        build("good")
+    build("bad")
+    project.cube("rollback", project.name)
+    project.cube("restart", project.name)
+    assert project.sh("web", "cat /v") == "good"
+    assert "was rolled back" in build("bad", code=2)
+    assert (
+        "was rolled back" in project.cube("update", project.name, "--image", image, code=2).stderr
+    )
+
+    build("experiment", "--project", f"{project.name}-staging")
+    project.write({"web": web | {"environment": {"LOG": "debug"}}})
+    assert "keeps its image" in project.run()
+    assert project.sh("web", "cat /v") == "good"
+    project.cube("image", "push", image)  # the engine has sent this manifest before
+    project.run()
+    assert project.sh("web", "cat /v") == "experiment"
+
+
+def test_tool_behind_a_profile_runs_once_with_the_projects_data(project: Project) -> None:
+    (project.directory / "report.sh").write_text(
+        "cat /files/order | tee -a /out/all; wc -l </out/all"
+    )
+    web = SLEEPER | {"image": "busybox", "volumes": ["files:/files"]}
+    report = {
+        "image": "busybox",
+        "profiles": ["tools"],
+        "command": ["sh", "/report.sh"],
+        "depends_on": ["web", "cache"],
+        "volumes": ["files:/files", "out:/out", "./report.sh:/report.sh:ro"],
+    }
+    cache = SLEEPER | {"image": "busybox", "profiles": ["tools"]}
+    broken = {"image": "busybox", "profiles": ["tools"], "env_file": "missing.env"}
+    volumes = {"files": {"name": f"{project.name}_files"}, "out": {}}
+    project.write({"web": web, "report": report, "cache": cache, "broken": broken}, volumes=volumes)
+    project.run()
+    project.sh("web", "echo book >/files/order")
+    for count in (1, 2):
+        done = project.cube("task", "run", f"{project.name}/report")
+        assert done.stdout == f"book\n{count}\n"
+        assert "report depends on cache, which" in done.stderr
+        assert f"no deployed service mounts {project.name}_out," in done.stderr
+    assert "v1 is unchanged" in project.run()
+    project.cube("task", "run", f"{project.name}/typo", code=4)
+
+    refusal = project.run("--yes", "--project", f"{project.name}-staging", code=5)
+    assert "name: ${COMPOSE_PROJECT_NAME}_files" in refusal
+
+
+@pytest.mark.root
+def test_mounted_directories_keep_their_group_and_setgid_bit(project: Project) -> None:
+    contents = {"empty": b"", "small": b"text", "bundled": b"\0" * 2_000_000}
+    for name, data in contents.items():
+        top = project.directory / name
+        for directory in (top, top / "sub") if data else (top,):
+            directory.mkdir()
+            os.chown(directory, -1, 2000)
+            directory.chmod(0o2770)
+        if data:
+            (top / "sub" / "file").write_bytes(data)
+    shared = {"image": "busybox", "group_add": ["2000"]}
+    shared["volumes"] = [f"./{name}:/{name}" for name in contents]
+    project.write({f"u{id_}": SLEEPER | shared | {"user": f"{id_}:{id_}"} for id_ in (1000, 1001)})
+    project.run()
+    paths = ["/empty", "/small", "/small/sub", "/bundled", "/bundled/sub"]
+    for user in ("u1000", "u1001"):
+        script = "".join(f"touch {path}/{user} && stat -c %g {path}/{user};" for path in paths)
+        assert project.sh(user, script).split() == ["2000"] * len(paths)
+
+
+def test_one_off_cannot_start_a_second_database_server(project: Project) -> None:
+    (project.directory / "mysqld").write_text("#!/bin/sh\nexec sleep 9999\n")
+    (project.directory / "mysqld").chmod(0o755)
+    mounts = ["data:/var/lib/mysql", "./mysqld:/mysqld:ro"]
+    db = SLEEPER | {"image": "busybox", "command": ["/mysqld"], "volumes": mounts}
+    project.write({"db": db}, volumes={"data": {}})
+    project.run()
+    for options in ([], ["--detach"]):
+        refused = project.cube("task", "run", *options, f"{project.name}/db", code=None)
+        assert refused.returncode and "a second server" in refused.stderr
+    assert project.cube("task", "run", f"{project.name}/db", "--", "echo", "hi").stdout == "hi\n"
