@@ -9,6 +9,7 @@ Whatever is due by the calendar, such as a backup or a scheduled run, therefore 
 instead of daily, and no timer sees that time pass.
 
 - project: the compose files
+- builds: the application's images
 - ledger: the writes that were acknowledged, and what may happen to them
 - engine: the programs in the containers, and their volumes
 - adapters: the agent's real volume services, on simulated tools and a simulated repository

@@ -13,7 +13,8 @@ from typing import Any, NamedTuple
 from cube.client.transport import Request
 from cube.model.lifecycle import NodeStatus
 from tests.simulation.year.adapters import World
-from tests.simulation.year.project import DATA_AT, MAX_LOSS_S, Project
+from tests.simulation.year.builds import release_of
+from tests.simulation.year.project import DATA_AT, MAX_LOSS_S, STAGING, Project
 from tests.simulation.year.terminal import Terminal
 
 READ_TIMEOUT_S = 10.0
@@ -66,7 +67,7 @@ class Observer:
         self._world = world
         self._cluster = world.cluster
         self._terminal = terminal
-        self.revisions: list[Project] = []  # of the compose file
+        self.revisions = world.revisions
         self._due_s: dict[str, float] = {}  # since when each kind of data has needed a backup
         self._promise = Promise("")
         self._promised_s = 0.0
@@ -139,17 +140,17 @@ class Observer:
         project = await self.deployed()
         wanted = Counter(
             {
-                f"db postgres:{project.major}": 1,
-                "forum mariadb:11": 1,
-                f"web shop:{project.release}": 1,
-                f"worker shop:{project.release}": project.workers,
+                f"db {project.major}": 1,
+                "forum 11": 1,
+                f"web {project.release}": 1,
+                f"worker {project.release}": project.workers,
             }
         )
         running = Counter(
-            f"{launch.group} {launch.image}"
+            f"{launch.group} {release_of(launch)}"
             for host in self._cluster.hosts.values()
             for launch in (attempt.launch for attempt in host.running().values())
-            if not launch.entrypoint
+            if not launch.entrypoint and launch.job != STAGING
         )
         wrong = sorted((wanted - running) + (running - wanted))
         volumes = (await self._read("/v1/volumes"))["items"]

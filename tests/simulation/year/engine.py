@@ -21,8 +21,17 @@ from tests.simulation.cluster import Cluster
 from tests.simulation.host import Driver, Host
 from tests.simulation.postgres_servers import PGDATA, Process, Servers, Wal
 from tests.simulation.volumes import Data, DataDirectory
+from tests.simulation.year.builds import release_of
 from tests.simulation.year.ledger import Ledger
-from tests.simulation.year.project import DATA_AT, DATABASES, MYSQL_DATA
+from tests.simulation.year.project import (
+    BUILT_IMAGE,
+    DATA_AT,
+    DATABASES,
+    GUEST,
+    MYSQL_DATA,
+    STAGING,
+    Project,
+)
 
 STEP_MS = 1_000  # each program takes one step in this time
 NEEDLESS_STEPS_MAX = 20  # a lease that Cube has not ended by then would soon stop its task
@@ -43,7 +52,7 @@ def volumes_at(launch: Launch) -> dict[str, str]:
 
 
 def tag_of(image: str) -> int:
-    """Return the release or the major version that an image has."""
+    """Return the major version that a database's image has."""
     return int(image.partition(":")[2])
 
 
@@ -71,6 +80,7 @@ class Machines(Servers):
         self.ledger = Ledger(cluster, self.on, violate)
         self.new_record = self.ledger.new_record
         self.registry: dict[str, str] = {}  # the digest of each image
+        self.revisions: list[Project] = []  # of the compose file
         self.served_s: dict[str, float] = {}  # when each service last reached both databases
         self._started_s: dict[tuple[TaskId, int], float] = {}
         self._schema_changes: dict[str, int] = {}  # the migration that each database is to apply
@@ -91,10 +101,26 @@ class Machines(Servers):
                 self.shut_down(launch)
             return
         self._started_s[launch.task_id, launch.attempt] = self.now_s
+        self._check_image(launch)
+        for mount in launch.mounts if launch.job not in ("shop", GUEST["name"]) else ():
+            if mount.source.startswith("shop_"):
+                self.violate(f"{launch.task_name} mounts {mount.source}, which is not its own")
         for path, engine_name in volumes_at(launch).items():
             data = self.on(host).setdefault(engine_name, Data())
             if not launch.entrypoint:  # Cube's own tasks replace it, and run no program
                 self._open(host, launch, path, data)
+
+    def _check_image(self, launch: Launch) -> None:
+        """Require that a task has the release which the team built for its revision of the file."""
+        state = self.cluster.watch.state
+        task = state.tasks.get(launch.task_id)
+        job = state.job_named("shop")
+        if launch.job != "shop" or launch.image != BUILT_IMAGE or task is None or job is None:
+            return
+        if (spec := job.spec_of(task.version)) is not None:
+            revision = int(spec.groups["clean"].command[-1].removeprefix("revision-"))
+            if (found := release_of(launch)) != (wanted := self.revisions[revision].release):
+                self.violate(f"{launch.task_name} runs release {found} instead of {wanted}")
 
     def _open(self, host: Host, launch: Launch, path: str, data: Data) -> None:
         name = DATA_AT[path]
@@ -126,6 +152,8 @@ class Machines(Servers):
 
     def step(self, program: Program) -> bool:
         """Let the program work for a moment, and return True if it has finished."""
+        if program.launch.job == STAGING:
+            return False
         program.steps += 1
         self._check_lease(program)
         service = program.launch.group
@@ -177,7 +205,7 @@ class Machines(Servers):
         ]
 
     def _migrate(self, program: Program) -> bool:
-        release = tag_of(program.launch.image)
+        release = release_of(program.launch)
         reachable = self._reachable(program.host)
         behind = [name for name in reachable if self.ledger.schema(name) < release]
         self._schema_changes |= dict.fromkeys(behind, release)
@@ -188,13 +216,15 @@ class Machines(Servers):
         reachable = self._reachable(program.host)
         if len(reachable) == len(DATABASES):
             self.served_s[launch.group] = self.now_s
-        behind = [name for name in reachable if self.ledger.schema(name) < tag_of(launch.image)]
+        behind = [name for name in reachable if self.ledger.schema(name) < release_of(launch)]
         # Cube cannot stop a task on a host that is out of order.
         is_stale = behind and self._is_in_order(program.host)
         program.stale_steps = program.stale_steps + 1 if is_stale else 0
         if program.stale_steps == STALE_STEPS_MAX:
-            cause = self.ledger.why_unmigrated(behind[0], tag_of(launch.image))
-            self.violate(f"{cause}, {launch.image} runs on {behind[0]} from before its migration")
+            cause = self.ledger.why_unmigrated(behind[0], release_of(launch))
+            self.violate(
+                f"{cause}, release {release_of(launch)} runs on {behind[0]} from before its migration"
+            )
 
     def _is_in_order(self, host: Host) -> bool:
         network = self.cluster.network

@@ -12,6 +12,8 @@ MYSQL_DATA = "/var/lib/mysql"  # the VOLUME of MariaDB's image
 # The ledger knows each kind of data by the path at which it is mounted, whatever Cube calls it.
 DATA_AT = {PGDATA: "tables", MYSQL_DATA: "forum", "/uploads": "uploads", "/dumps": "dumps"}
 DATABASES = ("tables", "forum")
+BUILT_IMAGE = "acme/shop"  # the name of every release, if the project builds them
+STAGING = "staging"
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -26,14 +28,20 @@ class Project:
     has_dumps: bool = False  # PostgreSQL has a second volume
     names_forum: bool = True  # otherwise MariaDB uses its image's VOLUME
     backs_up_uploads: bool = True
+    is_built: bool = False  # otherwise each release has a tag in an external registry
     is_manual: bool = False
     has_own_leases: bool = False  # the services with data stop whenever their host is cut off
 
     def compose(self) -> dict[str, Any]:
-        application = {"image": f"shop:{self.release}", "restart": "always"}
+        image = (
+            {"image": BUILT_IMAGE, "build": "."}
+            if self.is_built
+            else {"image": f"shop:{self.release}"}
+        )
+        application = {**image, "restart": "always"}
         migrated = {"migrate": {"condition": "service_completed_successfully"}}
         uploads = ["uploads:/uploads"]
-        volumes: dict[str, Any] = {"tables": {}, "uploads": {}}
+        volumes: dict[str, Any] = {"tables": {"name": "shop_tables"}, "uploads": {}}
         services: dict[str, Any] = {
             "db": {
                 "image": f"postgres:{self.major}",
@@ -46,7 +54,7 @@ class Project:
             "web": {**application, "volumes": uploads, "depends_on": migrated},
             "worker": {**application, "deploy": {"replicas": self.workers}, "depends_on": migrated},
             "clean": {
-                "image": application["image"],
+                **image,
                 # This shows which revision Cube runs, and restarts nothing when it changes.
                 "command": ["clean", f"revision-{self.revision}"],
                 "volumes": uploads,
@@ -67,6 +75,11 @@ class Project:
         if self.is_manual:
             line["x-cube"]["failover"] = "manual"
         return {"name": "shop", **line, "services": services, "volumes": volumes}
+
+    def staging(self) -> dict[str, Any]:
+        """Return the part of the file that needs no data."""
+        worker = self.compose()["services"]["worker"] | {"depends_on": []}
+        return {"name": STAGING, "services": {"worker": worker}}
 
     @property
     def data(self) -> list[str]:

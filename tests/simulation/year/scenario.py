@@ -58,6 +58,7 @@ class Year:
         self._observer = Observer(self._world, terminal)
         self._faults = HostFaults(cluster, self._world)
         self._team = Team(self._world, terminal, self._observer, self._faults)
+        self.builder = self._team.builder
         self._done: set[Action] = set()
         self.longest_recovery_s = 0.0
 
@@ -77,6 +78,7 @@ class Year:
             has_line=rng.random() < 0.6,
             names_forum=rng.random() < 0.5,
             backs_up_uploads=rng.random() < 0.7,
+            is_built=rng.random() < 0.6,
         )
         await self._team.set_up(first)
         for month in range(1, months + 1):
@@ -293,6 +295,8 @@ def play_story(story: type[Year], seed: int, months: int, wanted: str = "") -> R
         # A run that fails never resumes, so it cannot undo anything itself.
         stack.enter_context(terminal.opened())
         year = story(cluster, terminal, wanted)
+        patch.setattr("cube.cli.images.build._build", year.builder.build)
+        patch.setattr("cube.cli.images.build._cluster_has_image", lambda *_: True)
 
         def measure() -> None:
             result.storm_s = cluster.time.now_s
@@ -303,5 +307,6 @@ def play_story(story: type[Year], seed: int, months: int, wanted: str = "") -> R
         await year.live(rng, months)
 
     with contextlib.ExitStack() as stack:
-        replace_adapters(stack.enter_context(pytest.MonkeyPatch.context()))
+        patch = stack.enter_context(pytest.MonkeyPatch.context())
+        replace_adapters(patch)
         return play(seed, scenario=run)

@@ -19,12 +19,14 @@ from cube.volumes.shutdown import SHUTDOWN_S_MAX
 from tests.simulation.agent import Agent
 from tests.simulation.failover_faults import HostFaults
 from tests.simulation.year.adapters import Services, World
+from tests.simulation.year.builds import Builder
 from tests.simulation.year.checks import Observer
 from tests.simulation.year.ledger import FAILOVER, RESTORE, UNDO
-from tests.simulation.year.project import GUEST, Project
+from tests.simulation.year.project import GUEST, STAGING, Project
 from tests.simulation.year.terminal import Result, Terminal, suggestions
 
 MAJOR_MAX = 17  # the next one needs another mount point
+EXPERIMENT = 900  # a release that only staging may run
 ATTEMPTS_MAX = 10
 RETRY_S = 10.0
 RUN_S = 10.0  # long enough for a scheduled service to run
@@ -49,6 +51,7 @@ class Team:
         self._terminal = terminal
         self._observer = observer
         self._faults = faults
+        self.builder = Builder(world.cluster, terminal)
         self.rng = random.Random()
         self.was_asked = False
         self.failures: list[str] = []  # the output of commands that only a fault may defeat
@@ -84,22 +87,28 @@ class Team:
         await self.cube("secret set backup/password password")
         await self.cube("cluster settings volume_repository=s3:https://s3.example.com/bucket")
         await self.cube("cluster settings volume_password_saved=on")
-        await self._deploy(project)
+        await self._deploy(project, is_new_release=True)
         if self.failures:
             self._cluster.fail(f"the first deploy fails: {self.failures[0]}")
 
-    async def _deploy(self, project: Project) -> None:
+    async def _deploy(self, project: Project, *, is_new_release: bool = False) -> None:
         revisions = self._observer.revisions
         revisions.append(dataclasses.replace(project, revision=len(revisions)))
         self._cluster.note(f"the file is {revisions[-1]}")
         for service in (project.compose()["services"] | GUEST["services"]).values():
             self._world.registry[service["image"]] = _digest(service["image"])
         _write("compose.yaml", json.dumps(revisions[-1].compose()))
-        result = await self.cube("run compose.yaml")
+        self.builder.release = project.release
+        run = (
+            "run --build compose.yaml"
+            if project.is_built and is_new_release
+            else "run compose.yaml"
+        )
+        result = await self.cube(run)
         if remedy := _LOST_VOLUME.search(result.output):  # the deploy has changed nothing
             self.failures.remove(result.output)
             await self._obey(remedy[1])
-            await self.cube("run compose.yaml")
+            await self.cube(run)
 
     async def _edit(self, project: Project, **changes: Any) -> None:
         await self._deploy(dataclasses.replace(project, **changes))
@@ -114,7 +123,8 @@ class Team:
     # Changes of the file
 
     async def deploy_a_release(self, project: Project) -> None:
-        await self._edit(project, release=max(one.release for one in self._observer.revisions) + 1)
+        release = max(one.release for one in self._observer.revisions) + 1
+        await self._deploy(dataclasses.replace(project, release=release), is_new_release=True)
 
     async def scale_the_workers(self, project: Project) -> None:
         await self._edit(project, workers=3 - project.workers)
@@ -139,6 +149,21 @@ class Team:
 
     async def roll_back(self, _project: Project) -> None:
         await self.cube("rollback shop")
+
+    async def restart(self, _project: Project) -> None:
+        await self.cube("restart shop")
+
+    async def try_out_in_staging(self, project: Project) -> None:
+        """Deploy the same file as another project, and then only its part without data."""
+        self.builder.release = EXPERIMENT
+        build = "--build " if project.is_built else ""
+        _write("compose.yaml", json.dumps(project.compose()))
+        refused = await self.cube(f"run {build}--project {STAGING} compose.yaml")
+        if "volume shop_tables belongs to project shop" in refused.output:
+            self.failures.remove(refused.output)
+        _write("staging.yaml", json.dumps(project.staging()))
+        await self.cube(f"run {build}staging.yaml")
+        self.afterwards.append(f"rm {STAGING}")
 
     async def mount_uploads_elsewhere(self, _project: Project) -> None:
         await self.cube("run report.yaml")
@@ -260,6 +285,8 @@ def actions_for(project: Project, earlier: Collection[Action]) -> dict[Action, f
         ),
         Team.switch_backups_of_uploads: 1 if project.backs_up_uploads else 3,
         Team.upgrade_postgres: 1.5 * (project.major < MAJOR_MAX),
+        Team.restart: 1.5,
+        Team.try_out_in_staging: 1.5,
         Team.mount_uploads_elsewhere: 1,
         Team.back_up: 2,
         Team.restore_the_project: 2,
