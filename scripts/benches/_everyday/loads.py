@@ -6,17 +6,19 @@ machine, because the kernel charges its work on a packet to whichever process ha
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import psutil
 from benches._everyday.lab import Lab, run, wait_until
 from benches._everyday.report import CONTROL
 from benches._everyday.systems import ORIGIN_PORT, SITE, Cube, Swarm
-from benches._everyday.trial import Trial
+from benches._everyday.trial import Attempt, Trial
 
 from cube.sites.traffic_loop import POLL_INTERVAL_S
 
@@ -60,6 +62,28 @@ def site(trial: Trial) -> None:
     _sample(trial, _on_path(trial, "site with TLS"), load)
     if isinstance(trial.system, Cube):
         time.sleep(1.3 * POLL_INTERVAL_S)
+
+
+@contextlib.contextmanager
+def visitors(trial: Trial, host: str) -> Iterator[list[Attempt]]:
+    """Alternate GET and POST requests during the block. The list is filled when it ends."""
+    lab = trial.lab
+    (lab.directory / "hosts").touch()
+    curl = f"curl -fsk -m 90 -o /dev/null --resolve {host}:443:{lab.first.address} https://{host}"
+    wait_until(lambda: _run_outside(lab, f"{curl} && echo up"))
+    flag = lab.directory / "visiting"
+    flag.touch()
+    request = f"{curl} $body -w '0 %{{time_total}} %{{http_code}}\\n' & sleep 0.1"
+    script = f"while [ -e {flag} ]; do for body in '' -dorder; do {request}; done; done; wait"
+    attempts: list[Attempt] = []
+    with ThreadPoolExecutor() as pool:
+        output = pool.submit(_run_outside, lab, script)
+        try:
+            yield attempts
+        finally:
+            flag.unlink()
+    lines = map(str.split, output.result().splitlines())
+    attempts += [Attempt(0, float(took), status == "200") for _, took, status in lines]
 
 
 def _on_path(trial: Trial, label: str) -> str:

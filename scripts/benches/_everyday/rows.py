@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from benches._everyday import loads
 from benches._everyday.lab import growth, wait_until
-from benches._everyday.systems import CUBE, REPLICAS, SHOP_PORT, Cube
+from benches._everyday.systems import BLOG, CUBE, REPLICAS, SHOP_PORT, Cube
 from benches._everyday.trial import Trial, failure_times, parse_attempts, percentile_ms
 
 from tests.faults.networked import ask
@@ -133,6 +133,21 @@ def rolling_update(trial: Trial) -> None:
     trial.record(f"{label}: failed requests, at 50 a second", len(failure_times(attempts())))
 
 
+def update_with_volume(trial: Trial) -> None:
+    """Update a site's only replica, which has a volume, while visitors read and post."""
+    system = trial.system
+    if not isinstance(system, Cube):  # the others have no proxy that waits for the new container
+        return
+    system.ensure_deployed("blog")
+    for order in ("stop-first", "start-first"):
+        label = f"update 1 replica with a volume, {order}"
+        system.write_project("blog", _new_version(), order)
+        with loads.visitors(trial, BLOG) as attempts:
+            trial.time_command(label, "up", "blog")
+        trial.record(f"{label}: failed requests, at 10 a second", len(failure_times(attempts)))
+        trial.record(f"{label}: slowest request (s)", max(one.duration_s for one in attempts))
+
+
 def scale_up(trial: Trial) -> None:
     system, count = trial.system, trial.sizes.scaled_replicas
     label = f"scale from {REPLICAS} to {count}"
@@ -223,6 +238,7 @@ ROWS = {
     "logs": Row([read_logs], 3),
     "dns": Row([dns_lookups], 5),
     "rolling": Row([rolling_update], 1),
+    "volume": Row([update_with_volume], 2, lambda _: None),
     "scale": Row([scale_up], 1),
     "idle": Row([idle_usage], 3, _prepare_idle),
     "restart": Row([restart_agent], 1, _prepare_idle),

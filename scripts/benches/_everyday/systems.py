@@ -1,8 +1,9 @@
-"""The systems that are compared, and the three projects that they run.
+"""The systems that are compared, and the four projects that they run.
 
 `shop` has five services that depend on each other, one of which is built. `fleet` has the replicas
 of `web`, and a `client` that sends requests to them and to `front`. `site` has an `origin` with a
-published port and a site, and no health check to disturb the samples.
+published port and a site, and no health check to disturb the samples. `blog` has one replica with a
+volume and a site.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from benches._everyday.lab import (
 from tests.support.programs import find_program
 
 SITE = "shop.example.com"
+BLOG = "blog.example.com"
 SHOP_PORT = 8080
 ORIGIN_PORT = 8081
 SETTLE_S = 4  # after scaling, the engines take this long to clean up
@@ -81,7 +83,7 @@ class System(abc.ABC):
         """Run one of `commands` and return its output."""
         return self.lab.first.run(self.commands[verb].format(argument))
 
-    def write_project(self, project: str, version: str = "v0") -> None:
+    def write_project(self, project: str, version: str = "v0", order: str = "stop-first") -> None:
         directory = self.lab.directory / project
         directory.mkdir(exist_ok=True)
 
@@ -101,6 +103,14 @@ class System(abc.ABC):
                     "web", "api", deploy=on_last_host(), ports=[f"{SHOP_PORT}:80"], **built
                 ),
             }
+        elif project == "blog":
+            # As PID 1, the shell ignores SIGTERM, so a stop takes the whole grace period.
+            blog: dict[str, Any] = {
+                "image": APP_IMAGE,
+                "command": ["sh", "-c", f"server 80 blog-{version}; true"],
+            }
+            blog |= {"volumes": ["uploads:/uploads"], "expose": ["80"], "x-cube": {"ingress": BLOG}}
+            services = {"blog": blog | {"deploy": {"update_config": {"order": order}}}}
         elif project == "site":
             site = {"ports": [f"{ORIGIN_PORT}:80"], "x-cube": {"ingress": SITE}}
             services = {"origin": _service("origin", deploy=on_last_host(), **site)}
@@ -111,7 +121,10 @@ class System(abc.ABC):
                 "client": _service("client", deploy=on_last_host()),
                 "front": _service("front", deploy=on_last_host()),
             }
-        (directory / "compose.yaml").write_text(json.dumps(self.adapt(services), indent=1))
+        volumes: dict[str, object] = {"volumes": {"uploads": {}}} if project == "blog" else {}
+        (directory / "compose.yaml").write_text(
+            json.dumps(self.adapt(services) | volumes, indent=1)
+        )
 
     def ensure_deployed(self, project: str, replicas: int = REPLICAS) -> None:
         if project not in self.deployed:
