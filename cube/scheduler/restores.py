@@ -4,9 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from cube.data.leases import wait_ms
 from cube.data.migrations import dependents_of
+from cube.data.volume_contents import mounted_by
 from cube.model.job import JobSpec
+from cube.model.lifecycle import TaskState
 from cube.model.reasons import StopReason
+from cube.model.storage.operations import OperationStep
+from cube.model.storage.requests import StartImport, StartRestore, StartUndo, new_name
 from cube.model.task import Task
 from cube.scheduler import dependencies
 from cube.scheduler.restart import completed_by_itself
@@ -20,12 +25,10 @@ def wait_for_restore(draft: WorkDraft, by_group: Mapping[str, Sequence[Task]]) -
     """
     if not draft.requests:
         return
-    replaced = [
-        task
-        for tasks in by_group.values()
-        for task in tasks
-        if task.desired_reason == StopReason.VOLUME_RESTORED
-    ]
+    tasks = [task for own in by_group.values() for task in own]
+    stranded = [task for task in tasks if _is_stranded(draft, task)]
+    replaced = [task for task in tasks if task.desired_reason == StopReason.VOLUME_RESTORED]
+    replaced += stranded
     if not replaced:
         return
     stopping = [f"{task.name} to stop" for task in replaced if not task.ended]
@@ -33,6 +36,10 @@ def wait_for_restore(draft: WorkDraft, by_group: Mapping[str, Sequence[Task]]) -
     migrations = _awaited_migrations(draft.job.spec, by_group)
     requests = []
     for request in draft.requests:
+        if stranded and request.group in groups:
+            node = draft.state.name_of_node(stranded[0].node_id)
+            draft.waiting.append(Waiting(request.group, request.slots, WaitCause.OLD_HOST, 0, node))
+            continue
         awaited = stopping
         last = max(by_group.get(request.group, ()), key=lambda task: task.fence, default=None)
         if not awaited and last is not None and last.stop_reason is StopReason.VOLUME_RESTORED:
@@ -50,6 +57,29 @@ def wait_for_restore(draft: WorkDraft, by_group: Mapping[str, Sequence[Task]]) -
         else:
             requests.append(request)
     draft.requests = requests
+
+
+def _is_stranded(draft: WorkDraft, task: Task) -> bool:
+    """Return True if the task's node went down during or after a restore on another node.
+
+    Without a lease, the task may go on accepting writes to the replaced data. If the node was down
+    from the start, the user has agreed to that.
+    """
+    if task.state is not TaskState.LOST or not task.ending or task.is_given_up:
+        return False
+    if wait_ms(draft.job, task) is not None:
+        return False
+    mounted = set(mounted_by(draft.state, task))
+    for operation in draft.state.storage.operations:
+        request = operation.request
+        if not isinstance(request, StartRestore | StartUndo | StartImport) or new_name(request):
+            continue
+        has_left = request.source == task.node_id != request.target
+        is_replaced = operation.step is OperationStep.DONE and not mounted.isdisjoint(request.names)
+        was_running = task.created_at_ms <= operation.step_at_ms
+        if has_left and is_replaced and was_running and operation.started_at_ms < task.state_at_ms:
+            return True
+    return False
 
 
 def _awaited_migrations(spec: JobSpec, by_group: Mapping[str, Sequence[Task]]) -> dict[str, str]:

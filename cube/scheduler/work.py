@@ -71,6 +71,8 @@ class WaitCause(enum.StrEnum):
     # the node of a lost task has reconnected and may report that the task is still running
     RETURNING = "returning"
     ON_PARTITION = "on_partition"
+    # the node that had the replaced data has not confirmed that its tasks have stopped
+    OLD_HOST = "old_host"
     OVER = "over"
     RUN = "run"  # an earlier run of the cron job has not finished
     SCHEDULE = "schedule"  # this node cannot evaluate the cron schedule

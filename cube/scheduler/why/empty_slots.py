@@ -285,6 +285,11 @@ def waiting(view: GroupView, wait: Waiting) -> Iterator[Explanation]:
                     prefix = f"{count} lost; {ending} within {left}"
                     why = f"lost, but may still be running for up to {left}"
                 summary = f"{prefix}: {detail}"
+        case WaitCause.OLD_HOST:
+            node = wait.detail
+            why = detail = f"the old tasks may still be accepting writes on {node}, which went down"
+            summary = f"{count} {are} waiting for {node} to return: {why}"
+            hints = (f"cube node rm {node}    if that host is permanently off",)
         case WaitCause.RETURNING:
             why = f"lost; their node is back and has {left} to confirm they are still running"
             summary = f"{count} {why}"

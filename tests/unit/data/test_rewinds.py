@@ -8,8 +8,10 @@ from msgspec.structs import replace
 from cube.model import commands as c
 from cube.model.job import VERSIONS_MAX
 from cube.model.levels import LEVEL, OLDEST_LEVEL
+from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done, JobAccepted
 from cube.model.storage.requests import StartUndo
+from cube.scheduler.why.explain import explain
 from tests.support.compose_cluster import LINE, ComposeCluster, Tree, service
 from tests.support.volume_operations import advance, complete, finish_failover, start
 from tests.unit.manager.test_project_verdicts import MARIADB, MIGRATED, POSTGRES
@@ -221,3 +223,57 @@ def test_edited_migration_of_an_earlier_image_does_not_stand_in_for_a_later_one(
     finish(shop)
     roll_back(shop, 2)
     assert "migrate" in shop.live_groups()
+
+
+WIKI = {"web": service("wiki", "uploads:/uploads"), "mail": service("mail")}
+
+
+def restore_elsewhere(moment: str, **top: Tree) -> tuple[ComposeCluster, str]:
+    """Restore the wiki on another host, and return the old one, which goes down at `moment`."""
+    wiki = ComposeCluster()
+    wiki.deploy(WIKI, **top)
+    wiki.fill_standbys()
+    [old] = wiki.hosts()
+    new = min({"a", "b", "c"} - {old})
+
+    def reach(now: str) -> None:
+        wiki.now_ms += 1_000
+        if now == moment:
+            wiki.down(old)
+            wiki.silent_ms = {wiki.node(old): 600_000}
+
+    reach("before")
+    wiki.now_ms += 1_000
+    assert start(wiki, "restore", old, new, ("shop_uploads",)) == Done()
+    reach("copying")
+    advance(wiki, "done")
+    reach("switched")
+    wiki.now_ms += 600_000
+    wiki.roll()
+    return wiki, old
+
+
+@pytest.mark.parametrize("moment", ["copying", "switched"])
+@pytest.mark.parametrize("end", ["returns", "removed"])
+def test_restored_service_waits_for_a_host_that_goes_down_meanwhile(moment: str, end: str) -> None:
+    wiki, old = restore_elsewhere(moment)
+    assert not wiki.tasks_of()
+    assert wiki.tasks_of("mail")
+    [why] = (one for one in explain(wiki.state, wiki.now_ms, "shop") if one.group == "web")
+    assert f"cube node rm {old}" in why.suggestions[0]
+    if end == "removed":
+        assert wiki.do(c.RemoveNode(wiki.node(old))) == Done()
+    else:
+        wiki.down(old, NodeStatus.READY)
+        for task in wiki.state.tasks_of_node(wiki.node(old)):
+            wiki.report(task.id, "completed", exit_code=143, released=True)
+    wiki.roll()
+    assert wiki.tasks_of()
+
+
+@pytest.mark.parametrize(("moment", "top"), [("before", {}), ("never", {}), ("switched", LINE)])
+def test_restored_service_starts_after_a_warning_a_confirmation_or_a_lease(
+    moment: str, top: Tree
+) -> None:
+    wiki, old = restore_elsewhere(moment, **top)
+    assert wiki.hosts() not in ([], [old])
