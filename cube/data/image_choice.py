@@ -80,7 +80,7 @@ def rolled_back_after(job: Job, entry: JobVersion, *, is_rollback: bool) -> dict
     """Return the value of Job.rolled_back once `entry` has become the job's newest version."""
     running = set(entry.digests.values())
     found = dict(job.rolled_back)
-    # A rollback that returns to a rejected build says nothing against the one that it leaves.
+    # Undoing an earlier rollback does not mean that the current build is bad.
     if is_rollback and running.isdisjoint(found):
         found |= dict.fromkeys(job.versions[-1].pins.values(), job.version)
     remaining = [(digest, version) for digest, version in found.items() if digest not in running]

@@ -19,7 +19,7 @@ from cube.model.storage.volumes import Volume
 
 
 class Refusal(NamedTuple):
-    """Why a spec cannot be deployed, and the edits that would help, one on each line."""
+    """The reason that a spec is refused, and a hint with one edit per line."""
 
     why: str
     hint: str
@@ -42,7 +42,7 @@ def is_external(spec: JobSpec, name: str) -> bool:
 
 
 def shared_records(state: ClusterState, job: Job, name: str) -> list[Volume]:
-    """Return the records of the job that has the volume which `job` is to share, by slot.
+    """Return the owner's records of a volume that `job` shares with it, sorted by slot.
 
     Two jobs share a volume if either declares it external.
     """

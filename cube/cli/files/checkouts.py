@@ -43,21 +43,21 @@ class _Copied(NamedTuple):
 
 def describe_checkout(
     client: Client, composed: Composed, directory: Path
-) -> tuple[Checkout | None, list[str]]:
-    """Return the record to send with the job, and the deletions that the user must confirm.
+) -> tuple[Checkout | None, dict[str, str]]:
+    """Return the record to send with the job, and the deletions to confirm, by volume.
 
     Print a note about the files that this checkout lacks, and that the volumes keep.
     """
     listings = {item.source: item.bundle.listing for item in composed.to_send}
     wanted = _copied(composed.spec, listings.__getitem__)
     if not wanted and composed.checkout == Checkout():
-        return None, []
+        return None, {}
     untracked = dict(_untracked(wanted, composed, directory))
     old, before = _deployed(client, composed.spec.name) if wanted else (None, Checkout())
     had = _copied(old, lambda source: listings.get(source) or _listing(client, source))
     deleted: Roots = {}
     kept: Roots = {}
-    questions: list[str] = []
+    questions: dict[str, str] = {}
     for volume in sorted(wanted.keys() & had.keys()):
         entries = had[volume].entries
         place = wanted[volume]
@@ -82,7 +82,9 @@ def describe_checkout(
             deleted[volume] = tuple(roots_of(exact_roots(gone, entries.keys() - gone), ROOTS_MAX))
             why = NO_REPOSITORY
         if files := _file_names(doubtful, entries):
-            questions.append(f"volume {volume} would lose {files} that this checkout lacks; {why}")
+            questions[volume] = (
+                f"volume {volume} would lose {files} that this checkout lacks; {why}"
+            )
     checkout = replace(composed.checkout, untracked=untracked, deleted=deleted, kept=kept)
     return checkout, questions
 

@@ -8,7 +8,7 @@ import os
 import re
 import shlex
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -189,7 +189,8 @@ class ReadJob(NamedTuple):
     project: str = ""
     to_send: tuple[BundleToSend, ...] = ()
     spec: JobSpec | None = None
-    deletions: tuple[str, ...] = ()  # sentences about copied files; the user must agree to them
+    # A sentence for each volume that would lose copied files. The user must agree to them.
+    deletions: Mapping[str, str] = {}
     notes: tuple[str, ...] = ()  # lines for the user, each beginning with `note:` or `warning:`
 
 
@@ -210,7 +211,7 @@ def read_job(files: JobFiles, client: Client | None = None) -> ReadJob:
     composed = read_compose(found, files.profiles, files.project, client=client, tool=files.tool)
     notes = notes_on(composed, files.names)
     checkout = None
-    deletions: list[str] = []
+    deletions: dict[str, str] = {}
     if client is not None:
         composed, left_out = with_free_sites(client, composed)
         notes += left_out
@@ -233,7 +234,7 @@ def read_job(files: JobFiles, client: Client | None = None) -> ReadJob:
         composed.project,
         composed.to_send,
         composed.spec,
-        tuple(deletions),
+        deletions,
         tuple(notes),
     )
 

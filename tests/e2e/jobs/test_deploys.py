@@ -130,6 +130,61 @@ def test_tool_behind_a_profile_runs_once_with_the_projects_data(project: Project
     assert "name: ${COMPOSE_PROJECT_NAME}_files" in refusal
 
 
+def test_tool_asks_before_it_replaces_a_secret_or_a_file(project: Project) -> None:
+    notes = project.directory / "notes"
+    notes.mkdir()
+    for name in ("edited", "removed"):
+        (notes / name).write_text("first")
+    (notes / "bundled").write_bytes(b"\0" * 2_000_000)
+    (project.directory / "key").write_text("local")
+    mounts = {"image": "busybox", "volumes": ["./notes:/notes"]}
+    tool = {"image": "busybox", "profiles": ["tools"], "command": ["cat", "/run/secrets/key"]}
+    services = {
+        "web": SLEEPER | mounts | {"secrets": ["token"]},
+        "sign": tool | {"secrets": ["key", "token"]},
+        "tidy": tool | mounts | {"command": ["cat", "/notes/edited"]},
+    }
+    secrets = {"key": {"file": "key", "name": "signing-key"}, "token": {"file": "key"}}
+    project.write(services, secrets=secrets)
+    project.run()
+    (project.directory / "key").write_text("changed")
+    (project.directory / "real").write_text("manual")
+    project.cube("secret", "set", "signing-key", "real")
+    project.sh("web", "echo theirs >/notes/edited")
+    (notes / "edited").write_text("ours")
+    (notes / "removed").unlink()
+
+    refusal = project.cube("task", "run", f"{project.name}/sign", code=2).stderr
+    assert "signing-key v1 was set manually" in refusal
+    assert "notes" not in refusal
+    refusal = project.cube("task", "run", f"{project.name}/tidy", code=2).stderr
+    assert "has changed both locally and in" in refusal
+    assert "would lose 1 file ('removed')" in refusal
+    assert project.sh("web", "cat /notes/edited /notes/removed") == "theirs\nfirst"
+    assert project.cube("task", "run", "--yes", f"{project.name}/tidy").stdout == "ours"
+    signed = project.cube("task", "run", "--yes", f"{project.name}/sign")
+    assert signed.stdout == "changed"
+    assert "as deployed; cube run deploys your changes" in signed.stderr
+
+
+@pytest.mark.parametrize("is_built", [True, False], ids=["built", "named"])
+def test_tool_asks_before_it_runs_a_rolled_back_build(project: Project, is_built: bool) -> None:
+    (project.directory / "app").mkdir()
+    (project.directory / "app" / "Dockerfile").write_text("FROM busybox\nRUN echo bad >/v\n")
+    built = {"build": "app", "image": f"acme/{project.name}"}
+    project.write({"web": SLEEPER | {"image": "busybox"}})
+    project.run()
+    project.write({"web": SLEEPER | built})
+    project.run("--build")
+    project.cube("rollback", project.name)
+    tool: dict[str, Any] = {"profiles": ["tools"], "command": ["cat", "/v"]}
+    tool |= built if is_built else {"image": built["image"]}
+    project.write({"web": SLEEPER | {"image": "busybox"}, "migrate": tool})
+    name = f"{project.name}/migrate"
+    assert "was rolled back" in project.cube("task", "run", name, code=2).stderr
+    assert project.cube("task", "run", "--yes", name).stdout == "bad\n"
+
+
 @pytest.mark.root
 def test_mounted_directories_keep_their_group_and_setgid_bit(project: Project) -> None:
     contents = {"empty": b"", "small": b"text", "bundled": b"\0" * 2_000_000}

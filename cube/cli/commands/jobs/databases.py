@@ -15,6 +15,7 @@ from cube.cli.exits import FAILED, CommandError, clean
 from cube.cli.output import note
 from cube.client.client import Client
 from cube.client.errors import ApiProblem, ClientError
+from cube.model.checkouts import BUILDS_LEVEL
 from cube.model.deployment import deployment_id
 from cube.model.views.jobs import JobChanged, JobView
 from cube.model.views.volumes import OperationView, StandbyView
@@ -78,6 +79,8 @@ def confirm_edit(
 
     `image` is the image that the edit names.
     """
+    if image and any(node.level < BUILDS_LEVEL for node in client.nodes()):
+        image = ""  # the cluster does not record rolled-back builds yet
     if not (_has_max_loss(job) or image):
         return
     try:

@@ -92,7 +92,7 @@ def submission_of(files: JobFiles, read: ReadJob, *, is_built: bool) -> Submissi
         is_built=is_built,
         project=read.project,
         to_send=read.to_send,
-        deletions=read.deletions,
+        deletions=tuple(read.deletions.values()),
         notes=read.notes,
         commit="" if first == "-" else commit_of(directory_of(first).resolve() / Path(first).name),
     )

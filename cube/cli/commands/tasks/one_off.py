@@ -8,6 +8,7 @@ import shlex
 import click
 
 from cube.cli.commands.tasks.exec import converse, order_for, session_options
+from cube.cli.confirm import yes_option
 from cube.cli.context import Settings, command
 from cube.cli.exits import NOT_FOUND, USAGE, CommandError
 from cube.cli.files.job_files import default_compose_files, job_files, resolve_job_files
@@ -29,6 +30,7 @@ from cube.model.spelling import COMPOSE
 )
 @click.option("--time-limit", metavar="TIME", help="Stop the command after this time, such as 10m.")
 @click.option("--rm", is_flag=True, hidden=True, expose_value=False, help="Always in effect.")
+@yes_option
 @session_options
 @job_files
 @click.argument("name", metavar="JOB/GROUP")
@@ -39,6 +41,7 @@ def task_run(
     entrypoint: str | None,
     slot: int,
     time_limit: str | None,
+    yes: bool,
     is_terminal: bool | None,
     no_stdin: bool,
     filenames: tuple[str, ...],
@@ -74,7 +77,7 @@ def task_run(
             from cube.cli.commands.tasks.tools import prepare_tool
 
             files = resolve_job_files((), names, format_, profiles, "task run", project)
-            tool = prepare_tool(settings, view, service, files, is_chosen=bool(filenames))
+            tool = prepare_tool(settings, view, service, files, is_chosen=bool(filenames), yes=yes)
         if tool is None:
             if not names:
                 error.hint += f"\ncube task run -f FILE {name}    if it is behind a profile"
