@@ -1,8 +1,7 @@
-"""Apply committed entries and compact the journal.
+"""Connect PySyncObj to the state machine, and compact the journal.
 
-PySyncObj applies an entry again if its method or a callback raises an exception. This module
-instead advances the index before notifying any caller, and exits the process if the replica raises.
-Such an exception is a bug, and the members would diverge if this member continued.
+An exception from the state machine ends the process. It is a bug, and the members would diverge if
+this one continued.
 
 A received snapshot is loaded on a separate thread. Meanwhile this member stores and acknowledges
 later entries, and applies them once the snapshot is loaded.
@@ -13,7 +12,6 @@ from __future__ import annotations
 import logging
 import threading
 import zlib
-from collections import defaultdict
 from collections.abc import Callable
 from typing import BinaryIO
 
@@ -21,16 +19,11 @@ from cube.ports.log import Committed, Replica
 from cube.raft.commands import KIND_DATA, kind_of, split
 from cube.raft.configuration import Configuration
 from cube.raft.directory import align_journal
-from cube.raft.library import Callback, Reason, monotonic
 from cube.raft.member import Member
 from cube.raft.storage.snapshots import SnapshotHeader, SnapshotStore
 
 logger = logging.getLogger(__name__)
 
-# Limits on the entries applied per loop iteration. Applying a large entry takes 0.1 s, and peers
-# elect another leader if this member is silent for too long.
-APPLY_BATCH_MAX = 2_000
-APPLY_S_MAX = 0.02
 # The journal is compacted when it reaches this size, even if it has few entries.
 JOURNAL_BYTES_MAX = 64 << 20
 # Size limit for the entries that are kept in the journal after a snapshot covers them.
@@ -38,7 +31,7 @@ TAIL_BYTES_MAX = 4 << 20
 
 
 class Applier:
-    """The component that applies committed entries in order and notifies their waiting callers."""
+    """The component that passes entries and snapshots to the state machine."""
 
     def __init__(
         self,
@@ -52,9 +45,7 @@ class Applier:
         self._snapshots = snapshots
         self._replica = replica
         self._on_voters_committed = on_voters_committed
-        # The callers waiting for the entry at each index, with the term that each caller expects
-        # the entry to have.
-        self._waiting: defaultdict[int, list[tuple[int, Callback]]] = defaultdict(list)
+        self._reported_index = 0  # the voters have been reported up to this index
         self._loader: threading.Thread | None = None
         self._loading_index = 0  # index of the snapshot being loaded
         self._is_loaded = False  # set by the loader thread when it finishes
@@ -65,49 +56,30 @@ class Applier:
         if data is not None:
             index = self._snapshots.index
             self._replica.load(data, index)
-            self._member.applied_to(index)
+            self._member.applied_index = self._reported_index = index
         while self._member.applied_index < self._member.commit_index:
-            self.apply_committed()
+            self._member.run_turn(0.0, 0.0, may_campaign=False)
+            self.step()
 
-    def wait_for(self, index: int, term: int, settle: Callback) -> None:
-        """Call `settle` with the outcome of the entry proposed at `index` in `term`."""
-        self._waiting[index].append((term, settle))
-
-    def apply_committed(self) -> bool:
-        """Apply a batch of committed entries, and return True if there were any.
-
-        If this member is the leader, it then notifies its followers immediately.
-        """
-        if self.is_loading and not self._finish_loading():
-            return False
+    def apply(self, command: bytes) -> Committed:
+        """Apply the next entry. PySyncObj calls this, and passes the result to the entry's caller."""
         member = self._member
-        journal = self._journal
-        waiting = self._waiting
-        first = member.applied_index + 1
-        count = min(member.commit_index + 1 - first, APPLY_BATCH_MAX)
-        if count <= 0:
-            return False
-        position = first - journal.first_index
-        deadline = monotonic() + APPLY_S_MAX
-        for command, index, term in journal.entries()[position : position + count]:
-            result = self._apply(command, index, term)
-            member.applied_to(index)
-            for wanted_term, settle in waiting.pop(index, ()):
-                if wanted_term == term:
-                    settle(Committed(index, term, result), Reason.SUCCESS)
-                else:
-                    settle(None, Reason.DISCARDED)
-            if monotonic() > deadline:
-                break
-        if first <= member.configuration.last_index <= member.applied_index:
-            self._on_voters_committed()
-        return True
-
-    def _apply(self, command: bytes, index: int, term: int) -> object:
+        index = member.applied_index + 1
+        term = self._journal.term_at(index)
+        member.send_soon()  # followers wait for the new commit index
         if kind_of(command) != KIND_DATA:
-            return None
-        at_ms, data = split(command)
-        return self._replica.apply(index, term, at_ms, data)
+            return Committed(index, term, None)
+        return Committed(index, term, self._replica.apply(index, term, *split(command)))
+
+    def step(self) -> None:
+        """Adopt a snapshot that has been loaded, and report the voters if they have changed."""
+        member = self._member
+        if member.is_loading and self._is_loaded:
+            self.end_loading()
+            self._on_voters_committed()
+        elif self._reported_index < member.configuration.last_index <= member.applied_index:
+            self._on_voters_committed()
+        self._reported_index = member.applied_index
 
     # -- snapshots received from other members -----------------------------------------------------
 
@@ -127,10 +99,7 @@ class Applier:
         align_journal(self._journal, header)
         kept = member.configuration.cut_from(self._journal.last_index + 1).rebased(header.index)
         member.set_configuration(Configuration(frozenset(header.voters), kept.changes))
-        member.commit_to(header.index)
-        for index in [index for index in self._waiting if index <= header.index]:
-            for _, settle in self._waiting.pop(index):
-                settle(None, Reason.UNKNOWN_OUTCOME)
+        member.skip_to(header.index)
         self._start_loading(data, header.index)
 
     def _start_loading(self, file: BinaryIO, index: int) -> None:
@@ -145,21 +114,9 @@ class Applier:
 
         self._loading_index = index
         self._is_loaded = False
+        self._member.is_loading = True
         self._loader = threading.Thread(target=load, name="cube-raft-load", daemon=True)
         self._loader.start()
-
-    @property
-    def is_loading(self) -> bool:
-        """Return True while a received snapshot is loading and no entries can be applied."""
-        return self._loader is not None
-
-    def _finish_loading(self) -> bool:
-        """Complete the snapshot load, or return False if the loader is still running."""
-        if not self._is_loaded:
-            return False
-        self.end_loading()
-        self._on_voters_committed()
-        return True
 
     def end_loading(self) -> None:
         """Wait for the loader thread, if there is one, and re-raise its exception."""
@@ -168,7 +125,8 @@ class Applier:
             if self._load_error is not None:
                 raise self._load_error  # raised on every call, so that no more entries are applied
             self._loader = None
-            self._member.applied_to(self._loading_index)
+            self._member.is_loading = False
+            self._member.applied_index = self._loading_index
 
 
 class Compaction:

@@ -41,7 +41,7 @@ def wall_s() -> int:
 
 
 class Election:
-    """The policy for when PySyncObj may hold an election and which votes count."""
+    """The policy for when PySyncObj may hold an election or grant a vote."""
 
     def __init__(self, member: Member, *, is_restarted: bool) -> None:
         """Set up the election state. `is_restarted` means that the log is from an earlier run."""
@@ -50,7 +50,6 @@ class Election:
         self._is_restarted = is_restarted
         self._pre_votes: set[str] = set()
         self._pre_vote_term = -1  # the term in which `_pre_votes` were requested
-        self._votes: set[tuple[int, str]] = set()  # (term, voter) of each counted vote
         self._may_campaign = False  # True while PySyncObj is allowed to hold an election
 
     def step(self, *, is_late: bool) -> None:
@@ -60,7 +59,7 @@ class Election:
         """
         member = self._member
         now = monotonic()
-        is_electable = member.is_voter and not member.journal.fault
+        is_electable = member.is_voter and not member.journal.fault and not member.is_loading
         has_majority = len(self._pre_votes) + 1 >= member.quorum_size
         if member.is_leader:
             self._may_campaign = False
@@ -81,7 +80,7 @@ class Election:
             self._start_pre_vote()
 
     def may_campaign(self) -> bool:
-        """Return True if an election may start. PySyncObj calls this right before each election."""
+        """Return True if PySyncObj may start an election in this turn."""
         may_campaign, self._may_campaign = self._may_campaign, False
         if may_campaign and self._is_restarted:
             # The disk may have been restored to an older state. In that case the next term may
@@ -176,12 +175,4 @@ class Election:
         is_transferee = is_voter and message.get("transfer", False)
         if is_transferee or not self.has_leader_contact():
             self.end_pre_vote()
-            self._member.step(peer, message)
-
-    def on_vote(self, peer: Peer, message: Message) -> None:
-        """Count a vote, ignoring duplicates. PySyncObj would count a repeated message twice."""
-        term = self._member.term
-        if message["term"] == term and (term, peer.id) not in self._votes:
-            self._votes = {vote for vote in self._votes if vote[0] == term}
-            self._votes.add((term, peer.id))
-            self._member.step(peer, message)
+            self._member.deliver(peer, message)

@@ -22,7 +22,6 @@ from cube.raft.election import Election
 from cube.raft.feeding import Answer, Entries, Office, Piece
 from cube.raft.library import Peer, monotonic
 from cube.raft.member import Member
-from cube.raft.replication import Replication
 from cube.raft.storage.snapshots import SnapshotStore
 
 # A learner forgets the leader if no response has confirmed the leader for this long. The timeout
@@ -39,7 +38,6 @@ class Learner:
         member: Member,
         snapshots: SnapshotStore,
         applier: Applier,
-        replication: Replication,
         election: Election,
     ) -> None:
         self._member = member
@@ -47,7 +45,6 @@ class Learner:
         self._transport = member.transport
         self._snapshots = snapshots
         self._applier = applier
-        self._replication = replication
         self._election = election
         self._dialled_leader: Peer | None = None  # the leader that proposals are forwarded to
         self._stretch = 1  # see Log.take
@@ -76,7 +73,7 @@ class Learner:
             resumed = self._take_piece(source, answer)
             is_more = True
         else:
-            self._take_entries(source, answer)
+            self._take_entries(answer)
             resumed = 0
             is_more = answer.commit_index > member.commit_index
         self._observe_leadership(office)
@@ -91,7 +88,7 @@ class Learner:
             position = LogPosition(position.index, position.term, str(office))
         return Taken(position, office.is_current, is_more)
 
-    def _take_entries(self, source: str, answer: Entries) -> None:
+    def _take_entries(self, answer: Entries) -> None:
         journal = self._journal
         committed = self._member.commit_index
         index = answer.previous_index
@@ -115,7 +112,14 @@ class Learner:
         if not fresh:
             return
         self._member.observe_term(fresh[-1][2])
-        self._replication.store(fresh[0][1], fresh, Peer(source))
+        missing = [entry for entry in fresh if not journal.has(*entry[1:])]
+        if missing:
+            first_index = missing[0][1]
+            if first_index <= journal.last_index:
+                journal.truncate_from(first_index)
+            for entry in missing:
+                journal.add(*entry)
+            self._member.read_voters_from(first_index)
         self._member.commit_to(fresh[-1][1])
 
     def _take_piece(self, source: str, piece: Piece) -> int:
@@ -153,18 +157,18 @@ class Learner:
         leader = Peer(office.leader) if has_leader else None
         member.set_leader(leader, is_in_contact=has_leader and office.is_current)
 
-    def step(self, *, needs_leader: bool) -> None:
+    def step(self, needed_leader: Peer | None) -> None:
         """Maintain a learner's connection to the leader.
 
         Forget the leader if no recent response has confirmed that it still leads. In a large
-        cluster, connect only when a command `needs_leader`. If hundreds of learners dialled a new
+        cluster, connect only when a command has needed it. If hundreds of learners dialled a new
         leader at once, their handshakes would time out and start again.
         """
         member = self._member
         transport = self._transport
         if not member.is_voter and monotonic() - member.heard_at > self.confirmation_timeout_s:
             member.set_leader(None)
-        is_needed = needs_leader or self._stretch == 1 or member.leader == self._dialled_leader
+        is_needed = self._stretch == 1 or member.leader in (needed_leader, self._dialled_leader)
         wanted = member.leader if is_needed and not member.is_voter else None
         # The connection to the leader may have been dropped while applying old entries that predate
         # the leader's addition as a voter.

@@ -6,11 +6,13 @@ PySyncObj has no type annotations, so its classes are declared here for the type
 from __future__ import annotations
 
 import _socket
+import os
 import socket
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
 import pysyncobj.monotonic
+from pysyncobj.config import SERIALIZER_STATE
 from pysyncobj.poller import POLL_EVENT_TYPE
 
 # On every system, PySyncObj replaces this function with one that works only on Windows.
@@ -40,7 +42,7 @@ if TYPE_CHECKING:
 
 else:
     from pysyncobj.node import Node as Peer  # noqa: F401
-    from pysyncobj.poller import Poller  # noqa: F401
+    from pysyncobj.poller import Poller
 
 
 class Reason:
@@ -66,3 +68,21 @@ monotonic: Callable[[], float] = pysyncobj.monotonic.monotonic
 POLL_READ: int = POLL_EVENT_TYPE.READ
 POLL_WRITE: int = POLL_EVENT_TYPE.WRITE
 POLL_ERROR: int = POLL_EVENT_TYPE.ERROR
+IS_SERIALIZING: int = SERIALIZER_STATE.SERIALIZING
+
+
+class Waker:
+    """A descriptor through which any thread can interrupt the poller's current or next wait."""
+
+    def __init__(self, poller: Poller) -> None:
+        self._fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+        poller.subscribe(self._fd, self._clear, POLL_READ)
+
+    def _clear(self, _descr: int, _events: int) -> None:
+        os.eventfd_read(self._fd)
+
+    def notify(self) -> None:
+        os.eventfd_write(self._fd, 1)
+
+    def close(self) -> None:
+        os.close(self._fd)

@@ -1,26 +1,30 @@
 """A wrapper around PySyncObj's main object that uses the terminology of the Raft paper.
 
-This is the only module that touches PySyncObj's private names. PySyncObj still drives each
-iteration, holds elections, counts votes and makes a leader step down. replace_methods() substitutes
-Cube's code for PySyncObj's other methods. If a new release of PySyncObj drops one of the private
-names, a test reports the missing name.
+This is the only module that touches PySyncObj's private names. If a new release drops one of them,
+a test reports the missing name. Only one method is replaced: the one that would unpickle an entry.
 """
 
 from __future__ import annotations
 
-import os
+import math
+import random
 from collections.abc import Callable
 from operator import attrgetter
 from typing import Any
 
 from pysyncobj import SyncObj, SyncObjConf
 from pysyncobj.syncobj import _RAFT_STATE
+from pysyncobj.transport import Transport
 
+from cube.raft.commands import KIND_MEMBERS, decode_members, kind_of
 from cube.raft.configuration import Configuration
-from cube.raft.library import Message, Peer, Poller, Reason, monotonic
+from cube.raft.library import Callback, Message, Peer, Poller, Reason, Waker, monotonic
 from cube.raft.settings import APPEND_BATCH_BYTES_MAX, LEADER_FALLBACK_MS, RaftSettings
 from cube.raft.storage.journal import FileJournal
 from cube.raft.transport.transport import PeerTransport
+
+# The peer that has forwarded a command, and the id of its request.
+Requester = tuple[Peer, int]
 
 
 def _private(name: str) -> Any:
@@ -35,11 +39,8 @@ def _private(name: str) -> Any:
 def library_conf(settings: RaftSettings) -> Any:
     return SyncObjConf(
         autoTick=False,
-        appendEntriesUseBatch=False,
+        appendEntriesUseBatch=True,  # see Member.send_soon
         commandsWaitLeader=False,
-        dynamicMembershipChange=True,
-        useFork=False,
-        logCompactionSplit=False,
         appendEntriesPeriod=settings.heartbeat_ms / 1000,
         raftMinTimeout=settings.election_min_ms / 1000,
         raftMaxTimeout=settings.election_max_ms / 1000,
@@ -50,20 +51,24 @@ def library_conf(settings: RaftSettings) -> Any:
     )
 
 
+class _Port(Transport):  # type: ignore[misc]
+    """The transport that PySyncObj sees. Member.plug_in() provides `send`."""
+
+    def __init__(self) -> None:
+        super().__init__(None, None, None)
+
+
 class Member:
     """One Raft member's state, owned by the Raft thread. Only wake() is thread-safe.
 
     `peers` are the other voters. `newcomers` are about to become voters, so the leader sends them
-    the log but does not count them towards the quorum yet. The Replication class maintains
-    `next_index`, `match_index` and `answered_at` for both peers and newcomers. All other state is
-    changed by this class's methods.
+    the log but does not count them towards the quorum yet. The library maintains `next_index`,
+    `match_index` and `answered_at` for both.
     """
 
     term: int = _private("raftCurrentTerm")
     leader: Peer | None = _private("raftLeader")
-    # Index of the first entry in the leader's term. Once that entry is committed, so are all
-    # earlier entries.
-    no_op_index: int | None = _private("noopIDx")
+    applied_index: int = _private("raftLastApplied")
     heartbeat_due: float = _private("newAppendEntriesTime")
     # The time at which this member will campaign, unless it hears from a leader first.
     election_deadline: float = _private("raftElectionDeadline")
@@ -85,85 +90,88 @@ class Member:
         self.settings = settings
         self.configuration = configuration
         self._conf = library_conf(settings)
+        self._port = _Port()
         self._raft: Any = SyncObj(
-            Peer(address), [], self._conf, nodeClass=Peer, transport=transport
+            Peer(address), [], self._conf, nodeClass=Peer, transport=self._port
         )
         self._raft._SyncObj__raftLog = journal
         self._raft._SyncObj__votedForNodeId = journal.getVotedForNodeId()
+        # Start at a random request id, because the leader may still reply to an earlier process.
+        self._raft._SyncObj__commandsLocalCounter = random.getrandbits(60)
         self.term = max(journal.getCurrentTerm(), journal[-1][2])
         self.applied_index = journal.first_index
         self.commit_index = 0
         self.commit_to(journal.getRaftCommitIndex())
         self.peers: set[Peer] = self._raft._SyncObj__otherNodes
-        self.newcomers: set[Peer] = self._raft._SyncObj__readonlyNodes
+        self.newcomers: set[Peer] = set()
         self.next_index: dict[Peer, int] = self._raft._SyncObj__raftNextIndex
         self.match_index: dict[Peer, int] = self._raft._SyncObj__raftMatchIndex
         self.answered_at: dict[Peer, float] = self._raft._SyncObj__lastResponseTime
         self.heard_at = 0.0  # when this member last heard from a leader
+        self.is_loading = False  # True while a snapshot loads, so that no entry can be applied
+        self.poller: Poller = self._raft._poller
+        self._waker = Waker(self.poller)
         self._is_woken = False
+        self._hidden_deadline = math.inf
+        self._before_poll: list[Callable[[], None]] = []
+        self._raft.addOnTickCallback(self._finish_work)
         journal.on_fault = transport.mute
         if journal.fault:
             transport.mute()
 
-    def replace_methods(
+    def plug_in(
         self,
         *,
-        may_campaign: Callable[[], bool],
-        on_leader_changed: Callable[[], None],
-        apply_committed: Callable[[], bool],
-        send_entries: Callable[[], None],
-        take_proposals: Callable[[], None],
-        compact: Callable[[], None],
+        send: Callable[[Peer, Message], None],
+        serializer: object,
+        on_commit: Callable[[int], None],
+        apply: Callable[[bytes], object],
     ) -> None:
-        """Install the callbacks for run_turn(), which calls them in the order listed here."""
-        raft = self._raft
-        raft._SyncObj__connectedToAnyone = may_campaign
-        raft._SyncObj__onLeaderChanged = on_leader_changed
-        # PySyncObj's commit rule would count entries that are not yet on the leader's disk.
-        raft._SyncObj__getEntries = lambda *_: []
-        raft._SyncObj__applyLogEntries = apply_committed
-        raft._SyncObj__sendAppendEntries = send_entries
-        raft._checkCommandsToApply = take_proposals
-        raft._SyncObj__tryLogCompaction = compact
+        """Give PySyncObj its means to send messages and snapshots, and to apply an entry."""
+        self._port.send = send
+        self.journal.on_commit = on_commit
+        self._raft._SyncObj__serializer = serializer
+        self._raft._SyncObj__doApplyCommand = apply
 
     # --- the thread
 
-    @property
-    def poller(self) -> Poller:
-        poller: Poller = self._raft._poller
-        return poller
-
     def before_poll(self, callback: Callable[[], None]) -> None:
         """Call `callback` in every iteration, after the work and before the wait."""
-        self._raft.addOnTickCallback(callback)
+        self._before_poll.append(callback)
 
-    def run_turn(self, wait_s: float, quorum_s: float) -> None:
-        """Run one iteration of the Raft loop.
+    def run_turn(self, wait_s: float, quorum_s: float, *, may_campaign: bool) -> None:
+        """Let PySyncObj campaign, commit, apply and send, and then wait up to `wait_s`.
 
-        Campaign if an election is due, run the replace_methods() callbacks, and wait up to
-        `wait_s`. A leader steps down if no majority has responded for `quorum_s`.
+        A leader steps down if no majority has responded for `quorum_s`.
         """
         if self.is_leader:
             self.heard_at = monotonic()
+        if not may_campaign:
+            self._hidden_deadline, self.election_deadline = self.election_deadline, math.inf
         self._conf.leaderFallbackTimeout = quorum_s
-        self._raft._onTick(wait_s)
+        if self.is_loading:
+            self._finish_work()
+            self.poller.poll(wait_s)
+        else:
+            self._raft.doTick(wait_s)
         # reset the flag before checking for work that arrived in the meantime
         self._is_woken = False
 
+    def _finish_work(self) -> None:
+        if self.election_deadline == math.inf:
+            self.election_deadline = self._hidden_deadline
+        for callback in self._before_poll:
+            callback()
+
     def wake(self) -> None:
         """Interrupt the Raft thread's current or next wait. Any thread may call this."""
-        if not self._is_woken:  # write at most one byte per iteration, so that the pipe never fills
+        if not self._is_woken:
             self._is_woken = True
-            self._raft._SyncObj__pipeNotifier.notify()
+            self._waker.notify()
 
-    def close_pipe(self) -> None:
-        """Close the wake-up pipe.
-
-        Call this last, since a later wake() could write to a reused file descriptor.
-        """
-        pipe = self._raft._SyncObj__pipeNotifier
-        os.close(pipe._PipeNotifier__pipeR)
-        os.close(pipe._PipeNotifier__pipeW)
+    def close_waker(self) -> None:
+        """Call this last, since a later wake() could write to a reused file descriptor."""
+        self._waker.close()
 
     # -- role --------------------------------------------------------------------------------------
 
@@ -183,37 +191,41 @@ class Member:
     def quorum_size(self) -> int:
         return len(self.configuration.current) // 2 + 1
 
-    def step(self, peer: Peer, message: Message) -> None:
-        """Pass a `request_vote`, `response_vote` or `timeout_now` message to PySyncObj."""
+    @property
+    def has_applied_own_term(self) -> bool:
+        """Return True once a leader has applied its first entry, and so all earlier entries."""
+        return not self.is_loading and self.journal.term_at(self.applied_index) == self.term
+
+    def deliver(self, peer: Peer, message: Message) -> None:
+        """Pass a message to PySyncObj."""
         had_leader = self.leader is not None
-        self._raft._SyncObj__onMessageReceived(peer, message)
-        if had_leader and self.leader is None:
-            # PySyncObj does not report the leader change when a message causes it to forget the
-            # leader.
-            self._raft._SyncObj__onLeaderChanged()
+        self._port._onMessageReceived(peer, message)
+        if message["type"] == "append_entries":
+            self.heard_at = monotonic()
+        elif had_leader and self.leader is None:
+            self.fail_forwarded()  # the library omits this when a candidate deposes the leader
 
-    def become_follower(self, term: int, leader: Peer | None) -> None:
-        """Become a follower of `leader`, which has just sent a message.
-
-        If `leader` is None, become a follower and wait for a leader.
-        """
+    def become_follower(self, term: int) -> None:
+        """Become a follower, and wait for a leader."""
         if term > self.term:
             self.is_transferee = False
-            self._raft._SyncObj__setCurrentTerm(term, None)
-        if not self.is_transferee:
-            self.campaign_at(monotonic() + self._raft._SyncObj__generateRaftTimeout())
-        self.set_leader(leader, is_in_contact=leader is not None)
-        self._raft._SyncObj__setState(_RAFT_STATE.FOLLOWER)
+            self.term = term
+            self._raft._SyncObj__votedForNodeId = None
+            self.journal.setCurrentTerm(term, None)
+        timeout_ms = random.uniform(self.settings.election_min_ms, self.settings.election_max_ms)
+        self.campaign_at(monotonic() + timeout_ms / 1000)
+        self.set_leader(None)
+        self._role = _RAFT_STATE.FOLLOWER
 
     def observe_term(self, term: int) -> None:
         """Become a follower if another member is in a later term."""
         if term > self.term:
-            self.become_follower(term, None)
+            self.become_follower(term)
 
     def set_leader(self, leader: Peer | None, *, is_in_contact: bool = False) -> None:
         if self.leader != leader:
             self.leader = leader
-            self._raft._SyncObj__onLeaderChanged()
+            self.fail_forwarded()
         if is_in_contact:
             self.heard_at = monotonic()
 
@@ -232,14 +244,46 @@ class Member:
 
     # --- the log
 
+    def submit(self, commands: list[tuple[bytes, Callback | Requester]]) -> None:
+        """Let PySyncObj append the commands, or forward them if this member is not the leader."""
+        for command, caller in commands:
+            self._raft._applyCommand(command, caller)
+        # The library stops after this period. It must take them all before the role can change.
+        period_s, self._conf.appendEntriesPeriod = self._conf.appendEntriesPeriod, math.inf
+        self._raft._checkCommandsToApply()
+        self._conf.appendEntriesPeriod = period_s
+        self.send_soon()
+
+    def fail_forwarded(self) -> None:
+        """Fail the commands that the leader has not confirmed yet, with LEADER_CHANGED."""
+        self._raft._SyncObj__onLeaderChanged()
+
+    def send_soon(self) -> None:
+        """Make a leader send each peer one message with all that is new, in this or the next turn."""
+        self.heartbeat_due = -math.inf
+
     def commit_to(self, index: int) -> None:
         self.commit_index = self._raft._SyncObj__raftCommitIndex = index
-        self.journal.setRaftCommitIndex(index)
+        self.journal.set_commit_index(index)
 
-    def applied_to(self, index: int) -> None:
-        self.applied_index = index
+    def skip_to(self, index: int) -> None:
+        """Commit up to a snapshot, which does not show the outcomes of the commands in it."""
+        self.commit_to(index)
+        waiting = self._raft._SyncObj__commandsWaitingCommit
+        for covered in [other for other in waiting if other <= index]:
+            for _, settle in waiting.pop(covered):
+                settle(None, Reason.UNKNOWN_OUTCOME)
 
     # -- other members -----------------------------------------------------------------------------
+
+    def read_voters_from(self, index: int) -> None:
+        """Update the voters after the entries from `index` on have been added or replaced."""
+        configuration = self.configuration.cut_from(index)
+        for command, entry_index, _ in self.journal.entries()[index - self.journal.first_index :]:
+            if kind_of(command) == KIND_MEMBERS:
+                configuration = configuration.appended(entry_index, decode_members(command))
+        if configuration != self.configuration:
+            self.set_configuration(configuration)
 
     def set_configuration(self, configuration: Configuration) -> None:
         """Change the voters and update the connections to them."""
@@ -272,16 +316,26 @@ class Member:
             self.newcomers.discard(peer)
             self._forget(peer)
 
+    def set_connected(self, peer: Peer, *, is_connected: bool) -> None:
+        """Tell PySyncObj whether it may send entries to the peer."""
+        if is_connected:
+            self._port._onNodeConnected(peer)
+        else:
+            self._port._onNodeDisconnected(peer)
+
+    def reset_progress(self, peer: Peer) -> None:
+        """Make PySyncObj probe the peer's log from the end. Only `peers` count towards a majority."""
+        self._port._onReadonlyNodeConnected(peer)
+
     def _track(self, peer: Peer) -> None:
         """Start tracking the peer's replication progress, keeping any progress already known."""
-        self.next_index.setdefault(peer, self.journal.last_index + 1)
-        self.match_index.setdefault(peer, 0)
+        if peer not in self.match_index:
+            self.reset_progress(peer)
         self.answered_at[peer] = monotonic()
         if self.is_voter:
             self.transport.add(peer)
 
     def _forget(self, peer: Peer) -> None:
-        self.next_index.pop(peer, None)
-        self.match_index.pop(peer, None)
+        self._port._onReadonlyNodeDisconnected(peer)
         self.answered_at.pop(peer, None)
         self.transport.drop(peer)

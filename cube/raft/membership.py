@@ -18,8 +18,6 @@ from cube.ports.log import Progress
 from cube.raft.commands import MEMBERS_MAX, encode_members
 from cube.raft.library import Callback, Peer, Reason, monotonic
 from cube.raft.member import Member
-from cube.raft.proposing import Proposals
-from cube.raft.replication import Replication
 
 CHANGES_WAITING_MAX = 64
 # A prospective voter counts as caught up when it is this close to the end of the log, since the
@@ -53,10 +51,8 @@ class Change:
 class Membership:
     """A queue that carries out requested voter changes one at a time."""
 
-    def __init__(self, member: Member, replication: Replication, proposals: Proposals) -> None:
+    def __init__(self, member: Member) -> None:
         self._member = member
-        self._replication = replication
-        self._proposals = proposals
         self._changes: deque[Change] = deque()
 
     @property
@@ -89,11 +85,7 @@ class Membership:
 
     def _step_change(self, change: Change) -> None:
         member = self._member
-        if (
-            member.configuration.last_index > member.commit_index
-            or member.no_op_index is None
-            or member.applied_index < member.no_op_index
-        ):
+        if member.configuration.last_index > member.commit_index or not member.has_applied_own_term:
             return
         current = member.configuration.current
         if (change.address in current) == change.is_addition:
@@ -118,11 +110,8 @@ class Membership:
 
     def _append_voters(self, change: Change, voters: frozenset[str]) -> None:
         change.is_appended = True
-        # delay sending until the voters are updated, so that new voters also get the entry
-        self._replication.hold()
-        index = self._proposals.append(encode_members(voters), change.settle)
-        self._member.set_configuration(self._member.configuration.appended(index, voters))
-        self._replication.release()
+        self._member.submit([(encode_members(voters), change.settle)])
+        self._member.read_voters_from(self._member.journal.last_index)
 
     def progress(self) -> tuple[Progress, ...]:
         """Return the other members' replication progress.

@@ -30,6 +30,7 @@ from cube.raft.membership import STEP_S, Membership
 from cube.raft.offline import apply_recovery_order
 from cube.raft.proposing import Proposals
 from cube.raft.replication import Replication
+from cube.raft.safeguards import Safeguards
 from cube.raft.settings import LEADER_FALLBACK_MS, RaftSettings
 from cube.raft.storage.snapshots import SnapshotStore
 from cube.raft.transfer import LeadershipTransfer
@@ -100,6 +101,7 @@ class RaftNode:
             self._is_joining = file.joining
             self._create_components(replica, stamp)
             self.applier.recover(data)
+            self.member.before_poll(self._finish_work)
         except BaseException:
             os.close(self._lock_fd)
             raise
@@ -114,27 +116,23 @@ class RaftNode:
         self._disk_retry_at = 0.0
         self.applier = Applier(member, snapshots, replica, self._on_voters_committed)
         self.compaction = Compaction(member, snapshots, replica)
-        self.replication = Replication(member, snapshots, self.applier.install_snapshot)
+        self.safeguards = Safeguards(member)
+        self.replication = Replication(
+            member, self.safeguards, snapshots, self.applier.install_snapshot
+        )
         self.election = Election(member, is_restarted=self._recovered_index > 1)
-        self.proposals = Proposals(member, self.replication, self.applier, stamp)
-        self.membership = Membership(member, self.replication, self.proposals)
+        self.proposals = Proposals(member, stamp)
+        self.membership = Membership(member)
         self.transfer = LeadershipTransfer(member)
         self.learner = Learner(
-            member=member,
-            snapshots=snapshots,
-            applier=self.applier,
-            replication=self.replication,
-            election=self.election,
+            member=member, snapshots=snapshots, applier=self.applier, election=self.election
         )
-        member.replace_methods(
-            may_campaign=self.election.may_campaign,
-            on_leader_changed=self.proposals.on_leader_changed,
-            apply_committed=self.applier.apply_committed,
-            send_entries=self.replication.send_entries,
-            take_proposals=self.take_proposals,
-            compact=self.compaction.step,
+        member.plug_in(
+            send=self.replication.send,
+            serializer=self.replication,
+            on_commit=self.safeguards.on_commit,
+            apply=self.applier.apply,
         )
-        member.before_poll(self.transport.flush)
         self.transport.on_peer_message = self.on_message
         self.transport.on_peer_up = self.replication.on_peer_up
         self.transport.on_peer_down = self.proposals.on_peer_down
@@ -179,44 +177,39 @@ class RaftNode:
             self._step_fault(now)
         self.membership.step()
         self.transfer.step()
-        self.learner.step(needs_leader=self.proposals.needs_leader)
-        self.tick(self._wait_s(now), late_s)
+        self.learner.step(self.proposals.needed_leader)
+        self.tick(POLL_S_MAX, late_s)
         self._listened_at = monotonic()
-        self.replication.flush_acks()
+        self.safeguards.flush_acks()
         self.transport.flush()
 
-    def tick(self, wait_s: float, late_s: float = 0.0) -> None:
+    def tick(self, wait_s_max: float, late_s: float = 0.0) -> None:
         """Run PySyncObj's part of a loop iteration.
 
         `late_s` is how long this thread was paused. Messages that peers sent during the pause are
         still unread, so the pause does not count towards the peers' timeouts.
         """
-        is_late = late_s > self.member.settings.heartbeat_ms / 1000
-        self.replication.hold()
-        self.proposals.expire()
-        if self.member.is_leader:
-            self.replication.advance_commit()
+        member = self.member
+        is_late = late_s > member.settings.heartbeat_ms / 1000
         self.election.step(is_late=is_late)
-        self.transport.is_transfer = self.member.is_transferee
-        self.member.run_turn(wait_s, LEADER_FALLBACK_MS / 1000 + (late_s if is_late else 0.0))
-        if self.member.is_candidate:
+        may_campaign = self.election.may_campaign()
+        if self.proposals.queue and self._may_take_proposals and not may_campaign:
+            self.proposals.take_waiting()
+        self.replication.resume_peers()
+        self.transport.is_transfer = member.is_transferee
+        quorum_s = LEADER_FALLBACK_MS / 1000 + (late_s if is_late else 0.0)
+        member.run_turn(min(wait_s_max, self._wait_s()), quorum_s, may_campaign=may_campaign)
+        if member.is_candidate:
             self.election.retry_soon()
 
-    def take_proposals(self) -> None:
-        """Handle queued commands, then send each peer one message with this iteration's updates.
-
-        The message carries entries, a new commit index, or a heartbeat.
-        """
-        member = self.member
-        if self._may_take_proposals:
-            self.proposals.take_waiting()
-        self.replication.release()
+    def _finish_work(self) -> None:
         self.transport.flush()  # send first, so that followers sync in parallel with this member
         self.journal.sync()
-        is_alone = member.quorum_size == 1 and member.is_leader
-        if is_alone and self.journal.last_index > member.commit_index:
-            # a sole voter receives no reply that would wake the thread to commit the entry
-            member.wake()
+        self.applier.step()
+        self.compaction.step()
+        self.transport.flush()
+        if self.member.commit_index > self.member.applied_index and not self.member.is_loading:
+            self.member.wake()
 
     @property
     def _may_take_proposals(self) -> bool:
@@ -228,16 +221,19 @@ class RaftNode:
             or not self.transport.is_dialling(member.leader)
         )
 
-    def _wait_s(self, now: float) -> float:
-        """Return how long the thread can sleep before any work is due."""
+    def _wait_s(self) -> float:
+        """Return how long the thread can sleep after this turn before any work is due."""
         member = self.member
-        is_behind = member.commit_index > member.applied_index and not self.applier.is_loading
-        if is_behind or (self.proposals.queue and self._may_take_proposals):
+        now = monotonic()
+        if self.proposals.queue and self._may_take_proposals:
             return 0.0
-        wake_at = min(now + POLL_S_MAX, self.transport.next_wake())
-        wake_at = min(
-            wake_at, member.heartbeat_due if member.is_leader else member.election_deadline
-        )
+        if not member.is_leader:
+            wake_at = member.election_deadline
+        elif member.heartbeat_due < now:  # it is sent in this turn
+            wake_at = now + member.settings.heartbeat_ms / 1000
+        else:
+            wake_at = member.heartbeat_due
+        wake_at = min(wake_at, self.transport.next_wake())
         if self.journal.fault:
             wake_at = min(wake_at, self._disk_retry_at)
         if self.membership.is_changing or self.transfer.is_under_way:
@@ -254,7 +250,7 @@ class RaftNode:
             # The next leader's log decides the outcome of uncommitted entries, unless their callers
             # time out first.
             logger.warning("raft_stepped_down term=%d reason=%s", member.term, self.journal.fault)
-            member.become_follower(member.term, None)
+            member.become_follower(member.term)
             # disconnect, so that the other members hold an election immediately
             self.transport.hang_up()
             self._disk_retry_at = now + DISK_RETRY_S
@@ -289,8 +285,6 @@ class RaftNode:
                 self.replication.on_ack(peer, message)
             case "apply_command":
                 self.proposals.on_forwarded(peer, message)
-            case "apply_command_response":
-                self.proposals.on_reply(message)
             case "term_hint":
                 member.observe_term(message["term"])
             case "pre_vote":
@@ -300,9 +294,9 @@ class RaftNode:
             case "request_vote":
                 election.on_request_vote(peer, message, is_voter=bool(roles & Roles.VOTER))
             case "response_vote":
-                election.on_vote(peer, message)
-            case _:  # the only remaining message type is timeout_now
-                member.step(peer, message)
+                self.safeguards.on_vote(peer, message)
+            case _:  # timeout_now or apply_command_response
+                member.deliver(peer, message)
 
     # --- status
 
@@ -345,9 +339,7 @@ class RaftNode:
         member = self.member
         if member.applied_index < self._recovered_index:
             return False
-        return not member.is_leader or (
-            member.no_op_index is not None and member.applied_index >= member.no_op_index
-        )
+        return not member.is_leader or member.has_applied_own_term
 
     def view(self, status: LogStatus) -> View:
         """Return the current view of the log, from which LogFeed serves entries to other members."""

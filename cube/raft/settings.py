@@ -8,7 +8,7 @@ from cube.ports.log import ENTRY_BYTES_MAX
 from cube.raft.storage.journal import SEGMENT_BYTES
 
 # This limit must exceed the size of any command. PySyncObj splits a command that reaches the limit
-# into chunks, and may mark two chunks as the last one.
+# into pickled chunks.
 APPEND_BATCH_BYTES_MAX = ENTRY_BYTES_MAX + 1024
 # A leader steps down if no majority has replied for this long. The library's default of 30 s would
 # keep a partitioned leader in place for too long.

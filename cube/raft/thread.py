@@ -106,7 +106,7 @@ class RaftThread:
             await asyncio.to_thread(self._thread.join)
         node, self.node = self.node, None
         if node is not None:
-            node.member.close_pipe()  # close the pipe last, because the wake() call above uses it
+            node.member.close_waker()  # last, because the wake() call above uses it
 
     # -- called on the Raft thread -----------------------------------------------------------------
 
@@ -124,7 +124,7 @@ class RaftThread:
                 node.listen()
             except BaseException:
                 node.close()
-                node.member.close_pipe()
+                node.member.close_waker()
                 raise
         except BaseException as error:  # noqa: BLE001 - start() re-raises it in the caller
             self._is_dead = True

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
+import inspect
 import json
 import logging
 import os
@@ -175,6 +176,8 @@ class Member:
                     "applied": status.applied_index,
                     "voters": [voter.address for voter in status.voters],
                 }
+            case "source":
+                return inspect.getfile(PySyncObjLog)
             case "payloads":
                 return [payload.hex() for payload in self.replica.payloads]
             case "compact":
@@ -257,10 +260,11 @@ def answer(message: dict[str, Any]) -> None:
 
 
 class Process:
-    """The parent's handle on a member process."""
+    """The parent's handle on a member process. `source` is the directory of another release."""
 
-    def __init__(self, number: int, options: dict[str, Any]) -> None:
+    def __init__(self, number: int, options: dict[str, Any], source: Path | None) -> None:
         self.number = number
+        self.source = source
         self.options = options
         self.acknowledged: list[str] = []
         self._process: asyncio.subprocess.Process | None = None
@@ -280,8 +284,9 @@ class Process:
     async def start(self) -> None:
         command = (sys.executable, __file__, "--member", json.dumps(self.options))
         pipe = asyncio.subprocess.PIPE
+        env = os.environ | ({"PYTHONPATH": str(self.source)} if self.source else {})
         self._process = await asyncio.create_subprocess_exec(
-            *command, stdin=pipe, stdout=pipe, limit=64 << 20
+            *command, stdin=pipe, stdout=pipe, env=env, limit=64 << 20
         )
         started = self._waiting[0] = asyncio.get_running_loop().create_future()
         self._reader = asyncio.create_task(self._read())
@@ -347,8 +352,11 @@ class Process:
 class Processes:
     """A cluster of member processes."""
 
-    def __init__(self, directory: Path, *, has_tls: bool = False, **settings: Any) -> None:
+    def __init__(
+        self, directory: Path, *, has_tls: bool = False, source: Path | None = None, **settings: Any
+    ) -> None:
         self.directory = directory
+        self.source = source
         self.authority = Authority() if has_tls else None
         self.directory_of: Callable[[int], Path] = lambda number: directory / str(number)
         self.settings = settings
@@ -369,7 +377,7 @@ class Processes:
             "trust": str(trust) if self.authority is not None else "",
             "node_id": f"node-{number}",
         }
-        self.all.append(Process(number, options))
+        self.all.append(Process(number, options, self.source))
         return self.all[-1]
 
     async def found(self, size: int = SIZE) -> None:

@@ -2,7 +2,8 @@
 
 fdatasync is on, and the voters use TLS as agents do. `--plain` turns TLS off, and `--compare`
 measures both with and without TLS. `--busy` keeps every core busy with other work. Afterwards, etcd
-(if installed) and Cube's own API are measured.
+(if installed) and Cube's own API are measured. `--only release` measures this code beside the
+last release.
 
 Metrics that vary between runs are measured several times, and both the median and all values are
 reported.
@@ -12,6 +13,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import contextlib
 import os
 import statistics
 import tempfile
@@ -183,6 +185,65 @@ async def run_idle(seconds: float = 10.0, **settings: Any) -> dict[str, Any]:
     return {"leader_percent": percent[0], "followers_percent": percent[1:], "seconds": seconds}
 
 
+async def run_catch_up(entries: int = 100_000, **settings: Any) -> dict[str, Any]:
+    """Measure how long a follower takes to fetch `entries` entries that no snapshot covers."""
+    async with cluster_of(SIZE, snapshot_every=10 * entries, **settings) as processes:
+        leader = await processes.leader()
+        follower = next(process for process in processes.all if process is not leader)
+        await follower.kill()
+        workload = {"count": entries, "window": 512, "size": OPERATION_BYTES}
+        await leader.request("throughput", workload=workload)
+        before = await leader.request("status")
+        await follower.start()
+        start_time = time.perf_counter()
+        while True:
+            status = await follower.request("status")
+            if status["applied"] >= before["applied"]:
+                break
+            await asyncio.sleep(0.005)
+        elapsed_s = round(time.perf_counter() - start_time, 2)
+    return {"seconds": elapsed_s, "had_election": status["term"] != before["term"]}
+
+
+async def write_rates(clients: int, sources: list[Path | None], **settings: Any) -> dict[str, Any]:
+    """Return the median rates of two clusters that take turns, and the second's ratio to the first."""
+    workload = {"count": 1_000 * min(clients, 4), "window": clients, "size": OPERATION_BYTES}
+    runs: dict[str, list[list[int]]] = {"leader": [[], []], "follower": [[], []]}
+    async with contextlib.AsyncExitStack() as stack:
+        clusters = [
+            await stack.enter_async_context(cluster_of(SIZE, source=source, **settings))
+            for source in sources
+        ]
+        for _ in range(2 * REPETITIONS - 1):
+            for number, processes in enumerate(clusters):
+                leader = await processes.leader()
+                follower = next(process for process in processes.all if process is not leader)
+                for name, member in (("leader", leader), ("follower", follower)):
+                    run = await member.request("throughput", workload=workload)
+                    runs[name][number].append(run["per_s"])
+    medians = {name: [statistics.median(one) for one in rates] for name, rates in runs.items()}
+    return {
+        name: {"per_s": [old, new], "ratio": round(new / old, 2)}
+        for name, (old, new) in medians.items()
+    }
+
+
+async def run_beside_release(kills: int, **settings: Any) -> dict[str, Any]:
+    """Measure the last release and this code. Each pair lists the release first."""
+    from tests.e2e.upgrades import released
+    from tests.releases.supported import RELEASES
+
+    with tempfile.TemporaryDirectory(prefix="cube-bench-raft-") as directory:
+        sources = [released(RELEASES[-1], Path(directory, "release")), None]
+        return {
+            "release": RELEASES[-1].version,
+            "1_client": await write_rates(1, sources, **settings),
+            "8_clients": await write_rates(8, sources, **settings),
+            "failover": [await run_failover(kills, source=one, **settings) for one in sources],
+            "catch_up": [await run_catch_up(source=one, **settings) for one in sources],
+        }
+
+
 def sync_cost() -> dict[str, float]:
     """Measure a 300-byte append plus fdatasync on the disk that holds the members' files."""
     times = []
@@ -209,6 +270,8 @@ async def run_all(options: argparse.Namespace) -> dict[str, Any]:
         "failover": lambda: run_failover(options.kills, **settings),
         "idle": lambda: run_idle(**settings),
     }
+    if options.only == "release":
+        runs = {"release": lambda: run_beside_release(options.kills, **settings)}
     cores = os.cpu_count() or 1
     results: dict[str, Any] = {
         "settings": dict(settings),
@@ -239,7 +302,7 @@ def main(args: list[str]) -> dict[str, Any]:
     parser.add_argument("--plain", action="store_true", help="disable TLS")
     parser.add_argument("--compare", action="store_true", help="run without TLS, then with TLS")
     parser.add_argument("--kills", type=int, default=50)
-    parser.add_argument("--only", choices=(*RUNS, *OTHERS))
+    parser.add_argument("--only", choices=(*RUNS, *OTHERS, "release"))
     parser.add_argument("--heartbeat-ms", type=int)
     parser.add_argument("--election-min-ms", type=int)
     parser.add_argument("--election-max-ms", type=int)

@@ -225,7 +225,7 @@ def test_unpatched_pysyncobj_rejects_a_compacted_log_whose_snapshot_is_missing(
 def test_compacted_log_without_its_snapshot_is_rejected(tmp_path: Path) -> None:
     node = member(tmp_path)
     node.close()
-    node.member.close_pipe()
+    node.member.close_waker()
     log = FileJournal(tmp_path / "journal", fsync=False)
     log.reset(15, 1)
     log._destroy()

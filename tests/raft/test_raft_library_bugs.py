@@ -7,7 +7,7 @@ pass.
 
 from __future__ import annotations
 
-import contextlib
+import errno
 import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -19,12 +19,13 @@ from pysyncobj.node import Node
 from pysyncobj.syncobj import _RAFT_STATE
 from pysyncobj.version import VERSION
 
-from cube.raft import member
+from cube.raft import member, safeguards
 from cube.raft.commands import NO_OP, stamped, unstamped
 from cube.raft.library import Peer, Reason, monotonic
 from cube.raft.member import library_conf
 from cube.raft.membership import Change
 from cube.raft.node import RaftNode
+from cube.raft.proposing import Submission
 from cube.raft.replication import EntriesLost
 from cube.raft.settings import RaftSettings
 from tests.support.raft_support import ListReplica
@@ -55,15 +56,10 @@ class SilentTransport:
 class StockCounter(pysyncobj.SyncObj):  # type: ignore[misc]
     def __init__(self) -> None:
         self.applied: list[int] = []
-        self.fails = False
         others = [Node(OTHER), Node(THIRD)]
-        super().__init__(
-            Node(SELF),
-            others,
-            library_conf(RaftSettings()),
-            nodeClass=Node,
-            transport=SilentTransport(),
-        )
+        conf = library_conf(RaftSettings())
+        conf.dynamicMembershipChange = True
+        super().__init__(Node(SELF), others, conf, nodeClass=Node, transport=SilentTransport())
         for node in others:
             self._SyncObj__raftNextIndex[node] = 2
             self._SyncObj__raftMatchIndex[node] = 0
@@ -71,8 +67,6 @@ class StockCounter(pysyncobj.SyncObj):  # type: ignore[misc]
 
     @pysyncobj.replicated  # type: ignore[untyped-decorator]
     def count(self, number: int) -> int:
-        if self.fails:
-            raise ValueError(number)
         self.applied.append(number)
         return number
 
@@ -108,6 +102,25 @@ class Bench:
             }
         )
 
+    def tick(self) -> None:
+        (getattr(self.member, "tick", None) or self.raft.doTick)(0.0)
+
+    def record_sent(self, monkeypatch: pytest.MonkeyPatch) -> list[dict[str, Any]]:
+        """Return a list that receives the messages which the member sends from now on."""
+        recorder = SilentTransport()
+        if isinstance(self.member, RaftNode):
+            transport = self.member.transport
+            monkeypatch.setattr(transport, "is_up", lambda _peer: True)
+            monkeypatch.setattr(transport, "is_dialling", lambda _peer: False)
+        else:
+            transport = self.raft._SyncObj__transport
+        monkeypatch.setattr(transport, "send", recorder.send)
+        return recorder.sent
+
+    def end_turn(self) -> None:
+        if isinstance(self.member, RaftNode):
+            self.member.safeguards.flush_acks()
+
     @property
     def indexes(self) -> list[int]:
         return [entry[1] for entry in self.raft._SyncObj__raftLog[:]]
@@ -137,7 +150,7 @@ def ours(tmp_path: Path) -> Iterator[RaftNode]:
     # the links never connected, so they do not need to be unregistered from a poller
     node.transport._links.clear()
     node.close()
-    node.member.close_pipe()
+    node.member.close_waker()
 
 
 @pytest.fixture
@@ -189,22 +202,75 @@ def test_acknowledgement_from_an_older_term_is_ignored(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("bench", IMPLEMENTATIONS, indirect=True)
-def test_entry_is_not_applied_twice_when_its_callback_raises(bench: Bench) -> None:
-    bench.append(2, commit_index=2)
+def test_snapshot_chunk_commits_no_entry_that_was_not_compared(bench: Bench) -> None:
+    bench.append(2, 3)  # from a leader that was deposed before it committed them
+    chunk: list[object] | None = [] if isinstance(bench.member, RaftNode) else None
+    bench.receive({"type": "append_entries", "term": 2, "commit_index": 9, "serialized": chunk})
+    assert bench.raft.raftCommitIndex == 1
 
-    def fail(_result: object, _reason: int) -> None:
-        raise RuntimeError("a callback's own bug")
 
-    if isinstance(bench.member, RaftNode):
-        bench.member.applier.wait_for(2, 1, fail)
-    else:
-        bench.raft._SyncObj__commandsWaitingCommit[2] = [(1, fail)]
-    for _ in range(3):
-        with contextlib.suppress(RuntimeError):
-            bench.raft._SyncObj__applyLogEntries()
-    replica: Any = bench.member.applier._replica if isinstance(bench.member, RaftNode) else None
-    applied = replica.payloads if replica is not None else bench.member.applied
-    assert len(applied) == 1
+@pytest.mark.parametrize("bench", IMPLEMENTATIONS, indirect=True)
+def test_every_rejection_asks_for_entries_from_before_the_conflict(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise the leader, which obeys the last rejection, sends the same messages forever."""
+    bench.append(2)
+    bench.end_turn()
+    sent = bench.record_sent(monkeypatch)
+    bench.append(3, term=2)  # the new leader's entry 2 is another
+    bench.append(4, term=2)
+    bench.end_turn()
+    assert {message["next_node_idx"] for message in sent} == {2}
+
+
+@pytest.mark.parametrize("bench", IMPLEMENTATIONS, indirect=True)
+def test_follower_acknowledges_entries_only_after_syncing_them(
+    bench: Bench, ours: RaftNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bench.raft._SyncObj__raftLog = ours.journal
+    sent = bench.record_sent(monkeypatch)
+    bench.append(2, 3)
+    bench.end_turn()
+    assert [message["next_node_idx"] for message in sent] == [4]
+    assert ours.journal.synced_index == 3
+
+
+@pytest.mark.parametrize("is_disk_full", [False, True])
+@pytest.mark.parametrize("bench", IMPLEMENTATIONS, indirect=True)
+def test_leader_commits_an_entry_only_after_syncing_it(
+    bench: Bench, ours: RaftNode, is_disk_full: bool
+) -> None:
+    journal = bench.raft._SyncObj__raftLog = ours.journal
+    if not isinstance(bench.member, RaftNode):
+        journal.on_commit = journal.set_commit_index
+    bench.lead(term=1, last_index=5)
+    bench.raft._SyncObj__raftMatchIndex[Peer(OTHER)] = 5
+    if is_disk_full:
+        journal.fail(OSError(errno.ENOSPC, "No space left on device"))
+    bench.tick()
+    assert bench.raft.raftCommitIndex == journal.synced_index == (1 if is_disk_full else 5)
+
+
+@pytest.mark.parametrize("bench", IMPLEMENTATIONS, indirect=True)
+def test_repeated_vote_is_counted_once(bench: Bench) -> None:
+    bench.raft._SyncObj__otherNodes |= {Peer("h:4"), Peer("h:5")}
+    bench.raft._SyncObj__raftState = _RAFT_STATE.CANDIDATE
+    bench.raft._SyncObj__votesCount = 1
+    bench.raft._SyncObj__setCurrentTerm(2, SELF)
+    for _ in range(4):
+        bench.receive({"type": "response_vote", "term": 2})
+    bench.receive({"type": "response_vote", "term": 1}, sender=THIRD)
+    bench.receive({"type": "response_vote", "term": 2}, sender="h:9")
+    assert not bench.raft._isLeader()
+    bench.receive({"type": "response_vote", "term": 2}, sender=THIRD)
+    assert bench.raft._isLeader()
+
+
+def test_every_safeguard_names_a_test_in_this_module() -> None:
+    for name, rule in vars(safeguards.Safeguards).items():
+        if callable(rule) and name != "__init__":
+            tests = set(re.findall(r"test_\w+", rule.__doc__))
+            assert tests and tests <= globals().keys(), name
 
 
 def test_term_conflict_truncates_the_log_starting_at_the_conflicting_entry(ours: RaftNode) -> None:
@@ -234,7 +300,7 @@ def test_follower_acknowledges_and_commits_only_entries_that_match_the_log_of_th
 ) -> None:
     bench = Bench(ours, lambda index: stamped(unstamped(b"%d" % index), 0))
     bench.append(2, 3, 4, 5)
-    ours.replication._acks.clear()
+    ours.safeguards._acks.clear()
     # The new leader has only entries 2 and 3 in common with this log, and has committed a different
     # entry 5.
     bench.receive(
@@ -247,7 +313,7 @@ def test_follower_acknowledges_and_commits_only_entries_that_match_the_log_of_th
             "entries": [],
         }
     )
-    assert ours.replication._acks[Peer(OTHER)]["next_node_idx"] == 4
+    assert ours.safeguards._acks[Peer(OTHER)]["next_node_idx"] == 4
     assert ours.member.commit_index == 3
 
 
@@ -300,7 +366,7 @@ def test_follower_replies_only_after_flushing_its_journal(
     bench.append(2, 3)
     assert ours.journal._buffer
     assert states == []
-    ours.replication.flush_acks()
+    bench.end_turn()
     bench.receive({"type": "request_vote", "term": 9, "last_log_index": 9, "last_log_term": 9})
     ours.election.on_peer_silent(Peer(OTHER))
     bench.receive({"type": "request_vote", "term": 9, "last_log_index": 9, "last_log_term": 9})
@@ -314,7 +380,6 @@ def test_voter_change_waits_until_the_previous_change_and_first_entry_of_the_ter
     """Unmodified PySyncObj accepted four voter changes before any of them was committed."""
     monkeypatch.setattr(ours.membership, "_has_caught_up", lambda _peer: True)
     Bench(ours, lambda _index: NO_OP).lead(term=1, last_index=2)
-    ours.member.no_op_index = 2
     settled: list[tuple[str, int]] = []
     for address in ("127.0.0.1:21", "127.0.0.1:22"):
         ours.membership.request(
@@ -328,7 +393,7 @@ def test_voter_change_waits_until_the_previous_change_and_first_entry_of_the_ter
 
     def step(commit_index: int) -> int:
         ours.member.commit_to(commit_index)
-        ours.applier.apply_committed()
+        ours.tick(0.0)
         ours.membership.step()
         return ours.journal.last_index
 
@@ -394,17 +459,15 @@ def test_pre_vote_from_a_non_voter_is_not_counted(ours: RaftNode) -> None:
 
 
 def test_command_fails_immediately_when_the_leader_is_unreachable(ours: RaftNode) -> None:
-    from cube.raft.proposing import Submission
-
     settled: list[int] = []
     bench = Bench(ours, lambda index: stamped(unstamped(b"%d" % index), 0))
     bench.append(2)
     assert not ours.member.is_leader
     ours.proposals.queue.put(Submission(unstamped(b"x"), lambda _r, reason: settled.append(reason)))
-    ours.take_proposals()  # the leader is known, but there is no connection to it yet
+    ours.tick(0.0)  # the leader is known, but there is no connection to it yet
     assert settled == []
     ours.transport._links[OTHER].close()  # the connection attempt fails
-    ours.take_proposals()
+    ours.tick(0.0)
     assert settled == [Reason.MISSING_LEADER]
 
 
@@ -422,8 +485,8 @@ def test_private_pysyncobj_attributes_used_by_cube_exist_in_the_installed_releas
 ) -> None:
     assert VERSION == "0.3.17"
     assert missing_names() == [], "this release of pysyncobj no longer has them"
-    monkeypatch.delattr(pysyncobj.SyncObj, "_SyncObj__getEntries")
-    assert missing_names() == ["_SyncObj__getEntries"]
+    monkeypatch.delattr(pysyncobj.SyncObj, "_SyncObj__doApplyCommand")
+    assert missing_names() == ["_SyncObj__doApplyCommand"]
 
 
 def test_only_one_module_uses_private_pysyncobj_attributes() -> None:

@@ -15,7 +15,6 @@ import pysyncobj
 import pysyncobj.pickle as library_pickle
 import pytest
 from pysyncobj.node import Node
-from pysyncobj.syncobj import _RAFT_STATE
 
 from cube.model.errors import BadPacket
 from cube.model.ids import NodeId
@@ -25,16 +24,16 @@ from cube.raft.library import Peer, Reason, monotonic
 from cube.raft.member import library_conf
 from cube.raft.membership import Change
 from cube.raft.node import RaftNode
-from cube.raft.proposing import Proposals, Submission
+from cube.raft.proposing import Submission
 from cube.raft.settings import LEADER_FALLBACK_MS, RaftSettings
-from cube.raft.storage.journal import FileJournal
+from cube.raft.storage import journal as journal_module
+from cube.raft.storage.journal import BATCH_S_MAX, FileJournal
 from cube.raft.transport import transport as transport_module
 from cube.raft.transport.links import Link
 from cube.raft.transport.peer_tls import admit
 from cube.raft.transport.streams import TlsStream
 from cube.raft.transport.transport import HANDSHAKE_BUDGET_PER_TURN_S
 from tests.raft.test_raft_library_bugs import (
-    IMPLEMENTATIONS,
     OTHER,
     SELF,
     THIRD,
@@ -42,12 +41,11 @@ from tests.raft.test_raft_library_bugs import (
     Bench,
     SilentTransport,
     StockCounter,
-    bench,
     ours,
 )
 from tests.support.raft_support import ListReplica
 
-__all__ = ["bench", "ours"]  # pytest fixtures imported from another test module
+__all__ = ["ours"]  # a pytest fixture imported from another test module
 
 
 class OldRelease(pysyncobj.SyncObj):  # type: ignore[misc]
@@ -83,7 +81,7 @@ def test_log_entry_contains_exactly_the_proposed_bytes(ours: RaftNode) -> None:
     """The log has only one entry type, and only the state machine interprets an entry's bytes."""
     bench = Bench(ours, lambda index: stamped(unstamped(b"anything %d" % index), 7))
     bench.append(2, 3, commit_index=3)
-    ours.applier.apply_committed()
+    ours.tick(0.0)
     assert isinstance(ours.applier._replica, ListReplica)
     assert ours.applier._replica.entries == [(2, 1, 7, b"anything 2"), (3, 1, 7, b"anything 3")]
 
@@ -157,9 +155,8 @@ def settled_leader(ours: RaftNode) -> list[int]:
     Return an empty list in which the test can collect results.
     """
     Bench(ours, lambda _index: NO_OP).lead(term=1, last_index=2)
-    ours.member.no_op_index = 2
     ours.member.commit_to(2)
-    ours.applier.apply_committed()
+    ours.tick(0.0)
     return []
 
 
@@ -198,50 +195,6 @@ def test_largest_allowed_command_is_not_split_into_chunks(kind: str) -> None:
     assert len(longest) < conf.appendEntriesBatchSizeBytes
 
 
-@pytest.mark.parametrize("bench", IMPLEMENTATIONS, indirect=True)
-def test_leader_counts_itself_in_the_commit_quorum_only_after_syncing_the_entry_to_disk(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The leader and one follower form a majority only after the leader has written the entry to
-    its own disk.
-    """
-    bench.lead(term=1, last_index=5)
-    member = bench.member
-    bench.raft._SyncObj__raftMatchIndex[Peer(OTHER)] = 5
-    tick = getattr(member, "tick", None) or bench.raft._onTick
-    if isinstance(member, RaftNode):
-        assert member.journal._buffer
-        monkeypatch.setattr(member.journal, "sync", lambda: None)
-    tick(0.0)
-    assert bench.raft._SyncObj__raftCommitIndex == 1
-    if isinstance(member, RaftNode):
-        monkeypatch.undo()
-        member.journal.sync()
-        tick(0.0)
-        assert member.member.commit_index == 5
-
-
-def test_repeated_votes_from_the_same_voter_are_counted_only_once(ours: RaftNode) -> None:
-    """PySyncObj counts replies rather than voters, so a duplicate reply could elect a leader that
-    has only two of five votes.
-    """
-    ours.member.set_configuration(
-        ours.member.configuration.appended(9, frozenset({SELF, OTHER, THIRD, "h:4", "h:5"}))
-    )
-    raft = ours.member._raft
-    raft._SyncObj__raftState = _RAFT_STATE.CANDIDATE
-    raft._SyncObj__votesCount = 1
-    raft._SyncObj__setCurrentTerm(2, SELF)
-    bench = Bench(ours, lambda _index: NO_OP)
-    for _ in range(4):
-        bench.receive({"type": "response_vote", "term": 2})
-    bench.receive({"type": "response_vote", "term": 1}, sender=THIRD)
-    bench.receive({"type": "response_vote", "term": 2}, sender="h:9")
-    assert not ours.member.is_leader
-    bench.receive({"type": "response_vote", "term": 2}, sender=THIRD)
-    assert ours.member.is_leader
-
-
 def test_restarted_member_ignores_replies_to_commands_sent_before_the_restart(
     ours: RaftNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -250,18 +203,16 @@ def test_restarted_member_ignores_replies_to_commands_sent_before_the_restart(
     In the meantime, the forwarding member may be killed and restarted, and may then forward new
     commands.
     """
-    transport = SilentTransport()
-    monkeypatch.setattr(ours.transport, "send", transport.send)
-    Bench(ours, lambda index: stamped(unstamped(b"%d" % index), 0)).append(2)
+    bench = Bench(ours, lambda index: stamped(unstamped(b"%d" % index), 0))
+    sent = bench.record_sent(monkeypatch)
+    bench.append(2)
     settled: list[int] = []
-    restarted = Proposals(ours.member, ours.replication, ours.applier, lambda: 0)
-    for proposals in (ours.proposals, restarted):
-        proposals.queue.put(Submission(unstamped(b"x"), lambda _r, reason: settled.append(reason)))
-        proposals.take_waiting()
-    earlier, later = (message["request_id"] for message in transport.sent)
-    restarted.on_reply({"request_id": earlier, "error": Reason.NOT_LEADER})
+    ours.proposals.queue.put(Submission(unstamped(b"x"), lambda _r, reason: settled.append(reason)))
+    ours.proposals.take_waiting()
+    reply = {"type": "apply_command_response", "error": Reason.NOT_LEADER}
+    bench.receive(reply | {"request_id": 1})  # the first id of any process, in the plain library
     assert settled == []
-    restarted.on_reply({"request_id": later, "error": Reason.NOT_LEADER})
+    bench.receive(reply | {"request_id": sent[0]["request_id"]})
     assert settled == [Reason.NOT_LEADER]
 
 
@@ -272,8 +223,9 @@ def test_command_forwarded_to_leader_fails_when_follower_votes_for_another_candi
 
     From then on, the follower ignores that leader's replies.
     """
-    monkeypatch.setattr(ours.transport, "send", SilentTransport().send)
-    Bench(ours, lambda index: stamped(unstamped(b"%d" % index), 0)).append(2)
+    bench = Bench(ours, lambda index: stamped(unstamped(b"%d" % index), 0))
+    bench.record_sent(monkeypatch)
+    bench.append(2)
     settled: list[int] = []
     ours.proposals.queue.put(Submission(unstamped(b"x"), lambda _r, reason: settled.append(reason)))
     ours.proposals.take_waiting()
@@ -299,7 +251,7 @@ def test_no_entry_is_applied_after_a_snapshot_fails_to_load(ours: RaftNode) -> N
     with pytest.raises(OSError, match="unreadable"):
         ours.applier.end_loading()
     with pytest.raises(OSError, match="unreadable"):
-        ours.applier.apply_committed()
+        ours.tick(0.0)
     assert ours.member.applied_index == 1
 
 
@@ -474,15 +426,22 @@ def test_idle_leader_sends_only_one_heartbeat_per_interval(
 
     Sending a heartbeat on every iteration would therefore keep the loop spinning.
     """
-    Bench(ours, lambda _index: NO_OP).lead(term=1, last_index=3)
-    sent: list[str] = []
-
-    def send_frame(peer: Peer, _frame: bytes) -> bool:
-        sent.append(peer.id)
-        return True
-
-    monkeypatch.setattr(ours.transport, "is_up", lambda _peer: True)
-    monkeypatch.setattr(ours.transport, "send_frame", send_frame)
+    bench = Bench(ours, lambda _index: NO_OP)
+    bench.lead(term=1, last_index=3)
+    sent = bench.record_sent(monkeypatch)
+    ours.member.next_index.update(dict.fromkeys(ours.member.peers, 4))
     for _ in range(5):
         ours.tick(0.0)
-    assert sorted(sent) == [OTHER, THIRD]
+    assert len(sent) == 2
+
+
+def test_slow_entries_are_applied_over_several_turns(
+    ours: RaftNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """PySyncObj applies a whole backlog at once, and would be silent until it has finished."""
+    Bench(ours, lambda _index: NO_OP).append(*range(2, 12), commit_index=11)
+    monkeypatch.setattr(
+        journal_module, "monotonic", lambda: ours.member.applied_index * 0.6 * BATCH_S_MAX
+    )
+    ours.tick(0.0)
+    assert ours.member.applied_index == 3

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from cube.cluster.core.voter_selection import AddVoter, LeaderView, Member, RemoveVoter, decide
-from cube.raft import replication
 from cube.raft.settings import RaftSettings
+from cube.raft.storage import journal
 from tests.raft.simulation.cluster import Cluster
 from tests.raft.simulation.disk import Inode
 from tests.raft.simulation.host import Host
@@ -161,14 +161,14 @@ def test_follower_with_a_conflicting_entry_catches_up_when_the_backlog_needs_sev
 ):
     cluster = Cluster(seed=1, voters=3, settings=RaftSettings())
     with cluster.running(), pytest.MonkeyPatch.context() as patch:
-        patch.setattr(replication, "APPEND_BATCH_ENTRIES_MAX", 1)
+        patch.setattr(journal, "BATCH_ENTRIES_MAX", 2)
         old_leader, *others = elect_among_three(cluster)
         cluster.network.blocked.update((old_leader.address, host.address) for host in others)
         cluster.write(old_leader)
         cluster.scheduler.run_for(0.1)
         old_leader.crash(is_power_cut=True)
         cluster.network.blocked.clear()
-        for _ in range(3):
+        for _ in range(6):
             assert cluster.accepts_a_write(RECOVERY_S)
         # After another election, the leader starts probing from the end of its log.
         leader = cluster.leader()

@@ -16,15 +16,16 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
 from cube.host.file_disk import sync_path
 from cube.model.errors import BadPacket
 from cube.raft.commands import NO_OP
-from cube.raft.library import Entry
+from cube.raft.library import Entry, monotonic
 from cube.raft.storage import records
 from cube.raft.storage.files import write_all
 from cube.raft.storage.records import ENTRY, HARD, RESET, SEGMENT_HEAD_BYTES, TRUNCATE
@@ -39,6 +40,11 @@ SEGMENT_BYTES = 8 << 20
 ALLOCATE_BYTES = 256 << 10
 # A full disk is considered usable again once this many bytes can be written.
 RESUME_BYTES = 1 << 20
+# Limits on the entries that PySyncObj applies or sends in one go. Applying a large entry takes 0.1 s,
+# and peers elect another leader if this member is silent for too long. The library needs a
+# slice of at least two entries to see that it must truncate.
+BATCH_ENTRIES_MAX = 2_000
+BATCH_S_MAX = 0.02
 _SUFFIX = ".log"
 _HINT = (
     "entries that this member acknowledged may be lost; restore the original file, or remove "
@@ -51,6 +57,17 @@ class _Segment(msgspec.Struct):
     path: Path
     max_index: int = 0  # highest index written, including truncated entries
     size: int = 0  # excludes the preallocated zeros
+
+
+class _Batch(list[Entry]):
+    """A slice of the journal. A loop over it ends early if it takes too long."""
+
+    def __iter__(self) -> Iterator[Entry]:
+        deadline = monotonic() + BATCH_S_MAX
+        for entry in super().__iter__():
+            yield entry
+            if monotonic() > deadline:
+                return
 
 
 class FileJournal:
@@ -70,6 +87,7 @@ class FileJournal:
         self._fsync = fsync
         self._segment_bytes = segment_bytes
         self.on_fault: Callable[[], None] = lambda: None
+        self.on_commit: Callable[[int], None] = self.set_commit_index
         self.fault = ""  # why writes are failing; empty if the disk is healthy
         self._entries: list[Entry] = []
         self._term = 0
@@ -111,14 +129,21 @@ class FileJournal:
         self._buffer.append(records.encode_record(ENTRY, idx, term, command))
         self._buffer_max_index = max(self._buffer_max_index, idx)
 
-    def __getitem__(self, position: int) -> Entry:
-        return self._entries[position]
+    def __getitem__(self, position: int | slice) -> Any:
+        """Return an entry, or the beginning of a slice. The library comes back for the rest."""
+        if isinstance(position, int):
+            return self._entries[position]
+        start, stop, _ = position.indices(len(self._entries))
+        return _Batch(self._entries[start : min(stop, start + BATCH_ENTRIES_MAX)])
+
+    def deleteEntriesFrom(self, position: int) -> None:  # noqa: N802
+        self.truncate_from(self.first_index + position)
 
     def __len__(self) -> int:
         return len(self._entries)
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:  # noqa: N802, N803
-        self._commit_index = raftCommitIndex
+        self.on_commit(raftCommitIndex)
 
     def getRaftCommitIndex(self) -> int:  # noqa: N802
         return self._commit_index
@@ -199,25 +224,18 @@ class FileJournal:
         """
         return self._entries
 
-    def entries_from(self, index: int, count_max: int, bytes_max: int) -> list[Entry]:
-        """Return entries starting at `index`, within the given limits.
-
-        At least one entry is returned if any exist.
-        """
+    def has(self, index: int, term: int) -> bool:
+        """Return True if the journal has this entry, or if a snapshot covers its index."""
         position = index - self.first_index
-        assert position >= 0
-        entries: list[Entry] = []
-        size = 0
-        for entry in self._entries[position : position + count_max]:
-            size += len(entry[0])
-            if entries and size > bytes_max:
-                break
-            entries.append(entry)
-        return entries
+        return position < 0 or (position < len(self._entries) and self.term_at(index) == term)
+
+    def set_commit_index(self, index: int) -> None:
+        self._commit_index = index
 
     def truncate_from(self, index: int) -> None:
         """Remove the entries at `index` and above."""
         assert self.first_index < index
+        logger.info("raft_conflict from=%d last=%d", index, self.last_index)
         del self._entries[index - self.first_index :]
         self.synced_index = min(self.synced_index, index - 1)
         self._buffer.append(records.encode_record(TRUNCATE, index, 0, b""))

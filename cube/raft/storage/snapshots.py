@@ -57,7 +57,6 @@ class SnapshotHeader(msgspec.Struct, frozen=True):
 
 class _Sending(msgspec.Struct):
     file: BinaryIO
-    index: int
     offset: int
 
 
@@ -76,7 +75,6 @@ class SnapshotStore:
         self._encoded: SnapshotHeader | BaseException | None = None
         self._retry_at = 0.0
         self._sending: dict[str, _Sending] = {}
-        self._sent_index: dict[str, int] = {}
         self._receiving: BinaryIO | None = None
         self._receiving_from = ""
         self._receiving_unsynced = 0
@@ -183,18 +181,14 @@ class SnapshotStore:
             if self.header is None:
                 return None
             file = self._path.open("rb")
-            sending = self._sending[receiver] = _Sending(file, self.header.index, 0)
+            sending = self._sending[receiver] = _Sending(file, 0)
         data = sending.file.read(CHUNK_BYTES)
         offset = sending.offset
         sending.offset += len(data)
         is_last = len(data) < CHUNK_BYTES
         if is_last:
-            self._sent_index[receiver] = sending.index
             self.cancel_sending(receiver)
         return data, offset, is_last
-
-    def sent_index(self, receiver: str) -> int:
-        return self._sent_index[receiver]
 
     def cancel_sending(self, receiver: str) -> None:
         sending = self._sending.pop(receiver, None)

@@ -64,14 +64,12 @@ UNAUTHENTICATED_LOW_FDS_MAX = 16
 
 
 class PeerTransport:
-    """The Raft library's transport interface (camelCase), plus the methods that Cube needs.
+    """A member's connections to its peers.
 
     The creator sets the callbacks. `on_peer_message` receives messages. `on_peer_up` and
     `on_peer_down` report the state of the outgoing connection. `on_peer_silent` is called when the
     incoming connection closes, which is the earliest sign of a dead process.
     """
-
-    ready = True
 
     def __init__(
         self,
@@ -109,20 +107,14 @@ class PeerTransport:
         self._rejection_throttle = LogThrottle()
         self._failure_throttle = LogThrottle()  # rate-limits log messages about accept() failures
 
-    # -- called by the Raft library ----------------------------------------------------------------
+    # -- called by the member's components ---------------------------------------------------------
 
-    def _ignore(self, *_: object) -> None:
-        """Ignore the library's callback, because RaftNode uses the `on_peer_…` callbacks instead."""
-
-    setOnMessageReceivedCallback = _ignore  # noqa: N815
-    setOnNodeConnectedCallback = setOnNodeDisconnectedCallback = _ignore  # noqa: N815
-    setOnReadonlyNodeConnectedCallback = setOnReadonlyNodeDisconnectedCallback = _ignore  # noqa: N815
-    setOnUtilityMessageCallback = _ignore  # noqa: N815
-
-    def send(self, node: Peer, message: Message) -> bool:
+    def send(self, peer: Peer, message: Message) -> bool:
+        """Send a message to `peer`. Return False if it was certainly not sent."""
         if self.is_transfer and message["type"] == "request_vote":
             message = {**message, "transfer": True}
-        return self.send_frame(node, wire.encode(message))
+        link = None if self.is_mute else self._links.get(peer.id)
+        return link is not None and link.send(wire.encode(message))
 
     def destroy(self) -> None:
         self._ignore_peers()
@@ -135,8 +127,6 @@ class PeerTransport:
             self.poller.unsubscribe(self._listener.fileno())
             self._listener.close()
             self._listener = None
-
-    # -- called by the member's components ---------------------------------------------------------
 
     def _ignore_peers(self) -> None:
         self.on_peer_message: Callable[[Peer, Message], None] = lambda _peer, _message: None
@@ -258,11 +248,6 @@ class PeerTransport:
         inbound = self._inbound.get(peer.id)
         if inbound is not None:
             inbound.close()
-
-    def send_frame(self, peer: Peer, frame: bytes) -> bool:
-        """Send an encoded frame to `peer`. Return False if it was certainly not sent."""
-        link = None if self.is_mute else self._links.get(peer.id)
-        return link is not None and link.send(frame)
 
     def flush_later(self, link: Link) -> None:
         self._unflushed.append(link)

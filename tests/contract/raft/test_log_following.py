@@ -20,7 +20,7 @@ from cube.raft.feeding import (
     Piece,
     decode_answer,
 )
-from cube.raft.library import Peer
+from cube.raft.library import Message, Peer
 from cube.raft.node import RaftNode
 from tests.support.raft_support import PROPOSE_MS, RealCluster, propose_until_committed
 from tests.support.waiting import until
@@ -48,15 +48,15 @@ async def start_learner(cluster: RealCluster, number: int) -> PySyncObjLog:
 
 
 def watch_sent(node: RaftNode, address: str, on_send: Callable[[], None]) -> None:
-    """Call `on_send` for each frame that the node sends to the address."""
-    send = node.transport.send_frame
+    """Call `on_send` for each message that the node sends to the address."""
+    send = node.transport.send
 
-    def watch(peer: Peer, frame: bytes) -> bool:
+    def watch(peer: Peer, message: Message) -> bool:
         if peer.id == address:
             on_send()
-        return send(peer, frame)
+        return send(peer, message)
 
-    node.transport.send_frame = watch  # type: ignore[method-assign]
+    node.transport.send = watch  # type: ignore[method-assign]
 
 
 async def test_leader_sends_no_raft_frames_to_learner(cluster: RealCluster) -> None:

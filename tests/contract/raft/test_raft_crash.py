@@ -9,7 +9,9 @@ from typing import Any
 
 import pytest
 
+from tests.e2e.upgrades import released
 from tests.raft.members import Processes
+from tests.releases.supported import RELEASES, Release, name_of
 from tests.support.waiting import until
 
 
@@ -108,4 +110,33 @@ async def test_new_member_killed_before_becoming_voter_can_still_join(processes:
     await leader.start()
     await processes.leader()
     await leader.request("add_voter", address=joiner.options["address"])
+    await assert_no_entries_lost(processes)
+
+
+@pytest.mark.parametrize("release", RELEASES, ids=name_of)
+@pytest.mark.parametrize("is_leader_old", [True, False], ids=["old_leader", "new_leader"])
+async def test_voters_of_a_release_and_of_this_code_replicate_to_each_other(
+    processes: Any, tmp_path: Path, release: Release, is_leader_old: bool
+) -> None:
+    """Each follower needs a snapshot, and all finally open their directory with the other code."""
+    old = released(release, tmp_path / "release")
+    leading, following = (old, None) if is_leader_old else (None, old)
+    processes.source = leading
+    await processes.found(1)
+    processes.source = following
+    followers = [await processes.join(), await processes.join()]
+    leader = await processes.leader()
+    assert (str(old) in await leader.request("source")) is is_leader_old
+    assert (str(old) in await followers[0].request("source")) is not is_leader_old
+    for follower, other in (followers, reversed(followers)):
+        await follower.kill()
+        await other.request("propose_each", prefix=f"without-{follower.number}", count=200)
+        await follower.start()
+        await assert_no_entries_lost(processes)
+    work = await acknowledge(processes, "last", 60)
+    await asyncio.gather(*(process.kill() for process in processes.all))
+    await asyncio.gather(*work, return_exceptions=True)
+    for process in processes.all:
+        process.source = None if process.source else old
+        await process.start()
     await assert_no_entries_lost(processes)

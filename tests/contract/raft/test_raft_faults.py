@@ -47,10 +47,10 @@ class Partition:
     def __init__(self, node: RaftNode) -> None:
         self._bypassed = vars(node.transport)
         self._bypassed["on_message"] = lambda _peer, _message: None
-        self._bypassed["send_frame"] = lambda _peer, _frame: True
+        self._bypassed["send"] = lambda _peer, _message: True
 
     def heal(self) -> None:
-        del self._bypassed["on_message"], self._bypassed["send_frame"]
+        del self._bypassed["on_message"], self._bypassed["send"]
 
 
 async def test_partitioned_follower_does_not_depose_leader_when_it_returns(

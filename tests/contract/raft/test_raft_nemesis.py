@@ -66,10 +66,10 @@ class Nemesis:
             await asyncio.sleep(self.random.uniform(0.02, 0.3))
 
     async def cut(self, number: int) -> None:
-        await self._bypass(number, ["on_message", "send_frame"])
+        await self._bypass(number, ["on_message", "send"])
 
     async def cut_one_way(self, number: int) -> None:
-        await self._bypass(number, [self.random.choice(["on_message", "send_frame"])])
+        await self._bypass(number, [self.random.choice(["on_message", "send"])])
 
     async def _bypass(self, number: int, names: list[str]) -> None:
         log = self.cluster.logs[number]

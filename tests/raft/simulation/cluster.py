@@ -40,6 +40,7 @@ class Cluster:
         self.network = Network(self.scheduler, self.counts)
         self.safety = Safety(frozenset(ADDRESSES[:voters]))
         self.network.on_vote = self.safety.record_vote
+        self.network.on_ack = self.safety.record_ack
         self.on_step: Callable[[Host], None] = lambda _host: None
         self.acknowledged_at = 0.0  # when the last acknowledged write was sent
         settings = settings or RaftSettings(

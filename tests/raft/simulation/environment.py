@@ -44,7 +44,6 @@ def simulated_environment(scheduler: Scheduler, network: Network) -> Iterator[No
         patch.setattr(library, "monotonicTime", replacements["monotonic"])
         patch.setattr(library, "random", scheduler.rng)
         patch.setattr(library, "createPoller", lambda _kind: Poller(scheduler))
-        patch.setattr(library, "PipeNotifier", lambda poller: poller)
         # The order of a set of peers decides the order of messages, and the hash of a string
         # differs between processes.
         patch.setattr(Peer, "__hash__", lambda peer: ord(peer._id[-1]))
@@ -77,6 +76,7 @@ def _replacements(scheduler: Scheduler, network: Network) -> dict[str, object]:
             sleep=lambda duration_s: scheduler.current.sleep(duration_s),
         ),
         "random": scheduler.rng,
+        "Waker": lambda poller: poller,
         "os": simulated_os(scheduler),
         "fcntl": SimpleNamespace(flock=lambda *_: None, LOCK_EX=0, LOCK_NB=0),
         "socket": SimpleNamespace(**vars(socket) | {"socket": new_socket}),
@@ -92,4 +92,5 @@ def _shrink_limits(patch: pytest.MonkeyPatch, scheduler: Scheduler) -> None:
     patch.setattr(journal, "RESUME_BYTES", 2048)
     patch.setattr(snapshots, "CHUNK_BYTES", rng.choice((64, 4096)))
     patch.setattr(snapshots, "PIECE_BYTES", rng.choice((100, 4096)))
-    patch.setattr(replication, "APPEND_BATCH_ENTRIES_MAX", rng.choice((1, 2, 100)))
+    patch.setattr(journal, "BATCH_ENTRIES_MAX", rng.choice((2, 3, 100)))
+    patch.setattr(replication, "SEND_WINDOW_BYTES", rng.choice((100, 1 << 20)))

@@ -52,6 +52,7 @@ class Network:
         self.sockets: dict[Socket, None] = {}  # the open sockets, oldest first
         # called with (voter, term, candidate) when a vote arrives, or a candidate's request for one
         self.on_vote: Callable[[str, int, str], None] = lambda _voter, _term, _candidate: None
+        self.on_ack: Callable[[str, Message], None] = lambda _follower, _ack: None
 
     def can_reach(self, source: str, target: str) -> bool:
         return (source, target) not in self.blocked and target not in self.powered_off
@@ -233,7 +234,7 @@ class Socket:
             return
         if isinstance(packet, bytes):
             self._received += packet
-            self._report_votes(packet)
+            self._report_replies(packet)
         elif packet is Control.ACCEPT:
             self._is_connected = True
         elif packet is Control.CLOSE:
@@ -242,14 +243,17 @@ class Socket:
             self.break_connection()
         self._notify()
 
-    def _report_votes(self, data: bytes) -> None:
-        if b"_vote" not in data:  # decoding every message would slow the simulation down
+    def _report_replies(self, data: bytes) -> None:
+        # Decoding every message would slow the simulation down.
+        if b"_vote" not in data and b"next_node_idx" not in data:
             return
         for message in map(_decode, _frames(data)):
             if message["type"] == "response_vote":
                 self._network.on_vote(self._target, message["term"], self.address)
             elif message["type"] == "request_vote":
                 self._network.on_vote(self._target, message["term"], self._target)
+            elif message["type"] == "next_node_idx":
+                self._network.on_ack(self._target, message)
 
 
 def _frames(data: bytes) -> Iterator[bytes]:
@@ -264,7 +268,7 @@ def _decode(frame: bytes) -> Message:
 
 
 class Poller:
-    """A replacement for PySyncObj's poller and its wake-up pipe, for the thread that creates it."""
+    """A replacement for PySyncObj's poller and the member's Waker, for the thread that creates it."""
 
     def __init__(self, scheduler: Scheduler) -> None:
         self._thread = scheduler.current

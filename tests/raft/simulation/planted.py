@@ -1,7 +1,8 @@
 """Classic Raft bugs, planted to check that the simulation finds them.
 
-Each bug changes a few characters of one real method, as a programmer's mistake would. If that code
-has changed since, planting the bug fails with a message that names the missing text.
+Each bug changes a few characters of one real method, as a programmer's mistake would, or removes
+one of the safeguards around PySyncObj. If that code has changed since, planting the bug fails with a
+message that names the missing text.
 """
 
 from __future__ import annotations
@@ -15,10 +16,10 @@ from typing import Any
 import pytest
 from pysyncobj import SyncObj
 
-from cube.raft.applying import Applier
 from cube.raft.election import Election
 from cube.raft.membership import Membership
 from cube.raft.replication import Replication
+from cube.raft.safeguards import Safeguards
 from cube.raft.storage.journal import FileJournal
 from cube.raft.storage.snapshots import SnapshotStore
 
@@ -49,7 +50,7 @@ def vote_is_forgotten_on_restart(patch: pytest.MonkeyPatch) -> None:
 
 def duplicate_vote_is_counted(patch: pytest.MonkeyPatch) -> None:
     """Count the votes instead of the voters."""
-    _rewrite(patch, Election, "on_vote", " and (term, peer.id) not in self._votes", "")
+    _rewrite(patch, Safeguards, "on_vote", " and (term, peer) not in self._votes", "")
 
 
 def vote_ignores_the_log(patch: pytest.MonkeyPatch) -> None:
@@ -61,55 +62,83 @@ def vote_ignores_the_log(patch: pytest.MonkeyPatch) -> None:
 def old_leader_is_obeyed(patch: pytest.MonkeyPatch) -> None:
     """Accept entries from the leader of an earlier term."""
     _rewrite(patch, Replication, "on_append_entries", "term < member.term", "False")
+    old = "'append_entries' and message['term'] >= self.__raftCurrentTerm"
+    _rewrite(patch, SyncObj, _ON_MESSAGE, old, "'append_entries'")
 
 
 def previous_term_is_not_compared(patch: pytest.MonkeyPatch) -> None:
     """Append entries without checking that the entry before them matches the leader's."""
-    _rewrite(
-        patch, Replication, "_on_entries", "journal.term_at(previous) != previous_term", "False"
-    )
+    _rewrite(patch, SyncObj, _ON_MESSAGE, "prevEntries[0][2] != prevLogTerm", "False")
 
 
 def repeated_entries_truncate_the_log(patch: pytest.MonkeyPatch) -> None:
-    """Truncate uncommitted entries whenever a message overlaps them, as PySyncObj does."""
-    old = "journal.term_at(index + skip) != entries[skip][2]"
-    _rewrite(patch, Replication, "store", old, "index + skip > member.commit_index")
+    """Let PySyncObj truncate uncommitted entries whenever a message overlaps them."""
+    old = "self._journal.has(*entries[known][1:])"
+    new = "entries[known][1] <= self._member.commit_index"
+    _rewrite(patch, Safeguards, "_without_known_entries", old, new)
+
+
+def late_heartbeat_truncates_the_log(patch: pytest.MonkeyPatch) -> None:
+    """Let PySyncObj truncate uncommitted entries that an empty message does not cover."""
+    old = "previous < self._journal.last_index"
+    _rewrite(patch, Safeguards, "on_entries", old, "previous < self._member.commit_index")
 
 
 def follower_commits_unverified_entries(patch: pytest.MonkeyPatch) -> None:
     """Limit a follower's commit index to the end of its log, not to the entries it has compared."""
-    old = 'min(message["commit_index"], verified)'
-    new = 'min(message["commit_index"], journal.last_index)'
-    _rewrite(patch, Replication, "_on_entries", old, new)
+    old = 'min(message["commit_index"], matched_index)'
+    _rewrite(patch, Safeguards, "on_heartbeat", old, 'message["commit_index"]')
+
+
+def rejection_goes_back_by_one_entry(patch: pytest.MonkeyPatch) -> None:
+    """Send PySyncObj's own rejections."""
+    old = "self._member.commit_index + 1 if reset else index"
+    _rewrite(patch, Safeguards, "acknowledge", old, "index")
 
 
 def acknowledges_before_syncing(patch: pytest.MonkeyPatch) -> None:
     """Acknowledge entries that are not yet on disk."""
-    _rewrite(patch, Replication, "flush_acks", "self._journal.sync()", "pass")
+    _rewrite(patch, Safeguards, "flush_acks", "self._journal.sync()", "pass")
+
+
+def old_acknowledgement_is_counted(patch: pytest.MonkeyPatch) -> None:
+    """Count an acknowledgement that was meant for this member in an earlier term."""
+    _rewrite(patch, Safeguards, "on_ack", 'message["term"] == self._member.term', "True")
+
+
+def acknowledgement_repeats_entries(patch: pytest.MonkeyPatch) -> None:
+    """Let PySyncObj send the entries in flight again after each acknowledgement."""
+    _rewrite(patch, Safeguards, "on_ack", 'if message["success"]', "if False")
+
+
+def leader_commits_before_syncing(patch: pytest.MonkeyPatch) -> None:
+    """Count the leader's own copy of an entry before it is on disk."""
+    _rewrite(patch, Safeguards, "on_commit", "index > self._journal.synced_index", "False")
 
 
 def half_of_the_voters_commit(patch: pytest.MonkeyPatch) -> None:
     """Round the majority down, so that two of four voters can commit an entry."""
-    old = "member.quorum_size - 1"
-    _rewrite(patch, Replication, "advance_commit", old, "(len(reached) - 1) // 2")
+    old = "count <= (len(self.__otherNodes) + 1) / 2:\n                    break"
+    _rewrite(patch, SyncObj, "_onTick", old, old.replace("<=", "<"))
 
 
 def commits_entries_of_earlier_terms(patch: pytest.MonkeyPatch) -> None:
     """Commit an entry from an earlier term by counting its copies (figure 8 of the Raft paper)."""
-    _rewrite(patch, Replication, "advance_commit", " and journal.term_at(index) == member.term", "")
+    _rewrite(patch, SyncObj, "_onTick", "commitTerm != self.__raftCurrentTerm", "False")
 
 
 def two_voters_change_at_once(patch: pytest.MonkeyPatch) -> None:
     """Report a membership change as done when it is appended, and start the next one at once."""
     old = "member.configuration.last_index > member.commit_index"
     _rewrite(patch, Membership, "_step_change", old, "False")
-    old = "self._replication.release()"
+    old = "change.is_appended = True"
     _rewrite(patch, Membership, "_append_voters", old, f"{old}; change.settle(None, 0)")
 
 
 def replaced_entry_is_acknowledged(patch: pytest.MonkeyPatch) -> None:
     """Report success to a client when any entry is applied at its proposal's index."""
-    _rewrite(patch, Applier, "apply_committed", "wanted_term == term", "True")
+    old = "subscribeTermID == currentTermID"
+    _rewrite(patch, SyncObj, "_SyncObj__applyLogEntries", old, "True")
 
 
 def log_is_trimmed_before_the_snapshot_is_durable(patch: pytest.MonkeyPatch) -> None:
@@ -127,8 +156,13 @@ PLANTED: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
         old_leader_is_obeyed,
         previous_term_is_not_compared,
         repeated_entries_truncate_the_log,
+        late_heartbeat_truncates_the_log,
         follower_commits_unverified_entries,
+        rejection_goes_back_by_one_entry,
         acknowledges_before_syncing,
+        old_acknowledgement_is_counted,
+        acknowledgement_repeats_entries,
+        leader_commits_before_syncing,
         half_of_the_voters_commit,
         commits_entries_of_earlier_terms,
         two_voters_change_at_once,

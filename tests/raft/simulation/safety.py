@@ -3,7 +3,7 @@
 A step changes only one member, so it is enough to compare that member with a record of everything
 that any member has ever stored or committed.
 
-The rules for votes and commits from figure 2 are checked too, because breaking them only rarely
+The rules for votes, progress and commits from figure 2 are checked too, because breaking them only rarely
 breaks a property. Pre-vote makes two candidates in one term rare. A new leader sends old entries
 together with its no-op, so one acknowledgement usually covers both.
 """
@@ -11,11 +11,11 @@ together with its no-op, so one acknowledgement usually covers both.
 from __future__ import annotations
 
 import zlib
-from collections import defaultdict
+from collections import Counter, defaultdict
 from typing import NamedTuple
 
 from cube.raft.commands import KIND_DATA, KIND_MEMBERS, decode_members, kind_of, split
-from cube.raft.library import Entry
+from cube.raft.library import Entry, Message
 from cube.raft.node import RaftNode
 
 
@@ -39,6 +39,7 @@ class _Observed:
         self.commit_index = 0
         self.checked_index = 0  # the commits up to this index have been compared with the record
         self.synced_index = 0
+        self.next_indexes: dict[str, int] = {}
 
 
 class Safety:
@@ -53,6 +54,16 @@ class Safety:
         self._observed: dict[str, _Observed] = {}
         # maps a voter and a term to the candidate that has received its vote
         self._votes: defaultdict[str, dict[int, str]] = defaultdict(dict)
+        # by follower and term: the highest index acknowledged, and the rejections not yet acted on
+        self._acknowledged: Counter[tuple[str, int]] = Counter()
+        self._rejections: Counter[tuple[str, int]] = Counter()
+
+    def record_ack(self, follower: str, ack: Message) -> None:
+        """Record an acknowledgement or a rejection that has reached another host."""
+        key = (follower, ack["term"])
+        self._rejections[key] += ack["reset"]
+        if ack["success"]:
+            self._acknowledged[key] = max(self._acknowledged[key], ack["next_node_idx"] - 1)
 
     def record_vote(self, voter: str, term: int, candidate: str) -> None:
         """Record a vote that has reached another host. Raise Violation if it is a second one."""
@@ -78,6 +89,7 @@ class Safety:
                 self._check_majority_has_voted(node)
             elif member.commit_index != observed.commit_index:
                 self._check_commit_is_of_own_term(node)
+            self._check_progress(node, observed)
         if entries != observed.entries:
             if leads_term and leads_term == observed.leads_term:
                 self._check_leader_append_only(node, observed.entries[-1])
@@ -89,7 +101,7 @@ class Safety:
             observed.checked_index = member.commit_index
         observed.leads_term, observed.commit_index = leads_term, member.commit_index
         applied = member.applied_index
-        if not node.applier.is_loading and checksum != self.commits[applied].checksum:
+        if not member.is_loading and checksum != self.commits[applied].checksum:
             raise Violation(f"state machine safety: {member.address} differs at index {applied}")
 
     def _check_vote_is_restored(self, node: RaftNode) -> None:
@@ -112,6 +124,19 @@ class Safety:
         member, index = node.member, node.member.commit_index
         if node.journal.term_at(index) != member.term:
             raise Violation(f"commit rule: {member.address} commits {index} of an earlier term")
+
+    def _check_progress(self, node: RaftNode, observed: _Observed) -> None:
+        """Check that a leader believes only this term's replies, and resends only when asked to."""
+        member = node.member
+        before = observed.next_indexes if observed.leads_term == member.term else {}
+        observed.next_indexes = {peer.id: index for peer, index in member.next_index.items()}
+        for peer, index in member.next_index.items():
+            key = (peer.id, member.term)
+            if member.match_index[peer] > self._acknowledged[key]:
+                raise Violation(f"progress: {peer.id} has not acknowledged that in this term")
+            self._rejections[key] -= index < before.get(peer.id, 0)
+            if self._rejections[key] < 0:
+                raise Violation(f"progress: {peer.id} is sent entries again without a rejection")
 
     def _check_election_safety(self, address: str, term: int) -> None:
         first = self.leaders.setdefault(term, address)

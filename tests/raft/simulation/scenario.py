@@ -38,7 +38,7 @@ class Result(NamedTuple):
 
 
 def run_seed(seed: int) -> Result:
-    cluster = Cluster(seed, voters=(5, 3, 5, 4)[seed % 4])
+    cluster = Cluster(seed, voters=1 if seed % 25 == 0 else (5, 3, 5, 4)[seed % 4])
     failure = ""
     with cluster.running():
         try:
@@ -111,6 +111,7 @@ class Faults:
             self._fill_disk,
             self._change_voters,
             self._transfer,
+            self._lead_again,
         ):
             if rng.random() < 0.35:
                 interval_s = rng.choice((0.4, 1.5))
@@ -257,3 +258,18 @@ class Faults:
         if (leader := self._cluster.leader()) is not None:
             others = [host for host in self._cluster.hosts if host is not leader]
             self._cluster.transfer(leader, self._rng.choice(others))
+
+    def _lead_again(self) -> None:
+        """Delay one follower's replies until their leader has left office and returned to it."""
+        if (leader := self._cluster.leader()) is None:
+            return
+        slow, deputy = self._rng.sample(
+            [host for host in self._cluster.hosts if host is not leader], 2
+        )
+        routes = [(slow.address, leader.address)]
+        self._cluster.note("partition", f"{slow.address[-1]}>{leader.address[-1]}")
+        self._network.blocked.update(routes)
+        self._cluster.write(leader)
+        self._later(0.1, self._cluster.transfer, leader, deputy)
+        self._later(0.4, self._cluster.transfer, deputy, leader)
+        self._later(0.8, self._heal, routes)
