@@ -24,6 +24,7 @@ from cube.model import commands as c
 from cube.model.dns import DnsName, Record, RecordType
 from cube.model.encoding.codec import decode_command
 from cube.model.ids import NodeId
+from cube.model.images.repository import Blob, PushedImage
 from cube.model.outcome import Done
 from cube.model.security.apps import App
 from cube.model.storage.operations import data_key
@@ -268,3 +269,27 @@ async def test_rebuild_says_how_old_the_data_was_at_the_disaster(
     _, files, database = restoring.describe_losses(volumes, times, shop.origin_ms + 320_000)
     assert files.startswith(f"  shop ({FILES}): as of ") and ", 5m before that" in files
     assert database == f"  shop ({DB}): not restored"
+
+
+@pytest.mark.usefixtures("shop")
+async def test_rebuild_after_a_rollback_restarts_the_good_build() -> None:
+    good, bad = (f"sha256:{digit * 64}" for digit in "12")
+    cluster = Shop()
+    [job] = cluster.state.jobs.values()
+    migrate = replace(job.spec.groups["cache"], image="shop/app", one_shot=True, restart=NEVER)
+    spec = replace(job.spec, groups={**job.spec.groups, "migrate": migrate})
+    for digest in (good, bad):
+        image = PushedImage(digest=digest, media_type="m", blobs=(Blob(digest, 1),))
+        assert cluster.do(c.PushImage("shop/app", "latest", image, 10)) == Done()
+        cluster.submit(spec)
+        cluster.settle()
+        [task] = cluster.live("shop", "migrate").values()
+        cluster.report(task.id, "completed", exit_code=0, released=True)
+        cluster.roll()
+    cluster.do(c.RollBackJob("shop"))
+    cluster.roll()
+    rolled_back = cluster.state.jobs[job.id].version
+    assert await restore(without_home(cluster)) == []
+    newest = cluster.state.jobs[job.id].versions[-1]
+    assert newest.version > rolled_back, "the backup lacks a migration, so the job restarts"
+    assert newest.digests["shop/app"] == good
