@@ -64,6 +64,7 @@ class Election:
         if member.is_leader:
             self._may_campaign = False
         elif not is_electable:
+            member.is_transferee = False  # the leader will have given up by the time it could
             # Keep postponing the election deadline, so that it never wakes the Raft thread.
             member.campaign_at(now + member.settings.election_max_ms / 1000)
         elif (

@@ -58,7 +58,11 @@ class Replication:
             self._safeguards.acknowledge(peer, index, success=success, reset=reset)
             return
         is_sent = self._transport.send(peer, message)
-        if message["type"] == "append_entries" and not (is_sent and self._has_room(peer)):
+        if message["type"] != "append_entries":
+            return
+        # The library would start the snapshot again if it were paused after the last chunk.
+        *_, is_last_chunk = message.get("serialized") or (False,)
+        if not is_sent or not (is_last_chunk or self._has_room(peer)):
             self._paused.add(peer)
             self._member.set_connected(peer, is_connected=False)
 

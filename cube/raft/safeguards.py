@@ -62,15 +62,18 @@ class Safeguards:
         self._member.deliver(peer, heartbeat)
 
     def acknowledge(self, peer: Peer, index: int, *, success: bool, reset: bool = False) -> None:
-        """Queue an acknowledgement. Make a rejection ask for everything that is not committed.
+        """Queue an acknowledgement. Make a rejection ask for all entries that may not match.
 
         The library goes back by one entry, and its next rejection undoes that.
         See test_every_rejection_asks_for_entries_from_before_the_conflict.
         """
+        member = self._member
+        if reset and self._journal[-1][2] != member.term:
+            index = member.commit_index + 1
         self._acks[peer] = {
             "type": "next_node_idx",
-            "term": self._member.term,
-            "next_node_idx": self._member.commit_index + 1 if reset else index,
+            "term": member.term,
+            "next_node_idx": index,
             "success": success,
             "reset": reset,
         }

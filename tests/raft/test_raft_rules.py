@@ -435,6 +435,47 @@ def test_idle_leader_sends_only_one_heartbeat_per_interval(
     assert len(sent) == 2
 
 
+def test_snapshot_is_sent_once_if_its_last_chunk_fills_the_window(
+    ours: RaftNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bench = Bench(ours, lambda _index: NO_OP)
+    bench.lead(term=1, last_index=9)
+    ours.member.commit_to(9)
+    ours.tick(0.0)
+    ours.journal.trim_to(5)
+    sent = bench.record_sent(monkeypatch)
+    monkeypatch.setattr(ours.snapshots, "next_chunk", lambda _peer: (b"whole", 0, True))
+    monkeypatch.setattr(ours.transport, "pending_bytes", lambda _peer: len(sent) << 30)
+    ours.member.next_index.update({Peer(OTHER): 2, Peer(THIRD): 10})
+    ours.member.send_soon()
+    ours.tick(0.0)
+    assert ours.member.next_index[Peer(OTHER)] > 5
+
+
+def test_transfer_that_arrives_while_a_snapshot_loads_is_forgotten(ours: RaftNode) -> None:
+    """The member would otherwise depose the leader much later, without a pre-vote."""
+    bench = Bench(ours, lambda _index: NO_OP)
+    bench.append(2)
+    ours.member.is_loading = True
+    bench.receive({"type": "timeout_now", "term": 1})
+    ours.tick(0.0)
+    ours.member.is_loading = False
+    ours.tick(0.0)
+    assert (ours.member.term, ours.member.leader) == (1, Peer(OTHER))
+
+
+def test_follower_with_a_gap_keeps_the_entries_of_the_current_leader(
+    ours: RaftNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Asking for more could cost a whole snapshot, if its commit index is old."""
+    bench = Bench(ours, lambda _index: NO_OP)
+    sent = bench.record_sent(monkeypatch)
+    bench.append(2, 3, 4)
+    bench.append(9)
+    bench.end_turn()
+    assert [(ack["next_node_idx"], ack["reset"]) for ack in sent] == [(5, True)]
+
+
 def test_slow_entries_are_applied_over_several_turns(
     ours: RaftNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:

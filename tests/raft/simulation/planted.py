@@ -92,8 +92,7 @@ def follower_commits_unverified_entries(patch: pytest.MonkeyPatch) -> None:
 
 def rejection_goes_back_by_one_entry(patch: pytest.MonkeyPatch) -> None:
     """Send PySyncObj's own rejections."""
-    old = "self._member.commit_index + 1 if reset else index"
-    _rewrite(patch, Safeguards, "acknowledge", old, "index")
+    _rewrite(patch, Safeguards, "acknowledge", "if reset and", "if False and")
 
 
 def acknowledges_before_syncing(patch: pytest.MonkeyPatch) -> None:
