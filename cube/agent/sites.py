@@ -16,7 +16,7 @@ from cube.sites.adapters.lan import LinuxLan
 from cube.sites.adapters.request_files import RequestFiles
 from cube.sites.adapters.request_spool import CaddySpool
 from cube.sites.adapters.resolver import resolve
-from cube.sites.adapters.site_certificates import X509SiteCertificates
+from cube.sites.adapters.site_certificates import X509SiteCertificates, expiry_ms
 from cube.sites.certificate_loop import CertificateDependencies, keep_certificates
 from cube.sites.floating_loop import FloatingLoop
 from cube.sites.lookup_loop import LookupLoop
@@ -78,6 +78,7 @@ class NodeSites:
             clock=base.clock,
             new_token=entropy.new_id,
             dns=base.dns,
+            expiry_ms=expiry_ms,
         )
 
         def term() -> int | None:

@@ -43,7 +43,7 @@ from cube.model.cron_runs import CronState, RunStatus
 from cube.model.deployment import DeploymentStatus
 from cube.model.diagnostics.explain import Explanation
 from cube.model.diagnostics.memory import describe_oom_kills
-from cube.model.diagnostics.site_names import site_findings
+from cube.model.diagnostics.site_names import site_findings, with_visitors
 from cube.model.finding_records import URGENCY
 from cube.model.findings import (
     AwaitsPromotion,
@@ -95,10 +95,11 @@ from cube.scheduler.failures import FLAP_WINDOW_MS
 from cube.scheduler.group_runs import node_for_run
 from cube.scheduler.weakenings import lasting_gap
 from cube.scheduler.why.standbys import describe_outlook, running_failover, standby_problem
-from cube.sites.core.certificate_status import site_view
+from cube.sites.core.certificate_status import expiry_findings, site_view
 from cube.sites.core.certified_names import names_of, reported_groups
 from cube.sites.core.failing_sites import failing_site_findings
 from cube.sites.core.floating_status import address_findings
+from cube.sites.core.proxy_job import unserved_site_findings
 from cube.sites.core.record_status import has_troubled_name, record_findings
 
 # jobs whose empty slots are explained; each explanation examines every node
@@ -154,14 +155,15 @@ def findings(
     see, `whole` is the real state.
     """
     bereft: dict[NodeId, set[str]] = {}
-    failing_sites = list(failing_site_findings(state))
+    failing_sites = [*failing_site_findings(state), *unserved_site_findings(state)]
     problems = [
         *_with_job_causes(
             state, list(_of_jobs(state, now_ms, slots, explain, bereft)), failing_sites
         ),
         *_of_nodes(state, now_ms, bereft),
         *_of_certificates(state, now_ms),
-        *site_findings(state),
+        *expiry_findings(state, now_ms),
+        *site_findings(state, now_ms),
         *record_findings(state),
         *address_findings(state),
         *_of_projects(state, whole or state),
@@ -194,7 +196,7 @@ def findings(
         for text in texts
     ]
     unique: dict[ClusterWarning | str, Finding] = {}
-    for finding in sorted(problems, key=_rank):
+    for finding in sorted(with_visitors(problems), key=_rank):
         identity = finding if isinstance(finding, ClusterWarning) else finding.problem
         unique.setdefault(identity, finding.shortened(SHOWN_CHARS_MAX))
     return list(unique.values())
@@ -240,7 +242,7 @@ def concerns(state: ClusterState, finding: Finding, job: Job) -> bool:
         case DnsFailed() | DnsForeign():
             return has_troubled_name(state, job, finding.code)
         case TooFewAddressHolders():
-            return any(group.ingress for group in job.spec.groups.values())
+            return any(group.site_names for group in job.spec.groups.values())
         case _:
             return isinstance(finding, NoQuorum)
 

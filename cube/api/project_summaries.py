@@ -15,6 +15,7 @@ from cube.data.volume_options import is_wal_archived
 from cube.data.volume_sets import VolumeSet, data_sets
 from cube.model.cluster import ClusterState, Job
 from cube.model.deployment import DeploymentStatus
+from cube.model.diagnostics.site_names import misled_jobs
 from cube.model.diagnostics.version_changes import describe_change
 from cube.model.ids import JobId, NodeId
 from cube.model.job import JobType
@@ -25,7 +26,9 @@ from cube.model.reasons import NodeReason
 from cube.model.views.forecast import ProjectView
 from cube.model.views.summary import ProjectSummary
 from cube.scheduler.restart import has_finished
+from cube.sites.core.certificate_status import expiry_findings
 from cube.sites.core.failing_sites import failing_site_findings
+from cube.sites.core.proxy_job import unserved_site_findings
 
 _ENDED = (JobStatus.STOPPING, JobStatus.STOPPED, JobStatus.COMPLETED)
 
@@ -43,7 +46,13 @@ def summarize(
         for volume in watched_volumes(state, now_ms)
     }
     silent = _silent_tasks(state)
-    failing = {finding.subject for finding in failing_site_findings(state)}
+    sites = (
+        *failing_site_findings(state),
+        *unserved_site_findings(state),
+        *expiry_findings(state, now_ms),
+    )
+    failing = {finding.subject for finding in sites if finding.is_outage}
+    misled = misled_jobs(state, _silent_nodes(state), now_ms)
     for job, slots in jobs:
         sets = data_sets(state, job)
         standbys = [watched for found in sets for watched in watched_members(state, found, now_ms)]
@@ -52,6 +61,8 @@ def summarize(
             name: counts.healthy - silent[job.id, name] for name, counts in slots.groups.items()
         }
         word = "down" if job.name in failing else _state(state, job, slots, serving)
+        if job.id in misled and word.startswith("up"):
+            word = "degraded"
         data = _data(state, sets, standbys, is_protected.get(job.name), now_ms) if sets else ""
         copied_at_ms = min((copy.at_ms for copy in copies), default=0)
         is_changing = any(
@@ -92,12 +103,19 @@ def _silent_tasks(state: ClusterState) -> Counter[tuple[JobId, str]]:
     """Count each group's tasks that only seem healthy, because their host has stopped reporting."""
     return Counter(
         (task.job_id, task.group)
+        for node_id in _silent_nodes(state)
+        for task in state.tasks_of_node(node_id)
+        if task.live and task.serving
+    )
+
+
+def _silent_nodes(state: ClusterState) -> set[NodeId]:
+    return {
+        node.id
         for node in state.nodes.values()
         if node.status is not NodeStatus.READY and not node.restarting_until_ms
         if node.status_reason != NodeReason.ANSWERING
-        for task in state.tasks_of_node(node.id)
-        if task.live and task.serving
-    )
+    }
 
 
 def _is_service(job: Job) -> bool:

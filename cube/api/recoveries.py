@@ -14,6 +14,7 @@ from cube.data.protection import FAILOVER_NODES_MIN
 from cube.data.volume_claims import volume_reference
 from cube.data.volume_sets import VolumeSet, data_sets
 from cube.model.cluster import ClusterState, Job, Node
+from cube.model.diagnostics.site_names import visitors_back_at_ms
 from cube.model.findings import EngineDown, JobDown, NodeDown, TasksUnplaced
 from cube.model.ids import NodeId
 from cube.model.lifecycle import GIVE_UP_MS, NodeStatus
@@ -123,9 +124,16 @@ def _outlook(
     if waiting and now_ms > start_at_ms + RECOVERY_MS:
         return True, "; ".join(filter(None, ("it should have been back by now", waiting[0].detail)))
     hosts = listed(sorted(map(state.name_of_node, targets)), NAMES_SHOWN_MAX) if targets else ""
-    wait_ms = math.ceil(max(0, start_at_ms - now_ms) / START_MS + 1) * START_MS
-    when = f"should be back in about {format_duration(wait_ms)}" if waiting else "is starting again"
-    return False, f"it {when}{hosts and f' on {hosts}'}, without your help"
+    place = hosts and f" on {hosts}"
+    visitors_at_ms = visitors_back_at_ms(state, job, node, now_ms)
+    is_cached = visitors_at_ms is not None and visitors_at_ms > max(start_at_ms, now_ms)
+    back_at_ms = max(start_at_ms, visitors_at_ms or 0)
+    wait_ms = math.ceil(max(0, back_at_ms - now_ms) / START_MS + 1) * START_MS
+    when = f"should be back in about {format_duration(wait_ms)}"
+    text = f"it {when if waiting or is_cached else 'is starting again'}{place}"
+    if visitors_at_ms is None:
+        return False, f"{text}, but not for visitors whom DNS sends to {node.name}"
+    return False, f"{text}, without your help"
 
 
 def _obstacle(state: ClusterState, job: Job, volume_set: VolumeSet) -> str:

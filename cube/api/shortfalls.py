@@ -357,7 +357,11 @@ class JobGaps:
 def _is_unhealthy(job: Job, task: Task) -> bool:
     """Return True if the task is unhealthy, and not merely a slow starter in a rollout."""
     closed = task.closed_port
-    if task.is_up and closed is not None and (closed.address or closed.was_open):
+    if (
+        task.is_up
+        and closed is not None
+        and (closed.address or closed.was_open or closed.is_redirecting)
+    ):
         return True
     is_rolling = job.deployment is not None and job.deployment.status is DeploymentStatus.RUNNING
     return task.shown_health is Health.UNHEALTHY and (task.has_lost_health or not is_rolling)

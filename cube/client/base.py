@@ -140,14 +140,17 @@ class BaseClient:
         data: bytes | None = None,
         headers: Mapping[str, str] | None = None,
         query: dict[str, str] | None = None,
+        timeout_s: float = 0.0,
     ) -> T:
         keyed = {"Idempotency-Key": random_key(), **(headers or {})}
-        request = Request(method, path, query or {}, data, keyed)
+        request = Request(method, path, query or {}, data, keyed, timeout_s=timeout_s)
         return _decode(self._transport.send(request).body, shape)
 
-    def _write_json(self, method: str, path: str, shape: type[T], value: object) -> T:
+    def _write_json(
+        self, method: str, path: str, shape: type[T], value: object, timeout_s: float = 0.0
+    ) -> T:
         data = msgspec.json.encode(value)
-        return self._write(method, path, shape, data, {"Content-Type": JSON})
+        return self._write(method, path, shape, data, {"Content-Type": JSON}, timeout_s=timeout_s)
 
 
 def _decode(body: bytes, shape: type[T]) -> T:

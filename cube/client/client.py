@@ -66,6 +66,8 @@ if TYPE_CHECKING:
     from cube.client.tunnel import Tunnel
     from cube.model.sessions import ExecOrder
 
+SETTINGS_TIMEOUT_S = 120.0  # the agent may test a DNS provider, with four slow calls
+
 
 class Client(DnsClient, NotificationClient, VolumeClient):
     # Cluster operations
@@ -227,7 +229,8 @@ class Client(DnsClient, NotificationClient, VolumeClient):
         return self._plan("/v1/cluster/health", HealthView, msgspec.json.encode(request), JSON)
 
     def change_settings(self, changes: Mapping[str, str | bool | int]) -> SettingsChanged:
-        return self._write_json("PUT", "/v1/cluster/settings", SettingsChanged, dict(changes))
+        path = "/v1/cluster/settings"
+        return self._write_json("PUT", path, SettingsChanged, dict(changes), SETTINGS_TIMEOUT_S)
 
     def rebalance_plan(self) -> RebalanceView:
         return self._get("/v1/rebalance", RebalanceView)

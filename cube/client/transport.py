@@ -75,7 +75,7 @@ class Request(msgspec.Struct, frozen=True):
     headers: dict[str, str] = {}
     fresh: bool = True
     reads: bool = False
-    timeout_s: float = 0.0  # for a stream that needs more than the transport's timeout
+    timeout_s: float = 0.0  # for a request that needs more than the transport's timeout
 
 
 class Address(msgspec.Struct, frozen=True):

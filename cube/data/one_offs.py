@@ -117,6 +117,7 @@ def one_off_spec(
         aliases=(),
         network_aliases=(),
         ingress=(),
+        own_sites=(),
         ingress_image_port=False,
         ingress_h2c=False,
         ingress_sticky_cookie="",

@@ -28,6 +28,7 @@ from cube.jobfile.network import (
     read_ingress,
     read_names,
     read_ports,
+    with_own_sites,
 )
 from cube.jobfile.parts import absolute, read_checks, read_mounts, read_placement
 from cube.jobfile.stored import reject_kernel_path
@@ -150,7 +151,7 @@ def read_group(table: Table, job_type: JobType) -> GroupSpec:
         ingress_image_port=image_port,
         middlewares=lambda: tuple(map(read_middleware, GROUP.read(table, "middlewares"))),
     )
-    group = GroupSpec(**fields, **limits, env_services=env_services)
+    group = with_own_sites(table, GroupSpec(**fields, **limits, env_services=env_services))
     _check_conflicts(table, group, job_type)
     check_autoscale(table, group, job_type)
     check_group_cron(table, group, job_type)

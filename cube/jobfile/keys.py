@@ -363,7 +363,9 @@ GROUP = Section(
         "ingress",
         type=Either(Texts(INGRESS_MAX, SITE, _SITE_ACCEPTED), Text(SITE, _SITE_ACCEPTED), str),
         help="Host names, each with an optional path. Every node serves the group at these "
-        "addresses over HTTPS.",
+        "addresses over HTTPS. If the group itself publishes port 80 or 443, Cube starts no proxy, "
+        "and only keeps the names' DNS records.",
+        rendered_from="site_names",
         example='["shop.example.com"]',
         more="network.md#sites",
     ),

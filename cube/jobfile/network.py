@@ -11,6 +11,7 @@ from cube.jobfile.group_keys import ANY_PORT, PORT
 from cube.jobfile.keys import GROUP, NAME, NAME_ACCEPTED
 from cube.model.job import PORTS_MAX, DriverName, GroupSpec, PortSpec, Protocol
 from cube.model.network.ingress import has_valid_punycode, site_name, site_port
+from cube.model.own_proxies import web_openings
 from cube.model.parsing.addresses import PORT_MAX, is_host_ipv4, is_loopback
 from cube.model.parsing.tree_reader import Table, join, shown
 from cube.model.spelling import Spelling
@@ -19,6 +20,13 @@ from cube.model.spelling import Spelling
 # filter and to the engine.
 BARE_ADDRESS = re.compile(r"[0-9a-fA-F.:]+")
 
+_PROXY_KEYS = (
+    "middlewares",
+    "ingress_image_port",
+    "ingress_tls",
+    "ingress_h2c",
+    "ingress_sticky_cookie",
+)
 _PORT_SYNONYMS = {
     "container": "target", "to": "target", "static": "host", "published": "publish", "host_ip": "address",
 }  # fmt: skip
@@ -112,6 +120,21 @@ def read_ingress(table: Table) -> tuple[str, ...]:
     return _check_unique(table, "ingress", tuple(map(str, sites)))
 
 
+def with_own_sites(table: Table, group: GroupSpec) -> GroupSpec:
+    """Return the group with its `ingress` as `own_sites`, if it opens port 80 or 443 itself."""
+    ports = web_openings(group)
+    if not group.ingress or not ports:
+        return group
+    why = f"this service opens port {min(ports)} itself, so Cube's proxy is not used"
+    for site in map(site_name, group.ingress):
+        if site.path:
+            table.error("ingress", f"{site} cannot have a path: {why}", f"write {site.host}")
+    for key in _PROXY_KEYS:
+        if getattr(group, key):
+            table.error(key, f"has no effect: {why}", "remove it, or stop publishing that port")
+    return msgspec.structs.replace(group, ingress=(), own_sites=group.ingress)
+
+
 def _check_unique(table: Table, key: str, names: tuple[str, ...]) -> tuple[str, ...]:
     """Return `names`, recording an error for each duplicate. Aliases are case-insensitive."""
     folded = [name.lower() if key == "aliases" else name for name in names]
@@ -197,6 +220,6 @@ def _check_sites(table: Table, group: GroupSpec) -> None:
         hint = "remove it; sites use HTTP/2 over TLS if the tasks support it"
         table.error("ingress_h2c", "conflicts with ingress_tls", hint)
     for position, step in enumerate(group.middlewares if table.ok("ingress") else ()):
-        for site in sorted(set(step.sites) - set(group.ingress)):
+        for site in sorted(set(step.sites) - set(group.site_names)):
             path = f"{table.at('middlewares')}[{position}].sites"
             table.errors.add(path, f"{shown(site)} is not in the group's ingress")

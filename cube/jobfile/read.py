@@ -220,7 +220,7 @@ def _check_unique_names(groups: dict[str, GroupSpec], tables: dict[str, Table]) 
     for name, group in groups.items():
         for key, wanted, owners in (
             ("aliases", [alias.lower() for alias in group.aliases], names),
-            ("ingress", group.ingress, sites),
+            ("ingress", group.site_names, sites),
         ):
             for value in wanted:
                 owner = owners.setdefault(value, name)

@@ -40,6 +40,7 @@ class Key:
     field: str = ""
 
     # Rendering options
+    rendered_from: str = ""  # name of the model's attribute to render, if it is not `field`
     nullable: bool = False  # if True, an empty or zero value is rendered as null
     # A predicate that is called with the spec. The key is rendered as null if it returns true.
     is_unset: Callable[[Any], object] | None = None
@@ -66,7 +67,7 @@ class Key:
 
     def __post_init__(self) -> None:
         self.field = self.field or self.name
-        self.value_in = attrgetter(self.field)
+        self.value_in = attrgetter(self.rendered_from or self.field)
 
     def render(self, spec: object) -> object:
         """Return the key's value in `spec` as it appears in a job tree."""

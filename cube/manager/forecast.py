@@ -20,13 +20,16 @@ from cube.manager.project_verdicts import verdict
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.commands import SubmitJob
 from cube.model.diagnostics.forecast import Forecast, Surroundings, host_paths
-from cube.model.diagnostics.site_names import SiteReach, reaches, site_forecasts
+from cube.model.diagnostics.site_names import SiteReach, reaches, site_forecasts, unnamed_forecast
 from cube.model.ids import JobId, NodeId
 from cube.model.job import GroupSpec, JobType
 from cube.model.lifecycle import Health, TaskState
+from cube.model.network.ingress import site_name
 from cube.model.previews import is_preview
+from cube.model.published_records import SPREAD_MS
 from cube.model.storage.standbys import Failover
 from cube.model.task import Task
+from cube.model.units import format_duration
 from cube.model.views.forecast import (
     COMES_BACK,
     OUTCOMES,
@@ -39,6 +42,7 @@ from cube.model.views.forecast import (
 )
 from cube.scheduler import filters
 from cube.scheduler.failures import FAILED_STATES
+from cube.scheduler.liveness import NODE_GRACE_MS
 from cube.scheduler.locality import local_volumes
 from cube.scheduler.restart import has_finished
 from cube.scheduler.why.shared_hosts import shared_hosts
@@ -222,9 +226,15 @@ def _host(
             shared = shared_hosts(before.state, job, before.now_ms, node.id)
             peers = tuple(one for _, one in shared)
             views[job_id] = msgspec.structs.replace(_job_view(job, groups), peers=peers)
-        if job_id in sites:
-            lost = tuple(site_forecasts(sites[job_id], node, keeps_quorum=keeps_quorum))
+        named = sites.get(job_id, ())
+        lost = (
+            *site_forecasts(named, node, keeps_quorum=keeps_quorum),
+            *unnamed_forecast(before.state, job, node),
+        )
+        if lost:
             views[job_id] = msgspec.structs.replace(views[job_id], sites=lost)
+        if named and keeps_quorum:
+            views[job_id] = _with_cached_records(job, node, views[job_id], named)
     down = {
         f"{view.job}/{one.group}"
         for view in views.values()
@@ -241,6 +251,28 @@ def _host(
             for job_id, view in views.items()
         ),
     )
+
+
+def _with_cached_records(
+    job: Job, lost: Node, view: JobForecastView, sites: Sequence[SiteReach]
+) -> JobForecastView:
+    """Add the time for which resolvers keep a record that Cube removes to the groups with sites."""
+    ttls_s = {site.host: site.ttl_s for site in sites if site.spares - {lost.id}}
+    hosts = {site.host for site in sites if any(one.node == lost for one in site.arrivals)}
+    groups = []
+    for one in view.groups:
+        names = (site_name(site).host for site in job.spec.groups[one.group].site_names)
+        own = hosts.intersection(names, ttls_s)
+        if own and one.outcome != STAYS_DOWN:
+            wait_ms = NODE_GRACE_MS + 1000 * max(ttls_s[host] for host in own) + SPREAD_MS
+            note = f"DNS sends some visitors to {lost.name} for about {format_duration(wait_ms)}"
+            one = msgspec.structs.replace(
+                one,
+                back_after_ms=one.back_after_ms and max(one.back_after_ms, wait_ms),
+                reason="; ".join(filter(None, (one.reason, note))),
+            )
+        groups.append(one)
+    return msgspec.structs.replace(view, groups=tuple(groups))
 
 
 def _group(

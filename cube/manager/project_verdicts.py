@@ -29,6 +29,7 @@ from cube.model.derived import once_per_object
 from cube.model.errors import BadConfig
 from cube.model.ids import JobId, NodeId
 from cube.model.job import FailoverMode, JobSpec, JobType
+from cube.model.own_proxies import naming_edit, unnamed_proxy
 from cube.model.storage.volumes import volumes_of
 from cube.model.units import exact_duration, listed
 from cube.model.views.forecast import STAYS_DOWN, JobForecastView, ProjectView
@@ -168,11 +169,20 @@ def verdict(
         status += f", except for {_names(state, job, others)}"
     losses, fix = _losses(state, job, advice, automatic)
     losses += f"; {_loss_of_all_hosts(state, job, sets)}"
-    text = f"{job.name} {status}: {losses}"
+    visitors = _visitors(state, job)
+    text = f"{job.name} {status}: {losses}{visitors}"
     if fix or others:
         return ProjectView(job.name, False, text, fix)
     lack = "" if state.settings.volumes.makes_backups else ", but has no backups"
-    return ProjectView(job.name, True, text, brief=f"{job.name} {status}{lack}")
+    return ProjectView(job.name, True, text, brief=f"{job.name} {status}{lack}{visitors}")
+
+
+def _visitors(state: ClusterState, job: Job) -> str:
+    """Return a clause that warns if the job's visitors would stay with a dead host, or ""."""
+    if not (group := unnamed_proxy(state, job)):
+        return ""
+    edit = naming_edit(job.spelling, group)
+    return f"; DNS may keep sending its visitors to a dead host, so {edit}"
 
 
 def _losses(

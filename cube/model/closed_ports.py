@@ -25,13 +25,20 @@ class ClosedPort(msgspec.Struct, frozen=True, gc=False):
     address: str = ""  # where the task listens on `port`, out of the proxy's reach
     other_ports: tuple[int, ...] = ()
     was_open: bool = False  # whether the attempt has counted as reachable before
+    is_redirecting: bool = False  # the port is open, but redirects the front page in a circle
 
     def bounded(self) -> ClosedPort:
         address = self.address[:ADDRESS_CHARS_MAX]
-        return ClosedPort(self.port, address, self.other_ports[:OTHER_PORTS_MAX], self.was_open)
+        other_ports = self.other_ports[:OTHER_PORTS_MAX]
+        return msgspec.structs.replace(self, address=address, other_ports=other_ports)
 
     def describe(self) -> str:
         """Return the likely cause, as a clause about the task."""
+        if self.is_redirecting:
+            return (
+                "it redirects its site to itself for ever, because Cube's proxy sends it plain "
+                "HTTP; make it trust X-Forwarded-Proto, or let it publish ports 80 and 443 itself"
+            )
         if not self.port:
             return "its image exposes no port, so its site needs one in `expose`"
         if self.address:

@@ -16,6 +16,8 @@ _LABEL = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
 ZONE = re.compile(rf"(?=.{{1,253}}$){_LABEL}(\.{_LABEL})*")
 TTL_S_MIN = 1
 TTL_S_MAX = 600
+# The lowest TTLs that some hosted providers accept, from their API descriptions.
+PROVIDER_TTLS_S_MIN = {"cloudflare": 60, "digitalocean": 30, "hetzner": 60}
 DNS_NAMES_MAX = 1_000  # same as the limit on certificates
 _OPTION = re.compile(r"[A-Za-z][A-Za-z0-9_-]{0,63}")
 
@@ -29,6 +31,11 @@ class DnsSettings(msgspec.Struct, frozen=True):
     provider: str = ""
     zone: str = ""
     ttl_s: int = 60  # the lowest that most hosted providers accept
+
+    @property
+    def scratch_name(self) -> str:
+        """Return the name of the weekly test's record. The state lists it only while that fails."""
+        return f"cube-weekly-test.{self.zone}"
 
     def covers(self, name: str) -> bool:
         """Return True if Cube may change the records of this lower-case name."""

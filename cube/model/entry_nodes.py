@@ -5,12 +5,14 @@ from __future__ import annotations
 import enum
 
 from cube.model.broken_paths import isolated_nodes
-from cube.model.cluster import ClusterState, Node, port_key
+from cube.model.cluster import ClusterState, Job, Node, in_mesh, port_key
+from cube.model.exposure import Way
 from cube.model.ids import NodeId
 from cube.model.job import Protocol
 from cube.model.lifecycle import NodeStatus
 from cube.model.network.addressing import task_address
 from cube.model.network.ingress import HTTP_PORT, HTTPS_PORT, INGRESS_JOB
+from cube.model.own_proxies import web_openings
 from cube.model.parsing.addresses import canonical_ip
 
 _PROXY_PORTS = frozenset(port_key(port, Protocol.TCP) for port in (HTTP_PORT, HTTPS_PORT))
@@ -36,15 +38,36 @@ def entry_nodes(state: ClusterState) -> tuple[Node, ...]:
 
 def obstacles(state: ClusterState) -> dict[NodeId, Obstacle]:
     """Return the obstacle of each node that is not an entry node."""
-    job = state.job_named(INGRESS_JOB)
-    proxies = (state.tasks[task_id] for task_id in (state.ids_of_job(job.id) if job else ()))
-    with_proxy = {task.node_id for task in proxies if task.live and task.serving}
+    with_proxy = _nodes_with_proxy(state)
     isolated = isolated_nodes(state)
     return {
         node.id: obstacle
         for node in state.nodes.values()
         if (obstacle := _obstacle(node, node.id in with_proxy, node.id in isolated))
     }
+
+
+def _nodes_with_proxy(state: ClusterState) -> set[NodeId]:
+    """Return the nodes at which Cube's proxy answers, or else all of the teams' own proxies do."""
+    if (job := state.job_named(INGRESS_JOB)) is not None:
+        return {task.node_id for task in state.tasks_of_job(job.id) if task.live and task.serving}
+    own = [
+        _nodes_leading_to(state, job, name)
+        for job in state.jobs.values()
+        if job.listed and not job.stopped
+        for name, group in job.spec.groups.items()
+        if group.own_sites
+    ]
+    return set.intersection(*own) if own else set()
+
+
+def _nodes_leading_to(state: ClusterState, job: Job, name: str) -> set[NodeId]:
+    tasks = (task for task in state.tasks_of_job(job.id) if task.group == name)
+    nodes = {task.node_id for task in tasks if task.live and task.serving}
+    if all(opening.way is Way.PUBLISH for opening in web_openings(job.spec.groups[name]).values()):
+        # The tasks' health does not count, so that DNS need not wait for them after a host's death.
+        nodes |= {node.id for node in state.nodes.values() if in_mesh(state.settings, node)}
+    return nodes
 
 
 def _obstacle(node: Node, has_proxy: bool, is_isolated: bool) -> Obstacle | None:

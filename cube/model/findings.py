@@ -5,6 +5,7 @@ cube.api.attention finds them. Every report shows them through `describe`.
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Mapping
 from typing import Any, ClassVar, Self
 
@@ -13,6 +14,7 @@ from msgspec.structs import replace
 
 from cube.model.finding_records import FindingCode, FindingRecord
 from cube.model.sessions import one_line
+from cube.model.storage.stored_values import CERT
 from cube.model.units import plural
 
 DETAIL_CHARS_MAX = 500
@@ -595,6 +597,11 @@ class SiteDown(SiteNameFinding, frozen=True):
     code = FindingCode.SITE_DOWN
     target = "a node that is down"
 
+    def summary(self) -> str:
+        if not self.count:  # Cube does not know the name
+            return f"{self.first_host} may point to {self.target}"
+        return super().summary()
+
     def without_quorum(self) -> Self:
         if self.is_implied:  # Cube manages the records
             return replace(self, detail="Cube cannot change its DNS records without a quorum")
@@ -615,12 +622,33 @@ class SiteFailing(JobFinding, frozen=True):
     code = FindingCode.SITE_FAILING
     stored = {"name": "sites"}
     sites: str
+    is_reached: bool = True  # the requests get as far as the job
 
     def summary(self) -> str:
         return f"all requests for {self.sites} fail"
 
     def command(self) -> str:
-        return f"cube logs {self.job}"
+        return f"cube logs {self.job}" if self.is_reached else super().command()
+
+
+class CertificateExpiring(JobFinding, frozen=True):
+    """A certificate that a user has supplied for one of the job's sites is about to expire."""
+
+    code = FindingCode.CERTIFICATE_EXPIRING
+    outcome: ClassVar[str] = "is about to expire"
+    stored = {"name": "secret"}
+    secret: str = ""
+
+    def summary(self) -> str:
+        return f"your certificate for {self.secret.removeprefix(CERT)} {self.outcome}"
+
+    def command(self) -> str:
+        return f"cube secret set {shlex.quote(self.secret)} FILE"
+
+
+class CertificateExpired(CertificateExpiring, frozen=True):
+    code = FindingCode.CERTIFICATE_EXPIRED
+    outcome = "has expired"
 
 
 class CertificateFailed(Finding, frozen=True):

@@ -491,6 +491,13 @@ class GroupSpec(msgspec.Struct, frozen=True):
     ingress_sticky_cookie: str = ""  # the name of the cookie that keeps a visitor on one task
     shares_volumes: bool = False  # all mounts count as `shared`; see cube.data.replica_volumes
     cron: CronSpec | None = None  # if set, `count` is 0, and the group runs as one-offs
+    # The names in `ingress` if the group itself opens port 80 or 443. See cube.model.own_proxies.
+    own_sites: tuple[str, ...] = ()
+
+    @property
+    def site_names(self) -> tuple[str, ...]:
+        """Return the sites that lead to the group, through Cube's proxy or directly."""
+        return self.ingress or self.own_sites
 
     @property
     def slots(self) -> int:
@@ -658,6 +665,7 @@ IN_PLACE_FIELDS = frozenset(
         "time_limit_ms",
         "placement",
         "ingress",
+        "own_sites",
         "ingress_tls",
         "ingress_h2c",
         "ingress_sticky_cookie",

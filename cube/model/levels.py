@@ -34,15 +34,21 @@ OLDEST_LEVEL = 7
 SINCE: dict[str, int] = {
     "ClockJump": 8,
     "ClockJumps": 8,
+    "ClosedPort.is_redirecting": 8,
     "CorrectTime.skipped_to_ms": 8,
+    "FindingCode.CERTIFICATE_EXPIRED": 8,
+    "FindingCode.CERTIFICATE_EXPIRING": 8,
+    "GroupSpec.own_sites": 8,
     "Job.rolled_back": 8,
     "JobVersion.migration_ranks": 8,
     "MigrationRank": 8,
+    "NoteExpiry": 8,
     "PushImage.is_build": 8,
     "ReleaseCommits.status_at_ms": 8,
     "Repository.published": 8,
     "StartOneOff.tool": 8,
     "Storage.clock_jumps": 8,
+    "StoredVersion.expires_at_ms": 8,
     "SubmitJob.builds": 8,
 }
 LEVEL_0_7 = 8  # the state machine applies the rules that are new in Cube 0.7 from this level on

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from cube.model.cluster import ClusterState, JobVersion
+from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.images.repository import split_own
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.security.trust import TokenRole, TrustState
 
+ACTOR = "leader"  # the actor recorded for versions that the leader submits automatically
 RESERVED = (
     f"only an operator may change job {INGRESS_JOB}, or a secret, config or image that it uses"
 )
@@ -34,3 +35,11 @@ def untrusted_image(state: ClusterState, version: JobVersion) -> str:
         if pushed is not None and not is_operator(state.trust, pushed.actor):
             return image
     return ""
+
+
+def is_unmodified(job: Job) -> bool:
+    """Return True if the proxy job still has a spec that a leader submitted automatically.
+
+    A manual restart does not count as a modification.
+    """
+    return any(version.actor == ACTOR and version.spec == job.spec for version in job.versions)

@@ -10,6 +10,7 @@ from cube.model.dns import Record, address_record
 from cube.model.entry_nodes import public_addresses
 from cube.model.ids import NodeId
 
+SPREAD_MS = 5_000  # allowed for a change to reach all of the provider's name servers
 # `is_private` would also include the ranges that are reserved for documentation.
 _PRIVATE = tuple(
     ipaddress.ip_network(text)

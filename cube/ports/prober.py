@@ -33,6 +33,13 @@ class Prober(Protocol):
         """
         ...
 
+    async def redirect(self, address: str, port: int, host: str, path: str, timeout_ms: int) -> str:
+        """Request `path` as the proxy of the HTTPS site `host` would, and return the Location.
+
+        Return "" unless the response is a redirect that sets no cookie.
+        """
+        ...
+
     async def tcp(self, address: str, port: int, timeout_ms: int) -> Probed:
         """Check that the port accepts a connection, without sending any data."""
         ...

@@ -25,9 +25,10 @@ def misdirected(group_pass: GroupPass) -> str:
         closed = task.closed_port
         if closed is None or not task.live or task.version != deployment.version:
             continue
-        if not _is_plain_mistake(group_pass, task) or mounts_data(
+        may_recover = not _is_plain_mistake(group_pass, task) or mounts_data(
             draft.state, group_pass.group, task
-        ):
+        )
+        if may_recover and not closed.is_redirecting:
             continue
         due_ms = max(task.started_at_ms, task.health_at_ms, deployment.clock_at_ms) + MISDIRECTED_MS
         if due_ms <= draft.now_ms:

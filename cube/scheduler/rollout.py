@@ -102,11 +102,14 @@ def settled_at_ms(group: GroupSpec, task: Task) -> int | None:
 def drain_deadline_ms(job: Job, node: Node | None) -> int | None:
     """Return when the job's remaining tasks on the node must stop, or None if it is not draining.
 
-    The proxy stays for as long as DNS may send visitors to the node.
+    A proxy stays for as long as DNS may send visitors to the node.
     """
     if node is None or node.drain_deadline_ms is None:
         return None
-    is_held = node.dns_until_ms and job.name == INGRESS_JOB
+    groups = job.spec.groups.values()
+    is_held = node.dns_until_ms and (
+        job.name == INGRESS_JOB or any(one.own_sites for one in groups)
+    )
     return max(node.drain_deadline_ms, node.dns_until_ms) if is_held else node.drain_deadline_ms
 
 

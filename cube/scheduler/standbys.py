@@ -45,6 +45,7 @@ _SOURCE_FAULTS = (
 )
 # These usually pass by themselves, so the target has REPLACE_AFTER_MS to recover.
 _PASSING = (Obstacle.NOT_READY, Obstacle.DRIVER, Obstacle.LOW_DISK)
+ZONE_LABEL = "zone"
 HICCUP_MS = 120_000  # covers a restart of Docker, and the longest delay before the next attempt
 REBOOT_MS = 60_000
 COPY_BYTES_PER_MS = 10_000  # a cautious guess at the speed of a first round
@@ -111,6 +112,7 @@ def standby_target(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> N
     if old_primary := _rewindable(state, volume_set, standby, now_ms):
         return old_primary
     worse: set[NodeId] = set()
+    same_zone = _same_zone(state, volume_set.node_id)
     is_good = present is not None and all(
         _is_good(state, volume_set, other, present, now_ms)
         for other in standbys
@@ -121,6 +123,8 @@ def standby_target(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> N
             return present  # its database would be unprotected until another one had been filled
         # Peers may have arrived on the node since it was chosen.
         worse = _as_crowded(state, volume_set, present)
+        if len(worse) == len(state.nodes) and present.id in same_zone:
+            worse = same_zone
         if len(worse) == len(state.nodes):
             return present
     source = state.nodes.get(volume_set.node_id)
@@ -138,8 +142,16 @@ def standby_target(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> N
         for copy in state.storage.set_aside
         if copy.name in volume_set.names and not copy.is_reusable
     ]
-    avoid = left[-1:] if protection_of(state, volume_set).streamed else []
+    broken = left[-1:] if protection_of(state, volume_set).streamed else []
+    avoid = [*same_zone, *broken, *broken]  # a broken disk is worse than the same zone
     return best_target(state, volume_set, now_ms, avoid, excluded) or present
+
+
+def _same_zone(state: ClusterState, node_id: NodeId) -> set[NodeId]:
+    """Return the nodes with the same `zone` label as this one, or none if it has no such label."""
+    node = state.nodes.get(node_id)
+    zone = node.label(ZONE_LABEL) if node else None
+    return {one.id for one in state.nodes.values() if zone and one.label(ZONE_LABEL) == zone}
 
 
 def _rewindable(

@@ -17,16 +17,19 @@ import msgspec
 from cube.asyncutil.timeouts import within
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States
+from cube.model.cluster import ClusterState
 from cube.model.commands import (
     AdvanceCertificate,
     Body,
     ForgetCertificates,
+    NoteExpiry,
     NoteTxtRecords,
     OwnSecret,
 )
 from cube.model.derived import are_same
 from cube.model.dns import Record, RecordType
 from cube.model.errors import OutcomeUnknown, Unavailable
+from cube.model.levels import LEVEL_0_7
 from cube.model.network.certificates import ACCOUNT, ORDER, CertificateSettings, SiteCertificate
 from cube.model.network.ingress import is_wildcard
 from cube.model.outcome import Rejected
@@ -89,6 +92,7 @@ class CertificateDependencies(NamedTuple):
     """The dependencies of the certificate loop.
 
     `now_ms` reads the leader's clock. `new_token` returns an unguessable random token.
+    `expiry_ms` returns when the certificate in a PEM file expires, or 0 if it cannot be read.
     """
 
     states: States
@@ -100,6 +104,7 @@ class CertificateDependencies(NamedTuple):
     clock: Clock
     new_token: Callable[[], str]
     dns: DnsProvider
+    expiry_ms: Callable[[bytes], int] = lambda _pem: 0
 
 
 async def keep_certificates(deps: CertificateDependencies, term: Callable[[], int | None]) -> None:
@@ -131,6 +136,7 @@ class CertificateOrderer:
         self._inputs: tuple[object, ...] = ()
         self._dns_inputs: tuple[object, ...] = ()
         self._names: tuple[str, ...] = ()
+        self._dated: object = None  # the secrets in which all certificates have been read
         # Cube's own probe challenge. If a host name returns it, the name points to this cluster.
         self._probe = (f"cube-{deps.new_token()}", deps.new_token())
 
@@ -150,6 +156,7 @@ class CertificateOrderer:
             state, self._names, now_ms, self._checked_at_ms, self._cleaned_at_ms
         )
         try:
+            await self._note_expiries(state)
             match decision:
                 case machine.SleepUntil(at_ms=at_ms):
                     await self._sleep(state.index, at_ms)
@@ -162,6 +169,20 @@ class CertificateOrderer:
                     await self._clean_up(name)
         except Unavailable as error:
             _log.info("certificate_waits cause=%s", error)
+
+    async def _note_expiries(self, state: ClusterState) -> None:
+        """Record when the users' certificates expire, which reports cannot read from a secret."""
+        if state.stored is self._dated or state.level < LEVEL_0_7:
+            return
+        for secret in state.stored.values():
+            is_certificate = secret.kind is StoredKind.SECRET and secret.name.startswith(CERT)
+            if not is_certificate or not secret.is_user_provided or secret.newest.expires_at_ms:
+                continue
+            if at_ms := self._deps.expiry_ms(self._deps.secrets.kept(secret.name) or b""):
+                await self._commit(
+                    NoteExpiry(self._term, secret.name, secret.newest.version, at_ms)
+                )
+        self._dated = state.stored
 
     async def _sleep(self, index: int, at_ms: int | None) -> None:
         """Sleep until the state advances past `index` or the time `at_ms` is reached."""

@@ -12,9 +12,10 @@ from cube.cluster.state_feed import States
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import JobId
 from cube.model.outcome import Rejected
+from cube.model.proxy_trust import ACTOR
 from cube.ports.clock import Clock
 from cube.sites.core.proxy_config import owners
-from cube.sites.core.proxy_job import ACTOR, next_step
+from cube.sites.core.proxy_job import next_step
 
 POLL_INTERVAL_S = 1.0
 RETRY_S = 5.0  # delay after a rejected command, for example when another job uses the ports

@@ -18,6 +18,7 @@ from cube.model.outcome import Rejected
 from cube.ports.clock import Clock
 from cube.sites.core.dns_interface import DnsProvider
 from cube.sites.core.records import RecordPlanner, is_news, report_of
+from cube.sites.core.scratch_records import try_writes
 from cube.sites.terms import Term, lead
 
 STEP_S = 0.5
@@ -61,6 +62,8 @@ class RecordLoop:
             await self._commit(term, settings, forgotten=forgotten)
             return False
         if not (names := planner.due(state, now_ms)):
+            if planner.is_test_due(now_ms):
+                await self._test(term, settings, planner)
             return False
         listings = await self._dns.read(settings, names)
         state = self._states.state  # the nodes may have changed while the provider was answering
@@ -75,6 +78,19 @@ class RecordLoop:
             listings |= changed
         planner.finish(self._states.state, listings, self._clock.monotonic_ms())
         return True
+
+    async def _test(self, term: int, settings: DnsSettings, planner: RecordPlanner) -> None:
+        """Change a scratch record, and keep its name in the state for as long as that fails."""
+        name = settings.scratch_name
+        failure = await try_writes(self._dns, settings, name)
+        known = self._states.state.dns_names.get(name)
+        is_certain = planner.finish_test(failure, self._clock.monotonic_ms())
+        if not is_certain or failure == (known and known.failure):
+            return
+        if failure is None:
+            await self._commit(term, settings, forgotten=(name,))
+        else:
+            await self._commit(term, settings, [DnsReport(name, failure=failure)])
 
     async def _commit(
         self,

@@ -159,6 +159,7 @@ _ClusterCommand = (
     | c.RemoveStored
     | c.AdvanceCertificate
     | c.NoteTxtRecords
+    | c.NoteExpiry
     | c.ForgetCertificates
     | c.RecordLookups
     | c.NotifyCommand
@@ -272,7 +273,7 @@ def _dispatch_cluster_command(draft: Draft, body: _ClusterCommand) -> Outcome:
             return stored.store(draft, body)
         case c.RemoveStored():
             return stored.remove(draft, body)
-        case c.AdvanceCertificate() | c.NoteTxtRecords() | c.ForgetCertificates():
+        case c.AdvanceCertificate() | c.NoteTxtRecords() | c.NoteExpiry() | c.ForgetCertificates():
             return certificates.change(draft, body)
         case c.RecordLookups():
             return sites.record_lookups(draft, body)

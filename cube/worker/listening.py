@@ -71,7 +71,9 @@ class ListeningWatch:
                 if site not in before:
                     driver = self._drivers.get(local.driver)
                     before[site] = self._spawn(
-                        watch_site_port(local, task, driver, self._prober, self._clock, self._tell)
+                        watch_site_port(
+                            local, task, driver, self._prober, self._clock, self._tell, state
+                        )
                     )
                 self._watches[site] = before.pop(site)
         for watch in before.values():

@@ -13,7 +13,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.application.base_images import DJANGO, POSTGRES, import_image
+import yaml
+
+from tests.application.base_images import DJANGO, NGINX, POSTGRES, import_image
 from tests.contract.private_engine import private_engine
 from tests.documented.pages import ROOT, read_page
 from tests.documented.shell import Step, first_missing_line, steps_of
@@ -61,6 +63,18 @@ def application(request, respond):
             keys = db.execute("select key from notes").fetchall()
     respond("200 OK", [])
     return [f"{key}\\n".encode() for key, in keys]
+"""
+NGINX_SITE = """
+server {
+    listen 80;
+    location /.well-known/acme-challenge/ { return 200 "challenge from $remote_addr"; }
+}
+server {
+    listen 443 ssl;
+    ssl_certificate /site.pem;
+    ssl_certificate_key /site.pem;
+    location / { proxy_pass http://web:8000; }
+}
 """
 
 
@@ -148,3 +162,21 @@ def new_reader(directory: Path, hosts: int = 3) -> Iterator[Reader]:
             "ntfys://ntfy.sh": f"json://{CLIENTS}:{phone.port}",
         }
         yield Reader(bed, bed.laptop.home / "notes", bind, phone, tls, own_values, bucket)
+
+
+def keep_own_proxy(reader: Reader) -> None:
+    """Put the page's nginx in front of the application, with a certificate of the reader's own."""
+    [proxy] = [block.text for block in PAGE.blocks if "proxy:" in block.text]
+    compose_file = reader.project / "compose.yaml"
+    project = yaml.safe_load(compose_file.read_text())
+    del project["services"]["web"]["x-cube"]
+    project["services"] |= yaml.safe_load(proxy)["services"]
+    compose_file.write_text(yaml.safe_dump(project))
+    dockerfile = f"FROM {NGINX}\nCOPY site.conf /etc/nginx/sites-enabled/default\nCOPY site.pem /\n"
+    write_files(reader.project, {"proxy/Dockerfile": dockerfile, "proxy/site.conf": NGINX_SITE})
+    reader.run(
+        f"openssl req -x509 -newkey rsa:2048 -nodes -subj /CN={SITE}"
+        f" -addext subjectAltName=DNS:{SITE} -keyout - > proxy/site.pem"
+    )
+    reader.browser_tls = ssl.create_default_context(cafile=reader.project / "proxy/site.pem")
+    import_image(reader.bed.laptop.environment["DOCKER_HOST"], NGINX)

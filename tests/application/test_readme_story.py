@@ -28,8 +28,9 @@ import pytest
 
 from tests.application.base_images import CADDY, POSTGRES, import_image
 from tests.application.recording import Timeline
-from tests.application.story import COMPOSE, SITE, STEPS, WAIT_S, Reader, new_reader
+from tests.application.story import COMPOSE, SITE, STEPS, WAIT_S, Reader, keep_own_proxy, new_reader
 from tests.e2e.harness import wait_for
+from tests.faults.networks import CLIENTS
 from tests.faults.traffic.visitor import Visitor
 from tests.support.hosts.rented_hosts import PROGRAMS
 from tests.support.hosts.systemd_host import SystemdHost
@@ -138,6 +139,67 @@ def test_application_moves_to_three_hosts_and_survives_the_loss_of_each_and_then
         failovers[0].save_svg(Path(RECORDING))
 
 
+def test_application_keeps_its_own_proxy_and_its_visitors_come_back(tmp_path: Path) -> None:
+    with new_reader(tmp_path, hosts=3) as reader:
+        keep_own_proxy(reader)
+        ledger = fill_under_compose(reader)
+        for line in MOVE:
+            reader.follow(STEPS[line])
+            if line.startswith("cube host add"):
+                load_public_images(reader.bed.hosts[:3], [POSTGRES])  # and no Caddy
+        assert stored_notes(reader) == ledger
+        assert "cube-ingress" not in reader.run("cube ps")
+        for address in map(reader.bed.network.address, (1, 2, 3)):
+            with reader.bed.network.dial(address, 80, WAIT_S) as plain:
+                plain.sendall(b"GET /.well-known/acme-challenge/x HTTP/1.0\r\n\r\n")
+                assert plain.makefile().read().endswith(f"challenge from {CLIENTS}")
+
+        number = number_of_host(reader, "notes.web.0")
+        cut_power(reader, number, ledger, timeline := Timeline())
+        print(timeline)
+        restore_power(reader, number, ledger)
+        cut_power_without_dns(reader, number_of_host(reader, "notes.proxy.0"), ledger)
+
+
+def number_of_host(reader: Reader, task: str) -> int:
+    """Return the number of the host that runs a task."""
+    [number] = re.findall(rf"(?m)^{re.escape(task)} +h(\d) +running", reader.run(TASKS))
+    return int(number)
+
+
+def cut_power_without_dns(reader: Reader, number: int, ledger: set[str]) -> None:
+    """Cut a host's power while the provider rejects Cube's key, and check what Cube claims."""
+    network, host, phone = reader.bed.network, reader.bed.hosts[number - 1], reader.phone
+    address = network.address(number)
+    wait_for("the name has three records", lambda: len(reader.name_server.lookup(SITE)) == 3, WAIT_S)
+    reader.run("sed s/key_name=cube/key_name=reader/ ../dns.txt | cube secret set dns/credentials")
+    other = min(set(reader.name_server.lookup(SITE)) - {address})
+    earlier, cut_at = len(phone.messages), time.monotonic()
+    network.set_plugged(number, False)
+    host.power_off()
+
+    def notified() -> str:
+        return "\n".join(itertools.chain.from_iterable(phone.messages[earlier:]))
+
+    def is_up() -> bool:
+        return re.search(r"(?m)^notes +\S*up", reader.run("cube status")) is not None
+
+    with Writer(reader.visitor(other), ledger).writing() as lucky:
+        wait_for("a visitor on another host writes", lambda: lucky.is_steady(cut_at), WAIT_S)
+    wait_for("a notification names the record", lambda: address in notified(), WAIT_S)
+    wait_for("the data has a new standby", lambda: "protected" in reader.run("cube status"), WAIT_S)
+    assert address in reader.name_server.lookup(SITE)
+    assert not is_up()
+    assert "resolved" not in notified(), notified()
+
+    reader.run("cube secret set dns/credentials ../dns.txt")
+    misled = last_visitor_sent_to(reader, address)
+    wait_for("the project is up", is_up, WAIT_S)
+    assert misled.try_get()
+    assert ledger <= stored_notes(reader)
+    print(notified())
+
+
 def fill_under_compose(reader: Reader) -> set[str]:
     """Start the application with Docker Compose, write some notes, and return them."""
     keys = {f"old-{number}" for number in range(20)}
@@ -167,11 +229,13 @@ def install_docker(hosts: Sequence[SystemdHost]) -> None:
     load_public_images(hosts)
 
 
-def load_public_images(hosts: Sequence[SystemdHost]) -> None:
+def load_public_images(
+    hosts: Sequence[SystemdHost], images: Sequence[str] = (POSTGRES, CADDY)
+) -> None:
     """Give each host the images that it would pull from Docker Hub."""
     engines = [f"unix://{host.path('/run/docker.sock')}" for host in hosts]
     with ThreadPoolExecutor() as pool:
-        for image in (POSTGRES, CADDY):
+        for image in images:
             list(pool.map(import_image, engines, itertools.repeat(image)))
     for host in hosts:
         host.run("sync", "--file-system", "/var/lib/docker")  # no host could fetch them again

@@ -125,6 +125,11 @@ class DnsCluster(Cluster):
     def addresses(self, name: str = SHOP) -> list[str]:
         return self.dns.values(name)
 
+    def changes(self) -> list[Change]:
+        """Return the changes that the provider has made, except those of the weekly test."""
+        scratch_name = self.state.settings.ingress.dns.scratch_name
+        return [change for change in self.dns.changes if change.name != scratch_name]
+
     def add_by_hand(self, *records: Record | str, name: str = SHOP) -> None:
         typed = {address_record(one) if isinstance(one, str) else one for one in records}
         self.dns.records[name] = self.dns.records.get(name, set()) | typed

@@ -20,6 +20,8 @@ class FakeDnsProvider:
         self.records: dict[str, set[Record]] = {}
         self.ttls_s: dict[str, int] = {}
         self.failure: DnsFailure | None = None
+        self.retry_after_s = 0  # comes with `failure`
+        self.is_read_only = False
         self.changes: list[Change] = []
         self.calls = 0
         self.after_change: Callable[[], None] = lambda: None
@@ -32,6 +34,8 @@ class FakeDnsProvider:
         return {name: self._listing(settings, name) for name in names}
 
     async def change(self, settings: DnsSettings, changes: Sequence[Change]) -> dict[str, Listing]:
+        if self.is_read_only:
+            return {one.name: Listing(failure=DnsFailure(DnsError.DENIED)) for one in changes}
         for change in changes:
             if self._listing(settings, change.name).failure is None:
                 self.changes.append(change)
@@ -48,7 +52,7 @@ class FakeDnsProvider:
         if settings.zone != self.zone or not settings.covers(name):
             return Listing(failure=DnsFailure(DnsError.NO_ZONE))
         if self.failure is not None:
-            return Listing(failure=self.failure)
+            return Listing(failure=self.failure, retry_after_s=self.retry_after_s)
         if self.records.get(name):
             return self._own(name)
         owners = {owner for owner, records in self.records.items() if records}

@@ -51,10 +51,14 @@ class FakeProber:
     def __init__(self) -> None:
         self.bad: set[int] = set()
         self.hangs: set[int] = set()
+        self.redirects: dict[str, str] = {}  # the Location for each path
         self.asked: list[tuple[str, int]] = []
 
     async def http(self, address: str, port: int, path: str, timeout_ms: int) -> Probed:
         return await self.tcp(address, port, timeout_ms)
+
+    async def redirect(self, address: str, port: int, host: str, path: str, timeout_ms: int) -> str:
+        return self.redirects.get(path, "")
 
     async def tcp(self, address: str, port: int, timeout_ms: int) -> Probed:
         self.asked.append((address, port))

@@ -352,6 +352,7 @@ def certificate_bodies() -> st.SearchStrategy[c.Body]:
             st.lists(secrets, max_size=2).map(tuple),
             st.lists(challenges, max_size=2).map(tuple),
         ),
+        st.builds(c.NoteExpiry, term, names, st.integers(0, 2), st.integers(0, 1 << 42)),
         st.builds(c.NoteTxtRecords, term, names, st.sampled_from([(), ("a",), ("",)])),
         st.builds(c.ForgetCertificates, term, st.lists(names, max_size=2).map(tuple)),
         st.builds(c.ChangeSettings, certificates=settings),

@@ -178,8 +178,9 @@ def _verdict(hosts: Sequence[HostForecastView], unchecked: Sequence[str], *, has
         )
     if not parts and not has_jobs:
         return "there are no jobs to check"
-    parts = parts or ["everything survives the loss of any one host"]
-    if lost := _sites(hosts, is_down=False):
+    lost = _sites(hosts, is_down=False)
+    parts = parts or [f"every{' service' if lost else 'thing'} survives the loss of any one host"]
+    if lost:
         parts.append(f"{lost[0]} would fail for some visitors without {lost[1]}")
     return "; ".join(parts)
 

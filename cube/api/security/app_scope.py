@@ -17,7 +17,7 @@ from cube.api.security.auth import Role
 from cube.model import events as e
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId, TaskId
-from cube.model.network.ingress import site_name, sites_of
+from cube.model.network.ingress import claimed_sites, site_name
 from cube.model.previews import without_preview_load
 from cube.model.security.apps import App, NameKind, split_name
 from cube.model.storage.operations import data_key
@@ -95,7 +95,7 @@ def view_for(state: ClusterState, app: str) -> ClusterState:
         site_name(text).host for kind, text in map(split_name, usable) if kind is NameKind.SITE
     }
     jobs = _where(state.jobs, lambda _, job: NameKind.JOB.of(job.name) in owned)
-    hosts = {site.host for job in jobs.values() for site in sites_of(job.spec)}
+    hosts = {site.host for job in jobs.values() for site in claimed_sites(job.spec)}
     granted |= {host for host in hosts if record.may_use(NameKind.SITE.of(host))}
     # The state of a site's certificate depends on these secrets, which no job can use.
     for host in granted:

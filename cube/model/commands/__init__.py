@@ -64,6 +64,7 @@ from cube.model.commands.storage import (
     AdoptVolume,
     AdvanceCertificate,
     ForgetCertificates,
+    NoteExpiry,
     NoteTxtRecords,
     OwnSecret,
     PushImage,
@@ -141,6 +142,7 @@ __all__ = [
     "NewMajor",
     "Noop",
     "NoteExec",
+    "NoteExpiry",
     "NoteTokenUse",
     "NoteTxtRecords",
     "NotifyCommand",
@@ -266,6 +268,7 @@ Body = (
     | RemoveStored
     | AdvanceCertificate
     | NoteTxtRecords
+    | NoteExpiry
     | ForgetCertificates
     | RecordLookups
     | RecordDnsNames

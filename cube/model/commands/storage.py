@@ -76,6 +76,15 @@ class NoteTxtRecords(msgspec.Struct, frozen=True, tag="cert_txt"):
     values: tuple[str, ...]
 
 
+class NoteExpiry(msgspec.Struct, frozen=True, tag="cert_expiry"):
+    """The leader's report of when the certificate in this version of a user's secret expires."""
+
+    term: int
+    secret: str
+    version: int
+    expires_at_ms: int
+
+
 class ForgetCertificates(msgspec.Struct, frozen=True, tag="cert_forget"):
     """The leader's command to remove the certificates of host names that no job uses any more."""
 

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from cube.model.cluster import ClusterState, Node, in_mesh, port_key
-from cube.model.dns import DnsName, Record
-from cube.model.entry_nodes import Obstacle, obstacles
+from cube.model.cluster import ClusterState, Job, Node, in_mesh, port_key
+from cube.model.dns import DnsName, Record, RecordType
+from cube.model.entry_nodes import Obstacle, entry_nodes, obstacles, public_addresses
 from cube.model.findings import (
     Finding,
+    JobDown,
     NodeDown,
     SiteAtRisk,
     SiteDown,
@@ -20,9 +21,10 @@ from cube.model.findings import (
 )
 from cube.model.ids import JobId, NodeId
 from cube.model.job import Protocol
-from cube.model.network.ingress import HTTPS_PORT, INGRESS_JOB, sites_of
-from cube.model.network.lookups import Lookup
-from cube.model.published_records import node_records
+from cube.model.network.ingress import HTTPS_PORT, INGRESS_JOB, claimed_sites
+from cube.model.network.lookups import Destination, Lookup
+from cube.model.own_proxies import naming_edit, unnamed_proxy
+from cube.model.published_records import SPREAD_MS, is_published, node_records
 from cube.model.units import listed
 from cube.model.views.forecast import SiteForecastView
 
@@ -63,6 +65,7 @@ class SiteReach(NamedTuple):
     has_others: bool
     is_floating: bool
     spares: frozenset[NodeId]
+    ttl_s: int = 0  # of the records that Cube keeps
 
     @property
     def is_on_one_node(self) -> bool:
@@ -70,24 +73,41 @@ class SiteReach(NamedTuple):
         return len(nodes) == 1 and not (self.has_others or self.is_floating or self.spares - nodes)
 
 
-def reaches(state: ClusterState) -> dict[JobId, list[SiteReach]]:
-    """Return the host names that lead to the cluster's own addresses, for each job that runs."""
-    if not state.lookups:
+def reaches(state: ClusterState, now_ms: int | None = None) -> dict[JobId, list[SiteReach]]:
+    """Return the host names that lead to the cluster's own addresses, for each job that runs.
+
+    With `now_ms`, a dead node counts until resolvers have forgotten its record.
+    """
+    lookups = {**_known_records(state), **state.lookups}
+    if not lookups:
         return {}
     blocked = _blocked(state)
     usable = {id_: one for id_, one in node_records(state.nodes).items() if id_ not in blocked}
+    dead = (state.nodes[id_] for id_, obstacle in blocked.items() if obstacle is Obstacle.DOWN)
+    cached = [node for node in dead if now_ms is not None and now_ms < node.dns_until_ms]
     by_host = {
-        host: _reach(state, one, blocked, _spares(state, one.alias_of or host, usable))
-        for host, one in state.lookups.items()
+        host: _reach(state, one, blocked, _spares(state, one.alias_of or host, usable), cached)
+        for host, one in lookups.items()
     }
     found = {}
     for job in state.jobs.values():
-        hosts = {site.host for site in sites_of(job.spec)}
+        hosts = {site.host for site in claimed_sites(job.spec)}
         if job.name == INGRESS_JOB:
             hosts.add(state.settings.ingress.dashboard_site)
         known = [by_host[host] for host in sorted(hosts) if host in by_host]
         if known and job.listed and not job.stopped:
             found[job.id] = known
+    return found
+
+
+def _known_records(state: ClusterState) -> dict[str, Lookup]:
+    """Return the nodes in Cube's own records, which a resolver does not see behind a CDN's proxy."""
+    nodes = node_records(state.nodes) if state.dns_names else {}
+    found = {}
+    for name, known in state.dns_names.items():
+        ours = tuple(Destination(one.value, id_) for id_, one in nodes.items() if one in known.kept)
+        if ours and state.settings.ingress.dns.covers(name):
+            found[name] = Lookup(name, ours, has_others=bool(known.foreign))
     return found
 
 
@@ -97,6 +117,7 @@ def _spares(state: ClusterState, name: str, usable: Mapping[NodeId, Record]) -> 
         not (state.settings.ingress.dns.covers(name) and known.kept)
         or known.foreign
         or known.failure
+        or state.settings.ingress.dns.scratch_name in state.dns_names
     ):
         return frozenset()
     kind = known.kept[0].type  # A if there are any, which most visitors need
@@ -124,6 +145,7 @@ def _reach(
     lookup: Lookup,
     blocked: Mapping[NodeId, Obstacle],
     spares: frozenset[NodeId],
+    cached: Sequence[Node],
 ) -> SiteReach:
     settings = state.settings.ingress
     arrivals = []
@@ -138,15 +160,20 @@ def _reach(
             has_others = True  # a load balancer has taken the address over
         else:
             arrivals.append(Arrival(one.address, None, Obstacle.DOWN))
-    return SiteReach(lookup.name, tuple(arrivals), has_others, is_floating, spares)
+    for node in cached if spares else ():
+        if all(one.node != node for one in arrivals):
+            arrivals += [Arrival(one, node, Obstacle.DOWN) for one in public_addresses(node)]
+    ttl_s = settings.dns.ttl_s if spares else 0
+    return SiteReach(lookup.name, tuple(arrivals), has_others, is_floating, spares, ttl_s)
 
 
-def site_findings(state: ClusterState) -> Iterator[Finding]:
+def site_findings(state: ClusterState, now_ms: int | None = None) -> Iterator[Finding]:
     """Yield the most serious problem with each job's site names.
 
     The lesser kinds follow as hidden findings, so that a problem that gets worse is not resolved.
     """
-    for job_id, sites in reaches(state).items():
+    yield from _of_unnamed_proxies(state)
+    for job_id, sites in reaches(state, now_ms).items():
         job = state.jobs[job_id].name
         is_found = False
         for kind, select, explain in _RULES:
@@ -158,12 +185,75 @@ def site_findings(state: ClusterState) -> Iterator[Finding]:
                 named = lasting or affected
                 arrivals = {one.address: one for site in named for one in select(state, site)}
                 detail = explain([arrivals[address] for address in sorted(arrivals)])
+                if kind is SiteDown:
+                    detail += _record_changes(state, named)
                 finding = kind(job, min(site.host for site in named), len(named), detail=detail)
                 nodes = [arrival.node for arrival in arrivals.values()]
                 if kind is SiteDown and nodes[0] and all(nodes):
                     finding = replace(finding, cause=NodeDown(nodes[0].name).problem)
                 yield finding if lasting else _passing(finding)
                 is_found = True
+
+
+def _of_unnamed_proxies(state: ClusterState) -> Iterator[Finding]:
+    dead = sorted(
+        (node for node in state.nodes.values() if node.may_be_removed), key=lambda node: node.name
+    )
+    for job in state.jobs.values() if dead else ():
+        if job.listed and not job.stopped and (group := unnamed_proxy(state, job)):
+            old = [Arrival(node.facts.public_host, node, None) for node in dead]
+            live = (node for node in state.nodes.values() if node.accepts_tasks)
+            new = listed(sorted(node.facts.public_host for node in live), ADDRESSES_NAMED_MAX)
+            detail = (
+                f"if a DNS record points to {_named(old)}, change it to one of {new}; to let Cube "
+                f"check the name, {naming_edit(job.spelling, group)}"
+            )
+            cause = NodeDown(dead[0].name).problem
+            yield SiteDown(job.name, f"the name of {job.name}", detail=detail, cause=cause)
+
+
+def _record_changes(state: ClusterState, sites: Sequence[SiteReach]) -> str:
+    """Return a clause that says which records to change."""
+    dead = sorted({one.address for site in sites for one in _dead(state, site)})
+    kind = RecordType.AAAA if all(":" in address for address in dead) else RecordType.A
+    owners = {state.lookups.get(site.host, Lookup("")).alias_of or site.host for site in sites}
+    names = listed(sorted(owners), ADDRESSES_NAMED_MAX)
+    text = f"; remove {listed(dead, ADDRESSES_NAMED_MAX)} from the {kind} records of {names}"
+    is_left = all(site.has_others or len(site.arrivals) > len(_dead(state, site)) for site in sites)
+    live = [address for node in entry_nodes(state) for address in public_addresses(node)]
+    return text if is_left or not live else f"{text}, and add {live[0]}"
+
+
+def with_visitors(findings: Sequence[Finding]) -> list[Finding]:
+    """Keep a job's outage open, without showing it, while its name leads to a dead host."""
+    down = {one.job for one in findings if isinstance(one, JobDown)}
+    misled = (one.job for one in findings if isinstance(one, SiteDown) and not one.is_hidden)
+    return [*findings, *(JobDown(job, is_hidden=True) for job in misled if job not in down)]
+
+
+def visitors_back_at_ms(state: ClusterState, job: Job, node: Node, now_ms: int) -> int | None:
+    """Return when no visitor is sent to the dead node any more, or None if that needs a person."""
+    if not node.may_be_removed:
+        return now_ms  # it passes visitors on, even without its engine
+    sites = reaches(state, now_ms).get(job.id, ())
+    misled = [site for site in sites if any(one.node == node for one in site.arrivals)]
+    if unnamed_proxy(state, job) or not all(site.spares for site in misled):
+        return None
+    if misled and is_published(state, node):
+        return now_ms + state.settings.ingress.dns.ttl_s * 1000 + SPREAD_MS
+    return max(now_ms, node.dns_until_ms) if misled else now_ms
+
+
+def misled_jobs(state: ClusterState, silent: Collection[NodeId], now_ms: int) -> set[JobId]:
+    """Return the jobs whose visitors may be sent to a dead node, or to one that is `silent`."""
+    found = {
+        job_id
+        for job_id, sites in reaches(state, now_ms).items()
+        for site in sites
+        for one in site.arrivals
+        if one.obstacle is Obstacle.DOWN or (one.node and one.node.id in silent)
+    }
+    return found | {job.id for job in state.jobs.values() if silent and unnamed_proxy(state, job)}
 
 
 def _passing(finding: Finding) -> Finding:
@@ -238,3 +328,12 @@ def site_forecasts(
         elif site.is_floating and not keeps_quorum:
             reason = "no node can hold the floating address without a quorum"
             yield SiteForecastView(site.host, not is_left, reason)
+
+
+def unnamed_forecast(state: ClusterState, job: Job, lost: Node) -> Iterator[SiteForecastView]:
+    """Yield a warning if Cube cannot know whether the job's name leads to the lost node."""
+    if group := unnamed_proxy(state, job):
+        reason = f"if it points to {lost.name}, you must change its DNS record"
+        yield SiteForecastView(
+            f"the name of {job.name}", False, reason, naming_edit(job.spelling, group)
+        )

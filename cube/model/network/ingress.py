@@ -128,6 +128,13 @@ def sites_of(spec: JobSpec) -> dict[SiteName, str]:
     return groups_by_site
 
 
+def claimed_sites(spec: JobSpec) -> dict[SiteName, str]:
+    """Return sites_of(spec), and also the names of the groups that are their own proxy."""
+    groups = sorted(spec.groups.items())
+    own = {site_name(text): name for name, group in groups for text in group.own_sites}
+    return own | sites_of(spec)
+
+
 def covering_site(sites: Container[SiteName], place: SiteName) -> SiteName | None:
     """Return the site with the longest path that contains `place`, if there is one.
 

@@ -13,7 +13,7 @@ from cube.model.derived import once_per_object
 from cube.model.images.references import DEFAULT_REGISTRY, canonical, repository, split_registry
 from cube.model.images.repository import split_own
 from cube.model.job import DriverName, GroupSpec, JobSpec, MountType, Protocol, Ulimit
-from cube.model.network.ingress import sites_of
+from cube.model.network.ingress import claimed_sites
 from cube.model.network.service_names import split
 from cube.model.security.apps import ANY_PORTS, NODE_IMAGES, NameKind
 from cube.model.security.privileges import required_privileges, required_process_privileges
@@ -54,7 +54,7 @@ def names_in(spec: JobSpec) -> tuple[str, ...]:
     names = {NameKind.JOB.of(spec.name)}
     names.update(NameKind.IMAGE.of(name) for name, _ in bundles_in(spec))
     names.update(NameKind(ref.kind.value).of(ref.name) for ref in refs_of(spec))
-    names.update(NameKind.SITE.of(str(site)) for site in sites_of(spec))
+    names.update(NameKind.SITE.of(str(site)) for site in claimed_sites(spec))
     if spec.priority > PRIORITY_MAX:
         names.add(NameKind.ALLOW.of("priority"))
     for group in spec.groups.values():

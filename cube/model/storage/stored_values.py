@@ -137,6 +137,7 @@ class StoredVersion(msgspec.Struct, frozen=True, kw_only=True):
     is_ordered: bool = False
     origin: str = ""
     is_exposed: bool = False  # the value may have been stolen, and must be replaced
+    expires_at_ms: int = 0  # of a user's certificate, once the leader has read it
 
     def has_fingerprint(self, fingerprint: bytes) -> bool:
         return fingerprint in (self.fingerprint, self.former_fingerprint)

@@ -25,6 +25,7 @@ from cube.model.findings import (
     NodeDown,
     NodeSilent,
     Shortfall,
+    SiteDown,
     TasksDown,
     VolumeFinding,
     from_record,
@@ -43,6 +44,7 @@ DELAYS_MS = {
     FindingCode.FAILED_OVER: 0,
     FindingCode.SITE_DOWN: 0,  # in the message about the node
     FindingCode.SITE_FAILING: 30_000,
+    FindingCode.CERTIFICATE_EXPIRED: 0,
     FindingCode.FLOATING_ADDRESS: 20_000,
     FindingCode.ENGINE_DOWN: 20_000,  # longer than a restart of Docker
     FindingCode.DISK_FULL: 0,
@@ -68,6 +70,7 @@ DELAYS_MS = {
     FindingCode.DNS_FAILED: 60_000,
     FindingCode.DNS_FOREIGN: 600_000,
     FindingCode.CERTIFICATE: 600_000,  # DNS records for a new site take a while
+    FindingCode.CERTIFICATE_EXPIRING: 60_000,
     FindingCode.SITE_AT_RISK: 60_000,
     FindingCode.SITE_ON_ONE_NODE: 600_000,
     FindingCode.TOKEN_EXPIRING: 60_000,
@@ -172,6 +175,11 @@ class Damper:
             finding.problem
             for finding in findings
             if isinstance(finding, JobDown) and not (finding.is_stuck or finding.is_hidden)
+        }
+        ending |= {
+            JobDown(finding.job).problem
+            for finding in findings
+            if isinstance(finding, SiteDown) and finding.is_implied  # cached records are expiring
         }
         ending |= {
             key for key, at_ms in self._absent_since_ms.items() if monotonic_ms - at_ms < CLEAR_MS

@@ -87,7 +87,7 @@ def _summarise_task(view: GroupView, task: Task) -> tuple[ExplanationKind, str]:
     match state:
         case TaskState.RUNNING if (closed := task.closed_port) is not None:
             is_failing = task.shown_health is Health.UNHEALTHY or closed.address
-            kind = ExplanationKind.FAILING if is_failing else kind
+            kind = ExplanationKind.FAILING if is_failing or closed.is_redirecting else kind
             return kind, f"running, but {task.shown_message}"
         case TaskState.RUNNING if task.health is Health.UNHEALTHY:
             message = task.message or "health checks are failing"

@@ -136,6 +136,16 @@ def read(pem: bytes, host: str) -> Certificate:
     return Certificate(text, _key_pem(key))
 
 
+def expiry_ms(pem: bytes) -> int:
+    """Return when the first certificate in the file expires, or 0 if there is none."""
+    found = _CERTIFICATE.search(pem)
+    try:
+        certificate = x509.load_pem_x509_certificate(found[0] if found else b"")
+    except ValueError:
+        return 0
+    return max(1, int(certificate.not_valid_after_utc.timestamp() * 1000))
+
+
 def _key_pem(key: PrivateKeyTypes) -> str:
     """Re-encode the key to strip any other text from the user's file, such as PEM headers."""
     return key.private_bytes(

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import datetime
+from collections.abc import Iterator
 
 from cube.model.cluster import ClusterState, Job
 from cube.model.diagnostics.explain import Explanation, ExplanationKind
+from cube.model.findings import CertificateExpired, CertificateExpiring, Finding
 from cube.model.network.certificates import OFF, CertificateStage, SiteCertificate
-from cube.model.units import format_duration
+from cube.model.units import format_duration, format_time
 from cube.model.views.services import SiteView
 from cube.sites.core.certificates import secret_of, users_secret
 from cube.sites.core.certified_names import names_of, reported_groups
+
+EXPIRY_NOTICE_MS = 14 * 86_400_000
 
 
 def site_view(state: ClusterState, name: str, now_ms: int) -> SiteView:
@@ -19,7 +23,9 @@ def site_view(state: ClusterState, name: str, now_ms: int) -> SiteView:
     The `certificate` field is a phrase such as `valid until 2027-03-18`.
     """
     if own := users_secret(state, name):
-        return SiteView(name, "own", f"from secret {own.name}")
+        until_ms = own.newest.expires_at_ms
+        validity = f", {'valid until' if now_ms < until_ms else 'expired on'} {_date(until_ms)}"
+        return SiteView(name, "own", f"from secret {own.name}{validity if until_ms else ''}")
     secret = secret_of(state, name)
     certificate = state.certificates.get(name)
     is_off = state.settings.certificates.acme == OFF
@@ -40,6 +46,28 @@ def site_view(state: ClusterState, name: str, now_ms: int) -> SiteView:
         f"{certificate.stage.value}: {problem}" if problem else certificate.stage.value,
         problem,
     )
+
+
+def expiry_findings(state: ClusterState, now_ms: int) -> Iterator[Finding]:
+    """Yield a finding for each job with a user's certificate that has expired, or is about to."""
+    due = (one for one in state.stored.values() if one.newest.expires_at_ms)
+    if not any(one.newest.expires_at_ms - now_ms <= EXPIRY_NOTICE_MS for one in due):
+        return
+    for job in state.jobs.values():
+        groups = reported_groups(state, job).values() if job.listed and not job.stopped else ()
+        secrets = (users_secret(state, name) for group in groups for name in names_of(group))
+        dates = [(one.newest.expires_at_ms, one.name) for one in secrets if one]
+        until_ms, secret = min((date for date in dates if date[0]), default=(0, ""))
+        if not secret or until_ms - now_ms > EXPIRY_NOTICE_MS:
+            continue
+        has_expired = until_ms <= now_ms
+        advice = "store a new one, or remove the secret to let Cube order one"
+        # The warning stays, hidden, or the expiry would be announced as its resolution.
+        detail = f"it is valid until {format_time(until_ms)}; {advice}"
+        yield CertificateExpiring(job.name, secret, detail=detail, is_hidden=has_expired)
+        if has_expired:
+            detail = f"browsers have refused it since {format_time(until_ms)}; {advice}"
+            yield CertificateExpired(job.name, secret, detail=detail, is_outage=True)
 
 
 def _problem(certificate: SiteCertificate, now_ms: int) -> str:

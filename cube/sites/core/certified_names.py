@@ -24,6 +24,14 @@ def certified_names(state: ClusterState) -> tuple[str, ...]:
     return tuple(sorted((names | {state.settings.ingress.dashboard_site}) - {""}))
 
 
+def own_names(state: ClusterState) -> set[str]:
+    """Return the names of the teams' own proxies, which need DNS records but no certificate."""
+    groups = (
+        group for job in state.jobs.values() if job.listed for group in job.spec.groups.values()
+    )
+    return {name for group in groups if group.own_sites for name in dns_names_of(group)}
+
+
 def reported_groups(state: ClusterState, job: Job) -> dict[str, GroupSpec]:
     """Return the job's groups for reports, which count the dashboard as a site of the proxy's job."""
     groups = job.spec.groups
@@ -39,7 +47,12 @@ def names_of(group: GroupSpec) -> tuple[str, ...]:
 
     IP addresses are omitted, because certificates cannot be ordered for them.
     """
-    hosts = {site.partition("/")[0].lower() for site in group.ingress}
+    return dns_names_of(group) if group.ingress else ()
+
+
+def dns_names_of(group: GroupSpec) -> tuple[str, ...]:
+    """Return names_of(group), or the names of a group that is its own proxy."""
+    hosts = {site.partition("/")[0].lower() for site in group.site_names}
     return tuple(sorted(host for host in hosts if not _is_address(host)))
 
 

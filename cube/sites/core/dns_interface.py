@@ -30,13 +30,15 @@ class Listing(msgspec.Struct, frozen=True):
 
     `ttl_s` is their highest TTL, not counting TXT records. If `failure` is set, the records are
     unknown, and a change may have been made in part. `wildcard` is set only if the name has no
-    records of any type, and a wildcard covers it.
+    records of any type, and a wildcard covers it. `retry_after_s` is set if the provider's rate
+    limit has been reached.
     """
 
     records: tuple[Record, ...] = ()
     ttl_s: int = 0
     failure: DnsFailure | None = None
     wildcard: Wildcard | None = None
+    retry_after_s: int = 0
 
 
 class DnsProvider(Protocol):

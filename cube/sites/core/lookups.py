@@ -11,6 +11,7 @@ from cube.model.ids import NodeId
 from cube.model.network.ingress import is_wildcard
 from cube.model.network.lookups import DESTINATIONS_MAX, LOOKUPS_MAX, Destination, Lookup
 from cube.model.parsing.addresses import canonical_ip, is_loopback
+from cube.sites.core.certified_names import own_names
 from cube.sites.core.proxy_config import owners
 
 # A wildcard is resolved through a name that is unlikely to have a record of its own.
@@ -39,7 +40,7 @@ def _hosts(state: ClusterState) -> list[str]:
     if all(is_loopback(node.facts.public_host) for node in state.nodes.values()):
         return []
     names = (state.settings.ingress.dashboard_site, *(site.host for site in owners(state.jobs)))
-    hosts = (host for host in dict.fromkeys(names) if host)
+    hosts = (host for host in dict.fromkeys((*names, *sorted(own_names(state)))) if host)
     return [host for host in hosts if not f".{host}".endswith(".localhost")][:LOOKUPS_MAX]
 
 

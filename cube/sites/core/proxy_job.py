@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import msgspec
 
 from cube.model.cluster import ClusterState, Job, in_mesh, port_key
 from cube.model.commands import DeleteJob, SubmitJob
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
+from cube.model.findings import Finding, SiteFailing
 from cube.model.ids import JobId
 from cube.model.images.platforms import mismatch
 from cube.model.images.references import canonical
@@ -24,7 +27,9 @@ from cube.model.network.ingress import (
     sites_of,
     uses_image_port,
 )
+from cube.model.own_proxies import web_port_user
 from cube.model.parsing.addresses import is_loopback
+from cube.model.proxy_trust import is_unmodified
 from cube.model.spelling import Spelling
 from cube.model.units import listed
 from cube.sites.core.certificates import users_secret
@@ -32,7 +37,6 @@ from cube.sites.core.certified_names import reported_groups
 from cube.sites.core.dns_challenges import wildcard_problem
 from cube.sites.core.proxy_config import owners
 
-ACTOR = "leader"  # the actor recorded for versions that the leader submits automatically
 # How long to keep the proxies after the last site is removed, in case its job is resubmitted.
 IDLE_MS = 60_000
 
@@ -64,14 +68,6 @@ def next_step(state: ClusterState, idle_ms: int, new_id: JobId) -> SubmitJob | D
     group = msgspec.structs.replace(group, image=image, checks=checks)
     spec = msgspec.structs.replace(job.spec, groups={INGRESS_GROUP: group})
     return SubmitJob(spec, new_id, job.version)
-
-
-def is_unmodified(job: Job) -> bool:
-    """Return True if the proxy job still has a spec that a leader submitted automatically.
-
-    A manual restart does not count as a modification.
-    """
-    return any(version.actor == ACTOR and version.spec == job.spec for version in job.versions)
 
 
 def explain_sites(state: ClusterState, job_name: str) -> list[Explanation]:
@@ -204,20 +200,40 @@ def _foreign_nodes(state: ClusterState, proxies: Job) -> list[_Problem]:
     return [(summary, reasons, (hint,))] if reasons else []
 
 
+def _port_conflict(state: ClusterState) -> _Problem | None:
+    """Name a job that has one of the proxy's ports."""
+    for job in sorted(state.jobs.values(), key=lambda job: job.id):
+        if job.listed and job.name != INGRESS_JOB and (found := web_port_user(job.spec)):
+            _, port = found
+            if port_key(port, Protocol.TCP) in state.published:
+                hint = f"remove port {port} from {job.name}, or remove ingress from this file"
+                return (f"port {port} is published on every node by job {job.name}", (), (hint,))
+            hint = f"remove port {port} from {job.name}"
+            return (f"host port {port} is used by job {job.name}", (), (hint,))
+    return None
+
+
+def unserved_site_findings(state: ClusterState) -> Iterator[Finding]:
+    """Yield a finding for each job with sites, if something else has their ports on every node."""
+    if state.job_named(INGRESS_JOB) is None:
+        conflict = _port_conflict(state)
+        why = conflict[0] if conflict else ""
+    else:
+        key = port_key(HTTPS_PORT, Protocol.TCP)
+        is_taken = all(key in node.facts.mesh.ports_taken for node in state.nodes.values())
+        why = f"another program is using port {HTTPS_PORT} on every node" if is_taken else ""
+    by_job: dict[str, list[str]] = {}
+    for site, (job, _) in owners(state.jobs).items() if why else ():
+        if not job.stopped:
+            by_job.setdefault(job.name, []).append(str(site))
+    for name, sites in by_job.items():
+        yield SiteFailing(name, listed(sites, NAMES_SHOWN_MAX), False, detail=why, is_outage=True)
+
+
 def _why_missing(state: ClusterState) -> _Problem:
     """Explain why the proxy job does not exist. The leader keeps trying to create it."""
-    for port in (HTTP_PORT, HTTPS_PORT):
-        holders = state.published.get(port_key(port, Protocol.TCP))
-        if holders:
-            name = state.jobs[holders[0]].name
-            hint = f"remove port {port} from {name}, or remove ingress from this file"
-            return (f"port {port} is published on every node by job {name}", (), (hint,))
-    for job in sorted(state.jobs.values(), key=lambda job: job.id):
-        for group in job.spec.groups.values() if job.listed else ():
-            for port_spec in group.ports.values():
-                if port_spec.protocol is Protocol.TCP and port_spec.host in (HTTP_PORT, HTTPS_PORT):
-                    hint = f"remove port {port_spec.host} from {job.name}"
-                    return (f"host port {port_spec.host} is used by job {job.name}", (), (hint,))
+    if conflict := _port_conflict(state):
+        return conflict
     return (f"job {INGRESS_JOB}, which serves sites, does not exist yet", (), ())
 
 

@@ -16,7 +16,7 @@ from cube.model.published_records import node_records
 from cube.model.spelling import Spelling
 from cube.model.units import format_duration, listed
 from cube.model.views.dns import DnsNameView, DnsStatus
-from cube.sites.core.certified_names import names_of, reported_groups
+from cube.sites.core.certified_names import dns_names_of, reported_groups
 from cube.sites.core.records import FORGET_MS, record_names
 
 NAMED_MAX = 5
@@ -28,7 +28,9 @@ def name_views(state: ClusterState) -> list[DnsNameView]:
     settings = state.settings.ingress.dns
     sites = record_names(state)
     views = []
-    for name in sorted(sites.union(filter(settings.covers, state.dns_names))):
+    for name in sorted(
+        sites.union(filter(settings.covers, state.dns_names)) - {settings.scratch_name}
+    ):
         known = state.dns_names.get(name, DnsName()) if settings.covers(name) else DnsName()
         status, message = _status(state, name, known, is_site=name in sites)
         foreign = known.foreign
@@ -107,7 +109,10 @@ def record_findings(state: ClusterState) -> Iterator[Finding]:
         by_subject.setdefault(settings.zone if is_own else settings.provider, {})[name] = why
     for subject, causes in by_subject.items():
         why = listed(list(dict.fromkeys(causes.values())), 2)
-        affected = listed(list(causes), NAMED_MAX)
+        affected = listed([name for name in causes if name != settings.scratch_name], NAMED_MAX)
+        if not affected:
+            affected = settings.zone
+            why = f"{why}; Cube found this out by testing with {settings.scratch_name}"
         yield DnsFailed(subject, affected, detail=why)
     if foreign := [name for name, one in names.items() if one.foreign and name not in problems]:
         # Records that lead elsewhere may be meant to, for example to a CDN.
@@ -124,7 +129,7 @@ def record_findings(state: ClusterState) -> Iterator[Finding]:
 
 def has_troubled_name(state: ClusterState, job: Job, code: FindingCode) -> bool:
     """Return True if the finding with this code covers one of the job's sites."""
-    names = {name for group in reported_groups(state, job).values() for name in names_of(group)}
+    names = {name for group in reported_groups(state, job).values() for name in dns_names_of(group)}
     return any(
         _problem(state, one) if code is FindingCode.DNS_FAILED else one.foreign
         for name, one in state.dns_names.items()
@@ -138,6 +143,6 @@ def warnings(state: ClusterState, spec: JobSpec, spelling: Spelling) -> list[str
     return [
         f"{spelling.group(group, 'ingress')}: {name}: {_outside(settings.zone)}"
         for group in (sorted(spec.groups) if settings.provider else ())
-        for name in names_of(spec.groups[group])
+        for name in dns_names_of(spec.groups[group])
         if not settings.covers(name)
     ]

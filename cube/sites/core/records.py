@@ -24,6 +24,7 @@ from cube.model.dns import (
     DNS_NAMES_MAX,
     DNS_SECRET,
     RFC2136,
+    DnsFailure,
     DnsName,
     DnsReport,
     Record,
@@ -36,7 +37,7 @@ from cube.model.network.ingress import wildcard_of
 from cube.model.network.lookups import Lookup
 from cube.model.published_records import is_published, node_records
 from cube.model.storage.stored_values import StoredKind, StoredRef
-from cube.sites.core.certified_names import certified_names
+from cube.sites.core.certified_names import certified_names, own_names
 from cube.sites.core.dns_interface import CALL_TIMEOUT_S, Change, Listing
 
 PROBATION_MS = 60_000
@@ -53,6 +54,9 @@ RETRY_MS_MIN = 2_000
 RETRY_MS_MAX = 60_000
 # The previous leader's last call may still change records for this long.
 SETTLE_MS = int(CALL_TIMEOUT_S * 1000) + 5_000
+TEST_INTERVAL_MS = 7 * 86_400_000  # between two tests with a scratch record
+FIRST_TEST_MS = 600_000  # a new leader may have a failover to deal with first
+RETEST_MS = 300_000  # a failure is reported only if it is repeated after this time
 
 _SECRET_KEY = StoredRef(StoredKind.SECRET, DNS_SECRET).key
 
@@ -71,7 +75,7 @@ def record_names(state: ClusterState) -> set[str]:
 
     A record at `a.b.example.com` stops `*.example.com` from covering `b.example.com` (RFC 4592).
     """
-    names = set(certified_names(state))
+    names = own_names(state).union(certified_names(state))
     parents = {name.split(".", n)[n] for name in names for n in range(1, name.count("."))}
     return names | {parent for parent in parents if wildcard_of(parent) in names}
 
@@ -155,6 +159,9 @@ class RecordPlanner:
         self._lookups: Mapping[str, Lookup] = {}
         self._stale_inputs: object = None
         self._stale: list[str] = []
+        self._paused_until_ms = 0  # because of the provider's rate limit
+        self._test_at_ms = now_ms + FIRST_TEST_MS
+        self._has_test_failed = False
 
     def observe(self, state: ClusterState, now_ms: int) -> None:
         """Take note of the state. Call this before the other methods, and about once a second."""
@@ -165,13 +172,15 @@ class RecordPlanner:
             self._sites = set(filter(settings.covers, record_names(state)))
         self._gone_since_ms = {
             name: self._gone_since_ms.get(name, now_ms)
-            for name in state.dns_names.keys() - self._sites
+            for name in state.dns_names.keys() - self._sites - {settings.scratch_name}
         }
         self._expired = {
             n for n, at_ms in self._gone_since_ms.items() if now_ms - at_ms >= FORGET_MS
         }
         if (access := (settings, secret and secret.newest.fingerprint)) != self._access:
             self._access = access
+            if settings.scratch_name in state.dns_names:
+                self._test_at_ms = now_ms  # the change may be the remedy
             self._read_at_ms = {}
             self._retries = {}
         if state.lookups is not self._lookups:
@@ -239,10 +248,13 @@ class RecordPlanner:
         def ready(names: Iterable[str]) -> list[str]:
             return [name for name in names if self._retries.get(name, (0, 0))[0] <= now_ms]
 
+        if now_ms < self._paused_until_ms:
+            return []
         known = state.dns_names
+        read = known.keys() - {state.settings.ingress.dns.scratch_name}
         new = sorted(self._sites - known.keys())[: max(0, DNS_NAMES_MAX - len(known))]
         names = ready(self._stale) or ready(
-            [*new, *(name for name in known if self._read_at_ms.get(name, 0) <= now_ms)]
+            [*new, *(name for name in sorted(read) if self._read_at_ms.get(name, 0) <= now_ms)]
         )
         is_hosted = state.settings.ingress.dns.provider != RFC2136
         return names[: HOSTED_NAMES_MAX if is_hosted else RFC2136_NAMES_MAX]
@@ -270,6 +282,8 @@ class RecordPlanner:
         """Schedule the next reading of the names, given the last listing of each."""
         for name, listing in listings.items():
             known = state.dns_names.get(name, DnsName())
+            if listing.retry_after_s:
+                self._paused_until_ms = now_ms + listing.retry_after_s * 1000
             if listing.failure is not None:
                 wait_ms = self._retries.get(name, (0, 0))[1] * 2
                 wait_ms = min(max(wait_ms, RETRY_MS_MIN), RETRY_MS_MAX)
@@ -280,6 +294,19 @@ class RecordPlanner:
             self._read_at_ms[name] = now_ms + (RETRY_MS_MAX if known.foreign else CHECK_MS)
             if now_ms < self._settled_at_ms:
                 self._read_at_ms[name] = self._settled_at_ms
+
+    def is_test_due(self, now_ms: int) -> bool:
+        """Return True if it is time for a test, and no call for a site is waiting for a retry."""
+        if now_ms < max(self._test_at_ms, self._paused_until_ms):
+            return False
+        return not any(wait_ms for _, wait_ms in self._retries.values())
+
+    def finish_test(self, failure: DnsFailure | None, now_ms: int) -> bool:
+        """Schedule the next test, and return True if this one's result is to be recorded."""
+        is_certain = failure is None or self._has_test_failed
+        self._has_test_failed = failure is not None
+        self._test_at_ms = now_ms + (RETEST_MS if failure else TEST_INTERVAL_MS)
+        return is_certain
 
 
 def _has_lost_address(earlier: Lookup, now: Lookup | None) -> bool:

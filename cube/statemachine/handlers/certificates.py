@@ -29,7 +29,8 @@ _OPEN = (CertificateStage.WAITING, CertificateStage.ORDERING)
 
 
 def change(
-    draft: Draft, body: c.AdvanceCertificate | c.NoteTxtRecords | c.ForgetCertificates
+    draft: Draft,
+    body: c.AdvanceCertificate | c.NoteTxtRecords | c.NoteExpiry | c.ForgetCertificates,
 ) -> Outcome:
     if body.term != draft.term:
         return stale_term(body.term, draft.term)
@@ -37,7 +38,18 @@ def change(
         return _forget(draft, body.names)
     if isinstance(body, c.NoteTxtRecords):
         return _note_records(draft, body)
+    if isinstance(body, c.NoteExpiry):
+        return _note_expiry(draft, body)
     return _advance(draft, body)
+
+
+def _note_expiry(draft: Draft, body: c.NoteExpiry) -> Outcome:
+    secret = draft.stored(_key(body.secret))
+    if secret is None or secret.newest.version != body.version:
+        return Done(changed=False)
+    newest = msgspec.structs.replace(secret.newest, expires_at_ms=body.expires_at_ms)
+    draft.put_stored(msgspec.structs.replace(secret, versions=(*secret.versions[:-1], newest)))
+    return Done()
 
 
 def _note_records(draft: Draft, body: c.NoteTxtRecords) -> Outcome:

@@ -15,12 +15,11 @@ from cube.model.dns import (
 )
 from cube.model.entry_nodes import entry_nodes
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason, stale_term
-from cube.model.published_records import is_published, node_records
+from cube.model.published_records import SPREAD_MS, is_published, node_records
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
 
 REMOVAL_MS_MAX = 120_000  # how long a drain waits for the provider to remove an address
-SPREAD_MS = 5_000  # allowed for a change to reach all of the provider's name servers
 
 
 def change(draft: Draft, body: RecordDnsNames | TakeOverRecords) -> Outcome:

@@ -10,6 +10,7 @@ from cube.model import commands as c
 from cube.model.cluster import JOBS_MAX, Job, JobVersion
 from cube.model.job import COUNT_MAX, JobSpec, JobType
 from cube.model.lifecycle import Desired
+from cube.model.network.ingress import INGRESS_JOB
 from cube.model.outcome import Done, JobAccepted, Outcome, Rejected, RejectReason
 from cube.model.previews import is_preview
 from cube.model.reasons import StopReason
@@ -55,6 +56,7 @@ def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
         stored.refusal(draft, body.spec)
         or network.refusal(draft, body.spec, spelling)
         or sites.refusal(draft, body.spec, spelling)
+        or sites.port_refusal(draft, body.spec, spelling)
         or project_operations.job_refusal(draft.base, body.spec)
         or images.missing_build(draft, body)
         or foreign_data(draft, body.spec, spelling)
@@ -142,7 +144,9 @@ def _confirm_rollback(draft: Draft, job: Job) -> Job:
 
 
 def _take_ports(draft: Draft, spec: JobSpec) -> None:
-    """Remove the previews that hold the spec's ports. A stopped job would keep its ports."""
+    """Remove the previews and the unused proxy that hold the spec's ports. Stopping keeps them."""
+    if sites.is_proxy_in_the_way(draft, spec):
+        delete(draft, c.DeleteJob(INGRESS_JOB))
     for name in network.previews_in_the_way(draft, spec):
         delete(draft, c.DeleteJob(name))
 

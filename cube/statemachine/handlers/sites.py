@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from cube.model.cluster import Job
 from cube.model.job import JobSpec
-from cube.model.network.ingress import SiteName, sites_of, wildcard_of
+from cube.model.levels import LEVEL_0_7
+from cube.model.network.ingress import INGRESS_JOB, SiteName, claimed_sites, sites_of, wildcard_of
 from cube.model.network.lookups import LOOKUPS_MAX, RecordLookups
 from cube.model.outcome import Done, Rejected, RejectReason
-from cube.model.proxy_trust import is_operator
+from cube.model.own_proxies import web_port_user
+from cube.model.proxy_trust import is_operator, is_unmodified
 from cube.model.security.apps import NameKind
 from cube.model.spelling import Spelling
 from cube.statemachine.draft import Draft
@@ -17,9 +19,11 @@ from cube.statemachine.handlers.deployments import last_stable
 
 def refusal(draft: Draft, spec: JobSpec, spelling: Spelling) -> Rejected | None:
     """Return a rejection if the job adds a site that belongs to another job, even a stopped one."""
-    wanted = sites_of(spec)
+    wanted = claimed_sites(spec)
     own_job = draft.job_named(spec.name)
-    new = wanted.keys() - (sites_of(own_job.spec).keys() if own_job is not None else frozenset())
+    new = wanted.keys() - (
+        claimed_sites(own_job.spec).keys() if own_job is not None else frozenset()
+    )
     if not new:
         return None
     for site in sorted(new):
@@ -30,7 +34,7 @@ def refusal(draft: Draft, spec: JobSpec, spelling: Spelling) -> Rejected | None:
     for job in draft.jobs_in_order():
         if own_job is not None and job.id == own_job.id:
             continue
-        for site in sorted(new & sites_of(job.spec).keys()):
+        for site in sorted(new & claimed_sites(job.spec).keys()):
             return Rejected(
                 RejectReason.REFUSED,
                 f"{spelling.group(wanted[site], 'ingress')}: {site} is already used by job "
@@ -50,6 +54,37 @@ def refusal(draft: Draft, spec: JobSpec, spelling: Spelling) -> Rejected | None:
                 f"{shown_job(draft, owner.name)}; only an operator can give {site} to another job",
             )
     return None
+
+
+def port_refusal(draft: Draft, spec: JobSpec, spelling: Spelling) -> Rejected | None:
+    """Reject a job with sites if a job has a port without which Cube's proxy cannot start."""
+    sites = sites_of(spec)
+    if not sites or draft.level < LEVEL_0_7 or draft.job_named(INGRESS_JOB) is not None:
+        return None
+    path = spelling.group(min(sites.values()), "ingress")
+    others = (job.spec for job in draft.jobs_in_order() if job.listed and job.name != spec.name)
+    for other in (spec, *others):
+        if found := web_port_user(other):
+            name, port = found
+            user = (
+                spelling.service(name) if other is spec else f"job {shown_job(draft, other.name)}"
+            )
+            return Rejected(
+                RejectReason.REFUSED,
+                f"{path}: Cube's proxy cannot start, because {user} has port {port}; to keep that "
+                "proxy, move ingress to it; to use Cube's, remove the ports 80 and 443 from it",
+            )
+    return None
+
+
+def is_proxy_in_the_way(draft: Draft, spec: JobSpec) -> bool:
+    """Return True if the job brings its own proxy, and nothing else needs Cube's."""
+    proxy = draft.job_named(INGRESS_JOB)
+    has_own = any(group.own_sites for group in spec.groups.values())
+    if not has_own or proxy is None or not is_unmodified(proxy):
+        return False
+    others = (job.spec for job in draft.jobs_in_order() if job.listed and job.name != spec.name)
+    return not (draft.settings.ingress.dashboard_site or any(map(sites_of, (spec, *others))))
 
 
 def dashboard_refusal(draft: Draft, host: str) -> Rejected | None:
@@ -79,7 +114,7 @@ def _owner(draft: Draft, host: str) -> Job | None:
 def _held_sites(job: Job) -> set[SiteName]:
     """Return the job's sites, including those that an automatic rollback would bring back."""
     stable = job.entry_of(last_stable(job))
-    return {*sites_of(job.spec), *(() if stable is None else sites_of(stable.spec))}
+    return {*claimed_sites(job.spec), *(() if stable is None else claimed_sites(stable.spec))}
 
 
 def record_lookups(draft: Draft, body: RecordLookups) -> Done:

@@ -55,6 +55,22 @@ class SocketProber:
             return _failed(error)
         return Probed(200 <= status < 400, str(status))
 
+    async def redirect(self, address: str, port: int, host: str, path: str, timeout_ms: int) -> str:
+        url = _url(address, port, path)
+        headers = {"Host": host, "X-Forwarded-Host": host, "X-Forwarded-Proto": "https"}
+        headers["X-Forwarded-For"] = "192.0.2.1"  # some programs ignore the others without it
+        if url is None:
+            return ""
+        try:
+            async with (
+                asyncio.timeout(timeout_ms / 1000),
+                self._open().get(url, headers=headers, allow_redirects=False) as response,
+            ):
+                is_redirect = 300 <= response.status < 400 and "Set-Cookie" not in response.headers
+                return response.headers.get("Location", "") if is_redirect else ""
+        except (aiohttp.ClientError, OSError, ValueError):
+            return ""
+
     async def tcp(self, address: str, port: int, timeout_ms: int) -> Probed:
         try:
             async with asyncio.timeout(timeout_ms / 1000):

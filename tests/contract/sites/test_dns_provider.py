@@ -1,4 +1,4 @@
-"""Contract tests for DnsProvider: the fake, a real BIND, and dns-lexicon's module for PowerDNS."""
+"""Contract tests for DnsProvider: the fake, a real BIND, and imitations of four hosted providers."""
 
 from __future__ import annotations
 
@@ -19,12 +19,15 @@ from cube.model.dns import DnsError, DnsFailure, DnsSettings, Record, RecordType
 from cube.sites.adapters.zones.provider import ProcessDnsProvider
 from cube.sites.core.dns_interface import Change, DnsProvider, Listing
 from cube.sites.core.records import RecordPlanner
+from cube.sites.core.scratch_records import try_writes
 from cube.sites.record_loop import RecordLoop
 from tests.fakes.dns_cluster import DnsCluster
 from tests.fakes.dns_provider import FakeDnsProvider
 from tests.support.ports import free_ports
 from tests.support.programs import require
+from tests.support.servers import hosted_dns
 from tests.support.servers.bind import ZONE, Bind
+from tests.support.servers.hosted_dns import IMITATIONS, Imitation
 from tests.support.servers.powerdns import TOKEN, PowerDns
 from tests.support.virtual_time import VirtualClock
 
@@ -32,7 +35,7 @@ SHOP, WWW, WILD = f"shop.{ZONE}", f"www.{ZONE}", f"*.{ZONE}"
 A1, A2, A3 = (Record(RecordType.A, f"192.0.2.{number}") for number in (1, 2, 3))
 AAAA = Record(RecordType.AAAA, "2001:db8::1")
 ALIAS = Record(RecordType.CNAME, f"old.{ZONE}")
-DYNAMIC, HOSTED = DnsSettings("rfc2136", ZONE, 30), DnsSettings("powerdns", ZONE, 30)
+DYNAMIC, HOSTED = DnsSettings("rfc2136", ZONE, 60), DnsSettings("powerdns", ZONE, 60)
 
 
 @dataclass
@@ -48,6 +51,9 @@ class Rig:
     async def change(self, *changes: Change) -> list[Listing]:
         found = await self.provider.change(self.settings, changes)
         return [found[change.name] for change in changes]
+
+
+Imitate = Callable[[str], tuple[Rig, Imitation]]
 
 
 def using(credentials: str, timeout_s: float = 120) -> ProcessDnsProvider:
@@ -73,8 +79,23 @@ def powerdns() -> Iterator[PowerDns]:
     server.close()
 
 
-@pytest.fixture(params=["fake", "bind", "powerdns"])
-def rig(request: pytest.FixtureRequest) -> Rig:
+@pytest.fixture
+def imitate(monkeypatch: pytest.MonkeyPatch) -> Iterator[Imitate]:
+    with contextlib.ExitStack() as stack:
+
+        def start(name: str) -> tuple[Rig, Imitation]:
+            server = stack.enter_context(contextlib.closing(IMITATIONS[name]()))
+            monkeypatch.setattr("cube.sites.adapters.zones.provider.MODULE", hosted_dns.__name__)
+            monkeypatch.setenv("CUBE_TEST_DNS_API", server.url)
+            return Rig(using(server.credentials), DnsSettings(name, ZONE), server.add), server
+
+        yield start
+
+
+@pytest.fixture(params=["fake", "bind", "powerdns", *IMITATIONS])
+def rig(request: pytest.FixtureRequest, imitate: Imitate) -> Rig:
+    if request.param in IMITATIONS:
+        return imitate(request.param)[0]
     if request.param != "fake":
         server = request.getfixturevalue(request.param)
         settings = DYNAMIC if request.param == "bind" else HOSTED
@@ -90,13 +111,13 @@ def rig(request: pytest.FixtureRequest) -> Rig:
 async def test_change_adds_and_removes_only_the_given_records(rig: Rig) -> None:
     text = Record(RecordType.TXT, "v=spf1 -all")
     rig.add_by_hand(ZONE, "TXT", f'"{text.value}"')
-    assert await rig.change(Change(ZONE, (A1, A2, AAAA)), Change(SHOP, (A1,), ttl_s=7)) == [
-        Listing((A1, A2, AAAA, text), 30),
-        Listing((A1,), 7),
+    assert await rig.change(Change(ZONE, (A1, A2, AAAA)), Change(SHOP, (A1,), ttl_s=70)) == [
+        Listing((A1, A2, AAAA, text), 60),
+        Listing((A1,), 70),
     ]
     swap = Change(ZONE, (A2, A3), (A1, AAAA))
     for _ in range(2):
-        assert await rig.change(swap) == [Listing((A2, A3, text), 30)]
+        assert await rig.change(swap) == [Listing((A2, A3, text), 60)]
     assert await rig.change(Change(SHOP, remove=(A1,))) == [Listing()]
 
 
@@ -113,8 +134,8 @@ async def test_name_without_records_lists_the_wildcard_that_covers_it(
     await rig.change(Change(WILD, (record,)))
     covered = Listing(wildcard=Wildcard(WILD, (record,)))
     found = await rig.read(WILD, ZONE, SHOP, f"a.{SHOP}", f"*.{SHOP}")
-    assert found == [Listing((record,), 30), Listing(), covered, covered, covered]
-    assert await rig.change(Change(SHOP, (A2,))) == [Listing((A2,), 30)]
+    assert found == [Listing((record,), 60), Listing(), covered, covered, covered]
+    assert await rig.change(Change(SHOP, (A2,))) == [Listing((A2,), 60)]
     assert await rig.read(f"a.{SHOP}", WWW) == [Listing(), covered]
     assert await rig.change(Change(SHOP, remove=(A2,))) == [covered]
 
@@ -131,13 +152,13 @@ async def test_alias_is_listed_without_its_target_and_can_be_replaced(rig: Rig) 
     rig.add_by_hand(ALIAS.value, "A", A3.value)
     rig.add_by_hand(WWW, "CNAME", f"{ALIAS.value}.")
     assert await rig.read(WWW) == [Listing((ALIAS,), 300)]
-    assert await rig.change(Change(WWW, (A1,), (ALIAS,))) == [Listing((A1,), 30)]
+    assert await rig.change(Change(WWW, (A1,), (ALIAS,))) == [Listing((A1,), 60)]
 
 
 async def test_names_outside_the_zone_are_refused_and_do_not_block_others(rig: Rig) -> None:
     refused = Listing(failure=DnsFailure(DnsError.NO_ZONE))
     changes = (Change(name, (A1,)) for name in ("example.org", f"not{ZONE}", SHOP))
-    assert await rig.change(*changes) == [refused, refused, Listing((A1,), 30)]
+    assert await rig.change(*changes) == [refused, refused, Listing((A1,), 60)]
 
 
 async def test_nothing_is_changed_without_a_provider(rig: Rig) -> None:
@@ -148,10 +169,13 @@ async def test_nothing_is_changed_without_a_provider(rig: Rig) -> None:
 
 async def test_unknown_zone_is_reported(rig: Rig) -> None:
     failure = await failure_of(rig.provider, replace(rig.settings, zone="other.test"))
-    assert failure is not None and failure.error is DnsError.NO_ZONE
+    # Cloudflare shows a token only the zones that it may use.
+    assert failure is not None and failure.error is (
+        DnsError.DENIED if rig.settings.provider == "cloudflare" else DnsError.NO_ZONE
+    )
 
 
-@pytest.mark.parametrize("rig", ["bind", "powerdns"], indirect=True)
+@pytest.mark.parametrize("rig", ["bind", "powerdns", *IMITATIONS], indirect=True)
 async def test_delegated_name_is_reported_and_not_written(rig: Rig) -> None:
     rig.add_by_hand(f"team.{ZONE}", "NS", "ns.example.org.")
     rig.add_by_hand(WILD, "A", A1.value)
@@ -181,7 +205,7 @@ async def test_wrong_credentials_for_bind_are_explained(
 async def test_adding_existing_records_again_gives_them_the_new_ttl(bind: Bind) -> None:
     bind.add(SHOP, "A", A1.value, 3600)
     await using(bind.credentials).change(DYNAMIC, [Change(SHOP, (A1,))])
-    assert (bind.lookup(SHOP), bind.ttl_s(SHOP)) == ([A1.value], 30)
+    assert (bind.lookup(SHOP), bind.ttl_s(SHOP)) == ([A1.value], 60)
 
 
 async def test_site_under_a_users_wildcard_gets_records_only_after_a_take_over(bind: Bind) -> None:
@@ -257,6 +281,76 @@ async def test_old_records_stay_if_hosted_provider_does_not_add_the_new_ones(
     changed = await rig.change(Change(SHOP, (A1,), (AAAA,)), Change(WWW, (A1,), (ALIAS,)))
     assert all(listing.failure for listing in changed)
     assert [listing.records for listing in await rig.read(SHOP, WWW)] == [(AAAA,), (ALIAS,)]
+
+
+async def test_scratch_record_is_created_changed_and_deleted(rig: Rig) -> None:
+    assert await try_writes(rig.provider, rig.settings, WWW) is None
+    assert await rig.read(WWW) == [Listing()]
+
+
+@pytest.mark.parametrize("rig", ["fake", "bind", *IMITATIONS], indirect=True)
+async def test_records_that_stay_get_the_new_ttl(rig: Rig) -> None:
+    rig.add_by_hand(SHOP, "A", A1.value)
+    assert await rig.change(Change(SHOP, (A1, A2))) == [Listing((A1, A2), 60)]
+
+
+@pytest.mark.parametrize("name", [SHOP, ZONE])
+@pytest.mark.parametrize("provider", IMITATIONS)
+async def test_take_over_with_another_ttl_never_leaves_the_name_without_an_address(
+    imitate: Imitate, provider: str, name: str
+) -> None:
+    rig, server = imitate(provider)
+    server.add(name, "A", A1.value)
+    server.add(name, "AAAA", AAAA.value)
+    assert await rig.change(Change(name, (A2, A3), (A1, AAAA))) == [Listing((A2, A3), 60)]
+    assert all(any(one.type == "A" for one in step) for step in server.history)
+
+
+@pytest.mark.parametrize(
+    ("owner", "old"), [(SHOP, A1), (SHOP, AAAA), (SHOP, ALIAS), (WILD, A1)], ids=str
+)
+async def test_name_stays_behind_cloudflares_proxy(
+    imitate: Imitate, owner: str, old: Record
+) -> None:
+    rig, server = imitate("cloudflare")
+    server.add(owner, old.type, old.value, is_proxied=True)
+    text = Record(RecordType.TXT, "a")
+    assert await rig.change(Change(SHOP, (A2, A3), (old,))) == [Listing((A2, A3))]
+    assert await rig.change(Change(SHOP, (A1, A3), (A2,))) == [Listing((A1, A3))]
+    assert all(step and all(one.is_proxied for one in step) for step in server.history)
+    assert await rig.change(Change(SHOP, (text,))) == [Listing((A1, A3, text))]
+
+
+@pytest.mark.parametrize("provider", IMITATIONS)
+async def test_alias_is_restored_if_its_replacement_is_refused(
+    imitate: Imitate, provider: str
+) -> None:
+    rig, server = imitate(provider)
+    server.add(WWW, "CNAME", ALIAS.value)
+    [listing] = await rig.change(Change(WWW, (A1,), (ALIAS,), ttl_s=2))
+    assert listing.failure
+    assert await rig.read(WWW) == [Listing((ALIAS,), 300)]
+
+
+@pytest.mark.parametrize("provider", IMITATIONS)
+async def test_token_that_cannot_write_fails_the_test(imitate: Imitate, provider: str) -> None:
+    rig, server = imitate(provider)
+    server.is_read_only = True
+    assert await rig.read(SHOP) == [Listing()]
+    failure = await try_writes(rig.provider, rig.settings, WWW)
+    assert failure == DnsFailure(DnsError.DENIED, "HTTP 403")
+
+
+@pytest.mark.parametrize("allowed", [0, 2])
+@pytest.mark.parametrize("provider", IMITATIONS)
+async def test_no_request_follows_a_rate_limit(
+    imitate: Imitate, provider: str, allowed: int
+) -> None:
+    rig, server = imitate(provider)
+    server.requests_max = allowed
+    listings = await rig.change(*(Change(name, (A1,)) for name in (SHOP, WWW, ZONE)))
+    assert {one.retry_after_s for one in listings} == {10 if provider == "hetzner" else 120}
+    assert server.requests == allowed + 1
 
 
 async def test_missing_secret_is_reported() -> None:

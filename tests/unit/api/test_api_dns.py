@@ -187,3 +187,16 @@ async def test_drain_command_waits_for_dns_and_warns_of_an_address_that_stays() 
         assert (await cube(api, "node drain n2")).code == OK
         done = await cube(api, "node drain n3")
         assert done.code == OK and "still point to n3: no other node" in done.err
+
+
+async def test_provider_is_refused_if_it_cannot_write_or_would_reject_the_ttl() -> None:
+    async with served() as api:
+        assert isinstance(api.shared.dns, FakeDnsProvider)
+        api.shared.dns.is_read_only = True
+        assert f"cannot change the test record cube-test.{ZONE}" in (await cube(api, SETTINGS)).err
+        api.shared.dns.is_read_only = False
+        hetzner = SETTINGS.replace("rfc2136", "hetzner")
+        assert "try: add dns_ttl=60s" in (await cube(api, f"{hetzner} dns_ttl=30s")).err
+        assert not api.world.state.settings.ingress.dns.provider
+        assert (await cube(api, f"{hetzner} dns_ttl=60s")).code == OK
+        assert len(api.shared.dns.changes) == 3 and not any(api.shared.dns.records.values())

@@ -136,6 +136,7 @@ def test_every_field_of_the_model_has_a_job_file_key() -> None:
     # these fields have no keys of their own, because they follow from other keys
     assert fields - declared == {
         (GroupSpec, "env_services"),
+        (GroupSpec, "own_sites"),
         (GroupSpec, "shares_volumes"),
         (PortSpec, "any_host"),
         (UpdatePolicy, "is_adaptive"),

@@ -46,6 +46,7 @@ from cube.model.storage.operations import (
     VolumeFailure,
     VolumeSettings,
 )
+from cube.model.storage.stored_values import StoredKind
 from cube.scheduler.why.explain import explain
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.cron_cluster import HOUR_MS, MINUTE_MS, Crontab, nightly
@@ -220,6 +221,13 @@ def without_backup(failure: VolumeFailure | None = None) -> Machine:
     return world
 
 
+def own_certificate(left_hours: int) -> Machine:
+    world = healthy(ingress=("a.org",), ports={"http": PortSpec(80)})
+    world.do(c.StoreVersion(StoredKind.SECRET, "cert/a.org", b"sealed value", 5, bytes(32)))
+    world.do(c.NoteExpiry(world.term, "cert/a.org", 1, world.now_ms + left_hours * HOUR_MS))
+    return world
+
+
 def with_token(lifetime_hours: int = 90 * 24, age_hours: int = 84 * 24) -> Machine:
     world = Cluster("n1")
     lifetime_ms = lifetime_hours * HOUR_MS
@@ -295,6 +303,12 @@ CASES: dict[FindingCode, tuple[Callable[[], Machine], str, str]] = {
         "a.org has DNS records that Cube does not manage",
     ),
     CODE.CERTIFICATE: (failed_certificate, "web", "cannot get a new certificate for a.org"),
+    CODE.CERTIFICATE_EXPIRING: (
+        lambda: own_certificate(13 * 24), "web", "your certificate for a.org is about to expire",
+    ),
+    CODE.CERTIFICATE_EXPIRED: (
+        lambda: own_certificate(-1), "web", "your certificate for a.org has expired",
+    ),
     CODE.TOKEN_EXPIRING: (with_token, "", "token 0000abcd (CI) is about to expire"),
     CODE.WARNING: (healthy, "", "it broke; mend it"),
     CODE.AWAITS_PROMOTION: (
@@ -415,3 +429,13 @@ async def test_suggested_commands_replace_an_expiring_token(age_days: int) -> No
         assert (await cube(api, create)).code == 0
         assert (await cube(api, f"{remove} --yes")).code == 0
         assert (await cube(api, "why")).out == "nothing needs attention\n"
+
+
+@pytest.mark.parametrize(("left_days", "word"), [(15, "up"), (13, "up"), (-1, "down")])
+async def test_own_certificate_is_a_problem_from_two_weeks_before_its_expiry(
+    left_days: int, word: str
+) -> None:
+    async with served(own_certificate(left_days * 24)) as api:
+        status = (await cube(api, "status")).out
+    assert ("your certificate" in status) is (left_days < 14)
+    assert re.search(rf"(?m)^web +{word} ", status), status

@@ -62,6 +62,7 @@ def site(release: str, **changes: Any) -> GroupSpec:
     [
         (LOOPBACK, {}, True, "127.0.0.1:80"),
         (LOOPBACK, CHECKED, True, "127.0.0.1:80"),
+        (ClosedPort(80, is_redirecting=True), {}, True, "redirects its site to itself"),
         (ClosedPort(80, "::1"), {}, True, "[::1]:80"),
         (ClosedPort(0), {}, True, "exposes no port"),
         (ELSEWHERE, CHECKED, True, "port 3000"),

@@ -7,6 +7,7 @@ import contextlib
 
 import msgspec
 import pytest
+from cryptography import x509
 
 from cube.model import commands as c
 from cube.model.errors import Unavailable
@@ -16,6 +17,7 @@ from cube.model.security.rotation import CaRotation, RotationPhase
 from cube.model.storage.stored_values import StoredKind, StoredRef
 from cube.ports.cluster import Proposed
 from cube.sites import certificate_loop, terms
+from cube.sites.adapters.site_certificates import X509SiteCertificates, expiry_ms
 from cube.sites.certificate_loop import (
     CertificateDependencies,
     CertificateOrderer,
@@ -268,3 +270,18 @@ async def test_order_started_before_key_compromise_yields_no_certificate(
     assert cluster.kept(f"cert/{SHOP}") is None
     await cluster.leader().step()
     assert (cluster.kept(f"cert/{SHOP}") or b"").startswith(b"key 2")
+
+
+async def test_leader_records_when_a_users_certificate_expires() -> None:
+    cluster = Cluster()
+    made = X509SiteCertificates().make(b"key", SHOP, cluster.now_ms)
+    pem = (made.chain + made.key).encode()
+    cluster.do(c.StoreVersion(StoredKind.SECRET, f"cert/{SHOP}", SEAL + pem, len(pem), bytes(32)))
+    cluster.term += 1
+    leader = CertificateOrderer(cluster.means()._replace(expiry_ms=expiry_ms), cluster.term)
+    await leader._note_expiries(cluster.state)
+    expected = x509.load_pem_x509_certificate(pem).not_valid_after_utc
+    assert (
+        f"valid until {expected:%Y-%m-%d}"
+        in site_view(cluster.state, SHOP, cluster.now_ms).certificate
+    )

@@ -20,11 +20,12 @@ from cube.model.ids import JobId, NodeId
 from cube.model.network.certificates import CertificateStage, SiteCertificate
 from cube.model.network.ingress import DASHBOARD_HEADER, INGRESS_JOB, IngressSettings, ingress_job
 from cube.model.outcome import Rejected
+from cube.model.proxy_trust import ACTOR
 from cube.model.security.trust import TokenRole
 from cube.sites.core.certificate_status import explain_certificates
 from cube.sites.core.certified_names import certified_names
 from cube.sites.core.proxy_config import SitePlanner
-from cube.sites.core.proxy_job import ACTOR, IDLE_MS, explain_sites, next_step
+from cube.sites.core.proxy_job import IDLE_MS, explain_sites, next_step
 from tests.fakes.mesh_cluster import MeshCluster, address
 from tests.fakes.served import served
 from tests.support.builders import World, facts

@@ -13,8 +13,9 @@ from cube.model.job import CheckSpec, CheckType, PortSpec, Protocol
 from cube.model.network.addressing import Mesh, MeshKind
 from cube.model.network.ingress import INGRESS_JOB, IngressSettings, ingress_job
 from cube.model.outcome import Rejected
+from cube.model.proxy_trust import ACTOR
 from cube.model.spelling import JOB_FILE
-from cube.sites.core.proxy_job import ACTOR, IDLE_MS, explain_sites, next_step, warnings
+from cube.sites.core.proxy_job import IDLE_MS, explain_sites, next_step, warnings
 from tests.fakes.mesh_cluster import MeshCluster, container, mesh_facts
 from tests.support.builders import job
 
@@ -114,8 +115,8 @@ def test_stopped_proxy_job_stays_stopped_but_a_deleted_proxy_job_is_recreated() 
 
 def test_why_command_names_the_job_that_holds_the_proxy_port() -> None:
     cluster = ProxyManagingCluster("a")
-    cluster.submit(job("mine", {"web": PORT_80}))
     cluster.submit(job("shop", {"web": SITE}))
+    cluster.submit(job("mine", {"web": PORT_80}))  # before the leader has created the proxy
     assert cluster.step() == "refused"
     assert cluster.why() == ["shop.org: port 80 is published on every node by job mine"]
     cluster.do(c.DeleteJob("mine"))

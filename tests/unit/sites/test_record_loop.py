@@ -21,6 +21,7 @@ from cube.model.network.lookups import Destination, Lookup, RecordLookups
 from cube.model.outcome import Rejected
 from cube.model.reasons import NodeReason
 from cube.sites.core.record_status import name_views, record_findings
+from cube.sites.core.records import RecordPlanner
 from cube.statemachine.snapshot import dump, load
 from tests.fakes.dns_cluster import (
     A1,
@@ -99,8 +100,8 @@ async def test_quiet_cluster_reads_the_zone_rarely_and_writes_nothing() -> None:
     world = await started()
     index, calls = world.state.index, world.dns.calls
     await asyncio.sleep(3600)
-    assert (world.state.index, len(world.dns.changes)) == (index, 1)
-    assert world.dns.calls - calls <= 6
+    assert (world.state.index, len(world.changes())) == (index, 1)
+    assert world.dns.calls - calls <= 6 + 3  # the weekly test makes three
 
 
 @pytest.mark.parametrize("has_new_leader", [False, True])
@@ -146,7 +147,7 @@ async def test_flapping_node_returns_only_after_a_steady_minute() -> None:
         if round_ == 2:
             world.elect()
         await world.run_for(50)
-    assert (world.addresses(), len(world.dns.changes)) == ([A2, A3], 2)
+    assert (world.addresses(), len(world.changes())) == ([A2, A3], 2)
     await world.run_for(15)
     assert world.addresses() == ALL
 
@@ -224,7 +225,7 @@ async def test_existing_records_stay_until_an_operator_hands_them_over(
     world, text = DnsCluster(), Record(RecordType.TXT, "v=spf1 -all")
     world.add_by_hand(*existing, text)
     await world.run_for(700)
-    assert not world.dns.changes
+    assert not world.changes()
     assert problems(world) == [
         f"{'!' if A1 in existing else 'note'} {SHOP} has DNS records that Cube does not manage: "
         "they will not change when a node fails"
@@ -245,7 +246,7 @@ async def test_name_under_a_foreign_wildcard_needs_a_take_over_each_time(
     world, wildcard = DnsCluster(), f"*.{ZONE}"
     world.add_by_hand(inherited, name=wildcard)
     await world.run_for(100)
-    assert not world.dns.changes
+    assert not world.changes()
     assert f"{SHOP} (wildcard record {wildcard})" in problems(world)[0]
     world.take_over()
     world.elect()
@@ -270,7 +271,7 @@ async def test_take_over_does_not_cover_a_wildcard_that_has_changed_since() -> N
     world.add_by_hand(V6, name=f"*.{ZONE}")
     world.take_over()
     await world.run_for(100)
-    assert not world.dns.changes
+    assert not world.changes()
 
 
 @virtual
@@ -333,7 +334,7 @@ async def test_ttl_that_the_provider_does_not_lower_is_reported() -> None:
     world.dns.after_change = lambda: world.dns.ttls_s.update({SHOP: 3600})
     await world.run_for(100)
     assert "the TTL is 3600 s instead of 30 s" in problems(world)[0]
-    assert len(world.dns.changes) <= 2
+    assert len(world.changes()) <= 2
 
 
 @virtual
@@ -531,3 +532,42 @@ async def test_rules_hold_under_random_faults_and_the_records_converge(seed: int
     await world.run_for(200)
     assert world.addresses() == [A1, A3, V6]
     assert world.addresses(mixed) == [A1, A3, V6, OTHER]
+
+
+@virtual
+async def test_credentials_that_can_no_longer_write_are_a_problem_before_a_host_dies() -> None:
+    world = await started()
+    await asyncio.sleep(3600)
+    assert len(world.dns.changes) - len(world.changes()) == 3
+    assert not world.dns.values(f"cube-weekly-test.{ZONE}")
+    world.dns.is_read_only = True
+    world.elect()
+    await asyncio.sleep(700)
+    assert problems(world) == []  # one failure may be bad luck
+    await asyncio.sleep(300)
+    [problem] = problems(world)
+    assert f"records of {ZONE} cannot be updated: the DNS provider does not accept" in problem
+    assert not any(site.spares for sites in reaches(world.state).values() for site in sites)
+    world.dns.is_read_only = False
+    await asyncio.sleep(310)
+    assert problems(world) == []
+
+
+def test_provider_is_tested_again_after_a_week() -> None:
+    planner = RecordPlanner(0)
+    planner.finish_test(None, 0)
+    assert [planner.is_test_due(days * 86_400_000) for days in (6, 7)] == [False, True]
+
+
+@virtual
+async def test_no_call_is_made_until_a_rate_limit_has_passed() -> None:
+    world = await started()
+    world.dns.failure, world.dns.retry_after_s = DnsFailure(DnsError.REJECTED, "HTTP 429"), 120
+    world.set_status("n1", "down")
+    await world.run_for(2)
+    world.dns.failure, calls = None, world.dns.calls
+    world.set_drain("n2")
+    await world.run_for(110)
+    assert world.dns.calls == calls
+    await world.run_for(15)
+    assert world.addresses() == [A3]

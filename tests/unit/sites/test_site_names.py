@@ -382,6 +382,7 @@ async def test_problem_is_announced_once_and_is_not_resolved_by_getting_worse() 
 
 
 SURVIVES = "everything survives the loss of any one host"
+SERVICES_SURVIVE = "every service survives the loss of any one host"
 
 
 @pytest.mark.parametrize(
@@ -396,7 +397,7 @@ SURVIVES = "everything survives the loss of any one host"
         ),
         (
             (A1, A2, A3),
-            f"{SURVIVES}; {SHOP} would fail for some visitors without n1, n2 or n3",
+            f"{SERVICES_SURVIVE}; {SHOP} would fail for some visitors without n1, n2 or n3",
             f"  site        {SHOP}: some visitors are still sent to n2",
         ),
     ],
@@ -412,7 +413,9 @@ async def test_status_and_plan_lose_foresee_the_fate_of_a_site(
         assert ("nothing needs your attention" if verdict == SURVIVES else verdict) in status
         for words in ("plan lose", "plan lose n2"):
             done = await cube(api, words)
-            assert done.code == (0 if verdict.startswith(SURVIVES) else 1), done.out
+            assert done.code == (0 if verdict.startswith((SURVIVES, SERVICES_SURVIVE)) else 1), (
+                done.out
+            )
             assert line in done.out.splitlines() if line else SHOP not in done.out
         why = (await cube(api, "why shop")).out
     assert why.startswith("shop is running")

@@ -47,6 +47,7 @@ FIELDS: dict[Any, tuple[str, str]] = {
     ),
     s.GroupSpec: (
         "driver image env depends_on ports mounts docker networks ingress env_services user ulimits "
+        "own_sites "
         "middlewares",
         """count command entrypoint working_dir stop_signal stop_timeout_ms shutdown_delay_ms time_limit_ms
         at_most_one on_partition lost_after_ms resources cpu_max_milli memory_max_bytes pids checks restart
@@ -89,7 +90,7 @@ NOT_FOR_APPS = """InitCluster ChangeSettings RaiseLevel StartRebalance CorrectTi
     SetNodeStatus AnnounceRestart SetEligibility SetDrain SetLabels RemoveNode RelocateVolume ApplyPlan
     ReportTasks InitTrust CreateJoinToken UseJoinToken RemoveJoinToken CreateToken
     RemoveToken InstallGossipKey UseGossipKey RemoveGossipKey BeginCaRotation ResealSecrets
-    NoteTxtRecords LockOut
+    NoteTxtRecords NoteExpiry LockOut
     EndRotationPhase AdvanceCertificate ForgetCertificates ChangeApp RevokeTokens AutoscaleGroup
     NoteTokenUse AdvanceVolumeOperation ForgetVolumeCopy ClaimRepository
     RecordDnsNames TakeOverRecords
@@ -199,6 +200,7 @@ def test_app_token_cannot_change_resources_outside_its_application(
         ({"image": "3"}, "registry=local"),
         ({"image": "sha256:3"}, "registry=local"),
         ({"ingress": ("bank.example.com",)}, "site=bank.example.com"),
+        ({"own_sites": ("bank.example.com",)}, "site=bank.example.com"),
         ({"ports": {"http": s.PortSpec(80, publish=8080)}}, "port=8080"),
         ({"ports": {"http": s.PortSpec(80, any_host=True)}}, "port=any"),
         ({"ports": {"rtp": s.PortSpec(80, publish=8080, count=9000)}}, "port=8080-17079"),

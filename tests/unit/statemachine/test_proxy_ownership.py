@@ -14,10 +14,9 @@ from cube.model.job import MountSpec, MountType, PortSpec
 from cube.model.network.certificates import ACCOUNT
 from cube.model.network.ingress import INGRESS_JOB, IngressSettings, ingress_job
 from cube.model.outcome import Rejected
-from cube.model.proxy_trust import RESERVED
+from cube.model.proxy_trust import ACTOR, RESERVED
 from cube.model.security.trust import TokenRole
 from cube.model.storage.stored_values import StoredKind
-from cube.sites.core.proxy_job import ACTOR
 from tests.fakes.mesh_cluster import MeshCluster, container
 from tests.support.builders import job
 

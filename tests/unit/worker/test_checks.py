@@ -35,6 +35,9 @@ class Answer:
     async def http(self, *_: object) -> Probed:
         return cast("Probed", self.answer)
 
+    async def redirect(self, *_: object) -> str:
+        return ""
+
     async def tcp(self, *_: object) -> Probed:
         return cast("Probed", self.answer)
 

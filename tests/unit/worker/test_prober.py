@@ -255,3 +255,17 @@ async def test_http_check_parses_a_costly_response_in_small_pieces(
         probed = await prober.http(HOST, port, "/", 30_000)
     assert probed.is_healthy
     assert max(sizes_bytes) <= 8192
+
+
+@pytest.mark.parametrize(
+    ("code", "cookie", "expected"),
+    [(301, "", "/x"), (302, "Set-Cookie: a=b\r\n", ""), (201, "", "")],
+)
+async def test_redirect_is_requested_as_the_proxy_would(
+    prober: SocketProber, code: int, cookie: str, expected: str
+) -> None:
+    received: list[bytes] = []
+    async with server(responds_with(status(code, f"Location: /x\r\n{cookie}"), received)) as port:
+        assert await prober.redirect(HOST, port, "a.org", "/", 30_000) == expected
+    assert b"\r\nHost: a.org\r\n" in received[0]
+    assert b"\r\nX-Forwarded-Proto: https\r\n" in received[0]

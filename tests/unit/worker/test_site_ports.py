@@ -13,6 +13,7 @@ from cube.model.closed_ports import ClosedPort
 from cube.model.ids import TaskId
 from cube.model.job import JobType, PortSpec
 from cube.model.lifecycle import Health, TaskState
+from cube.model.middlewares import Middleware
 from cube.ports.traffic import Listener
 from cube.worker.core.site_ports import site_address
 from tests.fakes.driver import FakeDriver
@@ -168,3 +169,37 @@ def test_proxy_reaches_a_process_at_its_hosts_address_and_a_container_at_its_own
     assert found == address(task, 1)
     found = site_address(world.state, replace(task, number=0), group(**site), JobType.SERVICE)
     assert found == "192.0.2.1"
+
+
+@pytest.mark.parametrize(
+    ("redirects", "changes", "is_loop"),
+    [
+        ({"/": "https://a.org/"}, {}, True),
+        ({"/": "https://A.org:443"}, {}, True),
+        ({"/": "http://a.org/"}, {}, True),
+        ({"/": "/login", "/login": "https://a.org/login"}, {}, True),
+        ({"/app/": "https://a.org/app/"}, {"ingress": ("a.org/app",)}, True),
+        ({"/": "/login"}, {}, False),
+        ({"/": "/?lang=en"}, {}, False),
+        ({"/": "https://www.a.org/"}, {}, False),
+        ({"/": "https://a.org:8443/"}, {}, False),
+        ({"/": "https://["}, {}, False),
+        ({"/app/": "/", "/": "/"}, {"ingress": ("a.org/app",)}, False),
+        ({"/": "https://a.org/"}, {"ingress_tls": True}, False),
+        ({"/": "/"}, {"middlewares": (Middleware(request_headers={"X-Ssl": "on"}),)}, False),
+    ],
+)
+def test_new_task_does_not_serve_while_it_redirects_in_a_circle(
+    meter: Meter, redirects: dict[str, str], changes: dict[str, Any], is_loop: bool
+) -> None:
+    async def scenario(world: World) -> None:
+        meter.found = OPEN
+        world.prober.redirects = redirects
+        task_id = await start(world, **changes)
+        await world.pass_ms(2_000)
+        closed = ClosedPort(80, is_redirecting=True) if is_loop else None
+        assert world.task(task_id).closed_port == closed
+        world.prober.redirects = {}
+        await world.until(lambda: world.task(task_id).serving, 6_000)
+
+    in_world(scenario)

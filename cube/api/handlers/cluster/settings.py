@@ -24,6 +24,7 @@ from cube.model.cluster import (
 from cube.model.dns import (
     DNS_SECRET,
     PROVIDER,
+    PROVIDER_TTLS_S_MIN,
     RFC2136,
     TTL_S_MAX,
     TTL_S_MIN,
@@ -58,6 +59,7 @@ from cube.model.units import (
 from cube.model.views.cluster import SettingsChanged, SettingsView
 from cube.scheduler import weakenings
 from cube.sites.core.floating_status import address_findings, holder_of
+from cube.sites.core.scratch_records import try_writes
 
 # values of the `level` setting; `hold` keeps the cluster at its current feature level
 AUTO = "auto"
@@ -120,7 +122,7 @@ async def change_settings(call: Call) -> Reply[SettingsChanged]:
     body, data = await read_json(call, SettingsBody)
     _ = _command(ClusterSettings(), body)  # reject invalid values before any waiting
     _check_unused(call.state, body.ingress_address)
-    if body.dns_provider is not None or body.dns_zone is not None:
+    if (body.dns_provider, body.dns_zone, body.dns_ttl) != (None, None, None):
         await call.catch_up()
         await _check_zone(call, _dns(call.state.settings.ingress.dns, body))
     if body.dashboard_site not in (None, "", OFF) and not call.api.access.tokens:
@@ -223,12 +225,20 @@ async def _check_repository(call: Call, address: str) -> str:
 
 
 async def _check_zone(call: Call, dns: DnsSettings) -> None:
-    """Raise Problem unless the provider accepts the credentials for the zone. Nothing is changed."""
+    """Raise Problem unless the credentials can change records in the zone. No site is changed."""
     if not dns.provider:
         return
     if not dns.zone:
         raise invalid("dns_zone", "is required when dns_provider is set (for example, example.com)")
-    if failure := (await call.api.dns_provider().read(dns, [dns.zone]))[dns.zone].failure:
+    current = call.state.settings.ingress.dns
+    is_new = (dns.provider, dns.ttl_s) != (current.provider, current.ttl_s)
+    if is_new and dns.ttl_s < (least_s := PROVIDER_TTLS_S_MIN.get(dns.provider, 0)):
+        why = f"{dns.provider} accepts no TTL below {least_s}s"
+        raise Problem(
+            "refused", f"cannot use the zone {dns.zone}: {why}", hint=f"add dns_ttl={least_s}s"
+        )
+    provider = call.api.dns_provider()
+    if failure := (await provider.read(dns, [dns.zone]))[dns.zone].failure:
         hint = f"check dns_provider and dns_zone, or run cube secret set {DNS_SECRET} FILE"
         if failure.error is DnsError.NO_LIBRARY:
             hint = (
@@ -236,6 +246,10 @@ async def _check_zone(call: Call, dns: DnsSettings) -> None:
                 "Cube and dns-lexicon[full]; libraries cannot be added to the single executable"
             )
         raise Problem("refused", f"cannot use the zone {dns.zone}: {failure}", hint=hint)
+    scratch = f"cube-test.{dns.zone}"  # the leader may be testing too, with another name
+    if failure := await try_writes(provider, dns, scratch):
+        hint = f"let the credentials change the zone's records, and run cube secret set {DNS_SECRET} FILE"
+        raise Problem("refused", f"cannot change the test record {scratch}: {failure}", hint=hint)
 
 
 def _network(current: NetworkSettings, body: SettingsBody) -> NetworkSettings | None:

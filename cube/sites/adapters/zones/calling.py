@@ -43,14 +43,17 @@ def _listings(
     try:
         zone = _open(settings, parse_options(credentials))
     except ZoneError as error:
-        yield {change.name: Listing(failure=error.failure) for change in changes}
+        yield {change.name: error.listing for change in changes}
         return
-    for change in changes:
+    for position, change in enumerate(changes):
         timed = msgspec.structs.replace(change, ttl_s=change.ttl_s or settings.ttl_s)
         try:
             yield {change.name: _apply(zone, timed)}
         except ZoneError as error:
-            yield {change.name: Listing(failure=error.failure)}
+            if error.listing.retry_after_s:  # further requests would prolong the limit
+                yield {rest.name: error.listing for rest in changes[position:]}
+                return
+            yield {change.name: error.listing}
 
 
 def main() -> None:

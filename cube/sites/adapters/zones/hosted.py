@@ -15,6 +15,7 @@ import ipaddress
 import pkgutil
 import socket
 from collections.abc import Iterator
+from http import HTTPStatus
 from typing import Any
 
 import requests
@@ -25,6 +26,8 @@ from lexicon.exceptions import AuthenticationError
 from lexicon.interfaces import Provider
 
 from cube.model.dns import RFC2136, DnsError, DnsSettings, Record, RecordType
+from cube.model.units import whole_number
+from cube.sites.adapters.zones.hosted_rules import Row, Rows, rules_for
 from cube.sites.adapters.zones.zone import REQUEST_TIMEOUT_S, ZoneError, covering_wildcard
 from cube.sites.core.dns_interface import Change, Listing
 
@@ -40,6 +43,8 @@ _LIBRARIES = {
     # The single executable has no XML parser.
     **dict.fromkeys(("namecheap", "namesilo", "plesk", "zonomi"), "pyexpat"),
 }
+RETRY_AFTER_S = 10  # after a rate limit, unless the provider says how long to wait
+RETRY_AFTER_S_MAX = 300
 _HTTP_ERRORS = {401: DnsError.DENIED, 403: DnsError.DENIED, 404: DnsError.NO_ZONE}
 
 
@@ -63,7 +68,7 @@ class HostedZone:
             "domain": zone,
             "ttl": settings.ttl_s,
         }
-        self._rows: list[dict[str, Any]] | None = None
+        self._rows: list[Row] | None = None
         with _translated(DnsError.NO_LIBRARY):
             if provider in _LIBRARIES:
                 importlib.import_module(_LIBRARIES[provider])
@@ -77,9 +82,10 @@ class HostedZone:
         self._general[provider] = known | options
         resolver = ConfigResolver()  # type: ignore[no-untyped-call]
         with _translated(DnsError.BAD_SECRET, accepted):
-            self._provider: Provider = kind(resolver.with_dict(self._general))
+            module: Provider = kind(resolver.with_dict(self._general))
         with _translated(DnsError.DENIED):
-            self._provider.authenticate()
+            module.authenticate()
+        self._rules = rules_for(module, self._general)
 
     def read(self, name: str) -> Listing:
         if (listing := self._listing(name)).records:
@@ -96,47 +102,58 @@ class HostedZone:
 
     def change(self, change: Change) -> None:
         name = change.name
-        rows = self._rows_of(change.name)
-        self._general["ttl"] = change.ttl_s
-        missing = [record for record in change.add if record not in rows]
-        surplus = [record for record in change.remove if record in rows]
-        if not missing and not surplus:
-            return
-        self._rows = None
-        # Nothing can be added next to a CNAME, so it must go first, and come back after a failure.
-        aliases = [record for record in surplus if record.type is RecordType.CNAME]
-        for record in aliases:
-            self._delete(name, record, rows)
+        rows = self._rows_of(name)
+        wildcard = self.read(name).wildcard
+        model = self._rows_of(wildcard.name) if wildcard else rows
+        removed = [record for record in change.remove if record in rows]
+        alias = next((rows[record] for record in removed if record.type is RecordType.CNAME), None)
         try:
-            for record in missing:
-                self._create(name, record)
-            # Some modules ignore errors, so make sure that the name keeps an address.
-            if missing and surplus and set(missing).difference(self._rows_of(name)):
-                raise ZoneError(DnsError.NOT_APPLIED)
-        except ZoneError:
-            for record in aliases:
-                self._create(name, record)
-            raise
+            with _translated(DnsError.REJECTED):
+                if alias and change.add:
+                    self._replace_alias(change, alias, model)
+                else:
+                    self._put(change, rows, model)
+                if not removed:
+                    return
+                rows = self._checked_rows(change) if change.add else rows
+                for record in filter(rows.__contains__, removed):
+                    self._rules.delete(name, rows[record])
         finally:
             self._rows = None
-        for record in surplus:
-            if record not in aliases:
-                self._delete(name, record, rows)
 
-    def _create(self, name: str, record: Record) -> None:
-        with _translated(DnsError.REJECTED):
-            self._provider.create_record(record.type.value, name, record.value)
+    def _put(self, change: Change, rows: Rows, model: Rows) -> None:
+        wanted = sorted({*rows, *change.add}.difference(change.remove))
+        for kind in sorted({record.type for record in change.add}):
+            records = [record for record in wanted if record.type is kind]
+            self._rules.put(change.name, records, rows, model, change.ttl_s)
 
-    def _delete(self, name: str, record: Record, rows: dict[Record, dict[str, Any]]) -> None:
-        with _translated(DnsError.REJECTED):
-            self._provider.delete_record(None, record.type.value, name, rows[record]["content"])
+    def _checked_rows(self, change: Change) -> Rows:
+        """List the name again, because some modules ignore errors, and it must keep an address."""
+        self._rows = None
+        rows = self._rows_of(change.name)
+        if set(change.add).difference(rows):
+            raise ZoneError(DnsError.NOT_APPLIED)
+        return rows
 
-    def _rows_of(self, name: str) -> dict[Record, dict[str, Any]]:
+    def _replace_alias(self, change: Change, alias: Row, model: Rows) -> None:
+        if self._rules.replace_alias(change.name, alias, change.add, change.ttl_s):
+            return
+        # Nothing can be added next to a CNAME, so it must go first, and come back after a failure.
+        self._rules.delete(change.name, alias)
+        try:
+            self._put(change, {}, model)
+            self._checked_rows(change)
+        except Exception:
+            ttl_s = alias.get("ttl") or change.ttl_s
+            self._rules.create(change.name, RecordType.CNAME, alias["content"], ttl_s)
+            raise
+
+    def _rows_of(self, name: str) -> Rows:
         """Return the name's records, each with the provider's own description of it."""
         found = {}
         with _translated(DnsError.REJECTED):
             if self._rows is None:  # one listing serves all names, which spares the rate limit
-                self._rows = self._provider.list_records()
+                self._rows = self._rules.rows()
             for row in self._rows:
                 owner = self._full_name(row["name"])
                 if row["type"] == "NS" and owner != self._zone and f".{name}".endswith(f".{owner}"):
@@ -185,6 +202,10 @@ def _explained(error: BaseException | None, otherwise: DnsError) -> ZoneError | 
             return None
         case requests.HTTPError():
             status = 0 if error.response is None else error.response.status_code
+            if error.response is not None and status == HTTPStatus.TOO_MANY_REQUESTS:
+                wait = error.response.headers.get("Retry-After", "")
+                wait_s = min(whole_number(wait, 6) or RETRY_AFTER_S, RETRY_AFTER_S_MAX)
+                return ZoneError(DnsError.REJECTED, f"HTTP {status}", wait_s)
             is_bad_login = status == 400 and otherwise is DnsError.DENIED  # a truncated token, say
             kind = otherwise if is_bad_login else _HTTP_ERRORS.get(status, DnsError.REJECTED)
             return ZoneError(kind, f"HTTP {status}" if status else "")

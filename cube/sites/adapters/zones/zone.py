@@ -12,8 +12,9 @@ REQUEST_TIMEOUT_S = 10
 
 
 class ZoneError(Exception):
-    def __init__(self, error: DnsError, detail: str = "") -> None:
+    def __init__(self, error: DnsError, detail: str = "", retry_after_s: int = 0) -> None:
         self.failure = DnsFailure(error, detail)
+        self.listing = Listing(failure=self.failure, retry_after_s=retry_after_s)
 
 
 class Zone(Protocol):

@@ -64,7 +64,7 @@ PUBLIC = {
     "JobSpec": "name groups volumes external",
     "CronSpec": "schedule timezone",
     "GroupSpec": """image user working_dir stop_signal depends_on depends_on_started ports aliases
-        networks ingress env_services network_aliases links ingress_sticky_cookie""",
+        networks ingress env_services network_aliases links ingress_sticky_cookie own_sites""",
     "SecretRef": "secret",
     "PortSpec": "address",
     "MountSpec": "target source copy_to fs_type options options_secret subpath",
