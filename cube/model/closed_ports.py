@@ -36,8 +36,8 @@ class ClosedPort(msgspec.Struct, frozen=True, gc=False):
         """Return the likely cause, as a clause about the task."""
         if self.is_redirecting:
             return (
-                "it redirects its site to itself for ever, because Cube's proxy sends it plain "
-                "HTTP; make it trust X-Forwarded-Proto, or let it publish ports 80 and 443 itself"
+                "it redirects its site to itself for ever; behind a proxy, an application gets "
+                "plain HTTP, so make it trust X-Forwarded-Proto"
             )
         if not self.port:
             return "its image exposes no port, so its site needs one in `expose`"

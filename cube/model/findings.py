@@ -594,6 +594,8 @@ class SiteNameFinding(JobFinding, frozen=True):
 
 
 class SiteDown(SiteNameFinding, frozen=True):
+    """A site's name leads to a dead host, or may do so if Cube does not know the name."""
+
     code = FindingCode.SITE_DOWN
     target = "a node that is down"
 

@@ -19,6 +19,22 @@ class Probed(msgspec.Struct, frozen=True):
     message: str = ""
 
 
+class Visit(msgspec.Struct, frozen=True):
+    """A request for a site's page, sent straight to a task's port."""
+
+    host: str
+    path: str  # with the query
+    port: int
+    is_tls: bool = False
+    is_forwarded: bool = False  # it has the headers that Cube's proxy adds to an HTTPS request
+    cookies: dict[str, str] = {}
+
+
+class Redirect(msgspec.Struct, frozen=True):
+    location: str
+    cookies: dict[str, str] = {}  # those that the response sets
+
+
 class Prober(Protocol):
     """The interface for running HTTP and TCP probes.
 
@@ -33,11 +49,8 @@ class Prober(Protocol):
         """
         ...
 
-    async def redirect(self, address: str, port: int, host: str, path: str, timeout_ms: int) -> str:
-        """Request `path` as the proxy of the HTTPS site `host` would, and return the Location.
-
-        Return "" unless the response is a redirect that sets no cookie.
-        """
+    async def redirect(self, address: str, visit: Visit, timeout_ms: int) -> Redirect | None:
+        """Send the request, and return the response if it is a redirect. Certificates are ignored."""
         ...
 
     async def tcp(self, address: str, port: int, timeout_ms: int) -> Probed:

@@ -7,19 +7,18 @@ log. Otherwise a connection decides, because a sandbox or a redirection hides th
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Container
+from collections.abc import Callable
 
 from cube.model.closed_ports import ClosedPort
 from cube.model.cluster import ClusterState
-from cube.model.network.ingress import SiteName
 from cube.model.task import Task
 from cube.ports.clock import Clock
 from cube.ports.prober import Prober
 from cube.ports.traffic import TrafficWatcher
 from cube.worker.core.inputs import SitePort
 from cube.worker.core.local_task import LocalTask
-from cube.worker.core.redirects import HOPS_MAX, all_sites, next_target, site_to_try
-from cube.worker.core.site_ports import diagnose, is_covered, site_ports
+from cube.worker.core.redirects import HOPS_MAX, Routes, follow, routes_to_try
+from cube.worker.core.site_ports import diagnose, is_covered, site_ports, visited_ports
 from cube.worker.drains import meter_of
 
 CONNECT_TIMEOUT_MS = 3_000  # as for the proxy
@@ -44,12 +43,15 @@ async def watch_site_port(
     if not address or not isinstance(driver, TrafficWatcher):
         tell(SitePort(local.id, attempt, None))
         return
-    port, outer_port = site_ports(local, task)
+    port, _ = site_ports(local, task)
     told: ClosedPort | None = local.view.closed_port
     open_ms = clock.monotonic_ms()
     is_open = told is None
     meter = None
-    untried = site_to_try(state, task, local.group)
+    ports = visited_ports(local, task)
+    # A team's own proxy may open its second port only once it has a certificate.
+    sufficient = set(ports.values()) if local.group.own_sites else {port}
+    untried = routes_to_try(state, task, local.group, ports)
     while True:
         meter = meter or await meter_of(local, driver)
         listeners = await meter.listeners() if meter else None
@@ -57,13 +59,18 @@ async def watch_site_port(
             open_ms = clock.monotonic_ms()
         if listeners is None and told is None:
             is_open = True  # a task that cannot be examined stays in service
-        elif is_covered(address, port, listeners or ()):
+        elif any(is_covered(address, one, listeners or ()) for one in sufficient):
             is_open = True
         else:
-            probed = await prober.tcp(address, outer_port, CONNECT_TIMEOUT_MS) if port else None
-            is_open = probed is not None and probed.is_healthy is not False
+            probes = [
+                await prober.tcp(address, one, CONNECT_TIMEOUT_MS)
+                for one in sorted(set(ports.values()))
+                if port
+            ]
+            is_open = any(probed.is_healthy is not False for probed in probes)
         if is_open and untried:
-            if await _is_redirecting(prober, address, outer_port, untried, all_sites(state)):
+            pages = untried.front_pages()
+            if any([await _is_redirecting(prober, address, untried, url) for url in pages]):
                 told = ClosedPort(port, is_redirecting=True)
                 tell(SitePort(local.id, attempt, told))
                 await asyncio.sleep(OPEN_PAUSE_MS / 1000)
@@ -80,14 +87,13 @@ async def watch_site_port(
         await asyncio.sleep((OPEN_PAUSE_MS if is_open else pause_ms) / 1000)
 
 
-async def _is_redirecting(
-    prober: Prober, address: str, port: int, site: SiteName, sites: Container[SiteName]
-) -> bool:
-    """Return True if the site's front page leads back to a page that has been requested."""
-    seen: list[str] = []
-    target = f"{site.path}/"
-    while target and target not in seen and len(seen) < HOPS_MAX:
-        seen.append(target)
-        location = await prober.redirect(address, port, site.host, target, CONNECT_TIMEOUT_MS)
-        target = next_target(site, sites, target, location)
-    return target in seen
+async def _is_redirecting(prober: Prober, address: str, routes: Routes, url: str) -> bool:
+    """Return True if a browser would give up following the task's redirects from `url`."""
+    cookies: dict[str, str] = {}
+    for _ in range(HOPS_MAX):
+        visit = routes.visit(url, cookies)
+        redirect = await prober.redirect(address, visit, CONNECT_TIMEOUT_MS) if visit else None
+        if redirect is None:
+            return False
+        url, cookies = follow(url, cookies, redirect)
+    return True

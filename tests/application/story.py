@@ -171,6 +171,7 @@ def keep_own_proxy(reader: Reader) -> None:
     project = yaml.safe_load(compose_file.read_text())
     del project["services"]["web"]["x-cube"]
     project["services"] |= yaml.safe_load(proxy)["services"]
+    project["services"]["proxy"]["depends_on"] = ["web"]
     compose_file.write_text(yaml.safe_dump(project))
     dockerfile = f"FROM {NGINX}\nCOPY site.conf /etc/nginx/sites-enabled/default\nCOPY site.pem /\n"
     write_files(reader.project, {"proxy/Dockerfile": dockerfile, "proxy/site.conf": NGINX_SITE})

@@ -147,6 +147,7 @@ def test_application_keeps_its_own_proxy_and_its_visitors_come_back(tmp_path: Pa
             reader.follow(STEPS[line])
             if line.startswith("cube host add"):
                 load_public_images(reader.bed.hosts[:3], [POSTGRES])  # and no Caddy
+        wait_for_records(reader)
         assert stored_notes(reader) == ledger
         assert "cube-ingress" not in reader.run("cube ps")
         for address in map(reader.bed.network.address, (1, 2, 3)):
@@ -154,11 +155,31 @@ def test_application_keeps_its_own_proxy_and_its_visitors_come_back(tmp_path: Pa
                 plain.sendall(b"GET /.well-known/acme-challenge/x HTTP/1.0\r\n\r\n")
                 assert plain.makefile().read().endswith(f"challenge from {CLIENTS}")
 
+        refuse_redirect_loop(reader)
         number = number_of_host(reader, "notes.web.0")
         cut_power(reader, number, ledger, timeline := Timeline())
         print(timeline)
         restore_power(reader, number, ledger)
         cut_power_without_dns(reader, number_of_host(reader, "notes.proxy.0"), ledger)
+
+
+def refuse_redirect_loop(reader: Reader) -> None:
+    """Check that a deploy fails, and is rolled back, if nginx redirects HTTPS to itself."""
+    site = reader.project / "proxy/site.conf"
+    site.write_text(site.read_text().replace("proxy_pass http://web:8000", "return 301 /"))
+    done = reader.bed.laptop.shell("cube run --build compose.yaml", reader.project)
+    assert done.returncode, done.stdout
+    assert "redirects its site to itself" in done.stdout
+    wait_for("the site answers", reader.visitor().try_get, WAIT_S)
+    reader.follow(STEPS[PLAN])
+
+
+def wait_for_records(reader: Reader) -> None:
+    """Wait until the name leads to the three hosts, and to nothing else."""
+    hosts = [reader.bed.network.address(number) for number in (1, 2, 3)]
+    wait_for(
+        "the name leads to the hosts", lambda: reader.name_server.lookup(SITE) == hosts, WAIT_S
+    )
 
 
 def number_of_host(reader: Reader, task: str) -> int:
@@ -171,7 +192,7 @@ def cut_power_without_dns(reader: Reader, number: int, ledger: set[str]) -> None
     """Cut a host's power while the provider rejects Cube's key, and check what Cube claims."""
     network, host, phone = reader.bed.network, reader.bed.hosts[number - 1], reader.phone
     address = network.address(number)
-    wait_for("the name has three records", lambda: len(reader.name_server.lookup(SITE)) == 3, WAIT_S)
+    wait_for_records(reader)
     reader.run("sed s/key_name=cube/key_name=reader/ ../dns.txt | cube secret set dns/credentials")
     other = min(set(reader.name_server.lookup(SITE)) - {address})
     earlier, cut_at = len(phone.messages), time.monotonic()
@@ -187,7 +208,9 @@ def cut_power_without_dns(reader: Reader, number: int, ledger: set[str]) -> None
     with Writer(reader.visitor(other), ledger).writing() as lucky:
         wait_for("a visitor on another host writes", lambda: lucky.is_steady(cut_at), WAIT_S)
     wait_for("a notification names the record", lambda: address in notified(), WAIT_S)
-    wait_for("the data has a new standby", lambda: "protected" in reader.run("cube status"), WAIT_S)
+    wait_for(
+        "the provider's failure is reported", lambda: "cannot be updated" in notified(), WAIT_S
+    )
     assert address in reader.name_server.lookup(SITE)
     assert not is_up()
     assert "resolved" not in notified(), notified()

@@ -22,7 +22,7 @@ from cube.model.job import CheckSpec, CheckType, DriverName, JobType, PortSpec
 from cube.model.lifecycle import TaskState
 from cube.model.task import Task
 from cube.ports.driver import Driver
-from cube.ports.prober import Probed
+from cube.ports.prober import Probed, Redirect, Visit
 from cube.trust.stored_values import StoredValues
 from cube.worker.core.machine import Worker
 from cube.worker.core.settings import WorkerSettings
@@ -57,8 +57,13 @@ class FakeProber:
     async def http(self, address: str, port: int, path: str, timeout_ms: int) -> Probed:
         return await self.tcp(address, port, timeout_ms)
 
-    async def redirect(self, address: str, port: int, host: str, path: str, timeout_ms: int) -> str:
-        return self.redirects.get(path, "")
+    async def redirect(self, address: str, visit: Visit, timeout_ms: int) -> Redirect | None:
+        if visit.path == "/cookie":
+            return None if visit.cookies else Redirect("/cookie", {"a": "b"})
+        location = self.redirects.get(visit.path)
+        return (
+            Redirect(location, {"session": "1"} if visit.path == "/s" else {}) if location else None
+        )
 
     async def tcp(self, address: str, port: int, timeout_ms: int) -> Probed:
         self.asked.append((address, port))

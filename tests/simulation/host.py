@@ -129,8 +129,8 @@ class Host:
     async def http(self, address: str, port: int, path: str, timeout_ms: int) -> Probed:
         return await self.tcp(address, port, timeout_ms)
 
-    async def redirect(self, address: str, port: int, host: str, path: str, timeout_ms: int) -> str:
-        return ""
+    async def redirect(self, *_: object) -> None:
+        return None
 
     async def tcp(self, address: str, port: int, timeout_ms: int) -> Probed:
         await asyncio.sleep(0.001)

@@ -18,7 +18,8 @@ from cube.model.exposure import public_ports_of
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec
 from cube.model.network.addressing import service_address
-from cube.model.network.ingress import site_name, site_port, uses_image_port
+from cube.model.network.ingress import HTTPS_PORT, site_name, site_port, uses_image_port
+from cube.model.own_proxies import web_openings
 from cube.model.parsing.addresses import join_address
 from cube.model.task import Task, TaskPort
 from cube.model.views.answers import Page
@@ -104,7 +105,7 @@ class _Services:
                     endpoints=self._at_port(serving, port),
                     target=port_spec.service_number,
                     published=0 if port_spec.address else port_spec.publish,
-                    sites=site_views(self._state, spec, now_ms) if port == site_port(spec) else (),
+                    sites=_sites_at(self._state, spec, port, now_ms),
                     answers=tuple(
                         AnswerView(
                             external.url,
@@ -158,6 +159,16 @@ class _Services:
             for port in task.ports
             if port.name == name
         )
+
+
+def _sites_at(
+    state: ClusterState, group: GroupSpec, port: str, now_ms: int
+) -> tuple[SiteView, ...]:
+    """Return the HTTPS sites that lead to the group's port of this name."""
+    opening = web_openings(group).get(HTTPS_PORT) if group.own_sites else None
+    if opening is not None and opening.port == group.ports[port]:
+        return tuple(SiteView(name, "own", "kept by the service") for name in group.own_sites)
+    return site_views(state, group, now_ms) if port == site_port(group) else ()
 
 
 def site_views(state: ClusterState, group: GroupSpec, now_ms: int) -> tuple[SiteView, ...]:

@@ -105,9 +105,10 @@ def _known_records(state: ClusterState) -> dict[str, Lookup]:
     nodes = node_records(state.nodes) if state.dns_names else {}
     found = {}
     for name, known in state.dns_names.items():
-        ours = tuple(Destination(one.value, id_) for id_, one in nodes.items() if one in known.kept)
+        records = {*known.kept, *known.foreign}
+        ours = tuple(Destination(one.value, id_) for id_, one in nodes.items() if one in records)
         if ours and state.settings.ingress.dns.covers(name):
-            found[name] = Lookup(name, ours, has_others=bool(known.foreign))
+            found[name] = Lookup(name, ours, has_others=not records.issubset(nodes.values()))
     return found
 
 

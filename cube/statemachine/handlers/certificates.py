@@ -32,6 +32,7 @@ def change(
     draft: Draft,
     body: c.AdvanceCertificate | c.NoteTxtRecords | c.NoteExpiry | c.ForgetCertificates,
 ) -> Outcome:
+    """Apply one of the leader's commands about certificates, unless its term has ended."""
     if body.term != draft.term:
         return stale_term(body.term, draft.term)
     if isinstance(body, c.ForgetCertificates):

@@ -54,9 +54,9 @@ def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
     spelling = body.spec.spelling(body.format)
     refusal = (
         stored.refusal(draft, body.spec)
+        or sites.port_refusal(draft, body.spec, spelling)
         or network.refusal(draft, body.spec, spelling)
         or sites.refusal(draft, body.spec, spelling)
-        or sites.port_refusal(draft, body.spec, spelling)
         or project_operations.job_refusal(draft.base, body.spec)
         or images.missing_build(draft, body)
         or foreign_data(draft, body.spec, spelling)

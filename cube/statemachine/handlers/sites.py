@@ -8,7 +8,7 @@ from cube.model.levels import LEVEL_0_7
 from cube.model.network.ingress import INGRESS_JOB, SiteName, claimed_sites, sites_of, wildcard_of
 from cube.model.network.lookups import LOOKUPS_MAX, RecordLookups
 from cube.model.outcome import Done, Rejected, RejectReason
-from cube.model.own_proxies import web_port_user
+from cube.model.own_proxies import web_openings, web_port_user
 from cube.model.proxy_trust import is_operator, is_unmodified
 from cube.model.security.apps import NameKind
 from cube.model.spelling import Spelling
@@ -57,24 +57,51 @@ def refusal(draft: Draft, spec: JobSpec, spelling: Spelling) -> Rejected | None:
 
 
 def port_refusal(draft: Draft, spec: JobSpec, spelling: Spelling) -> Rejected | None:
-    """Reject a job with sites if a job has a port without which Cube's proxy cannot start."""
-    sites = sites_of(spec)
-    if not sites or draft.level < LEVEL_0_7 or draft.job_named(INGRESS_JOB) is not None:
+    """Reject a job whose sites need ports that another proxy has."""
+    sites = claimed_sites(spec)
+    if not sites or draft.level < LEVEL_0_7:
         return None
-    path = spelling.group(min(sites.values()), "ingress")
-    others = (job.spec for job in draft.jobs_in_order() if job.listed and job.name != spec.name)
-    for other in (spec, *others):
-        if found := web_port_user(other):
-            name, port = found
-            user = (
-                spelling.service(name) if other is spec else f"job {shown_job(draft, other.name)}"
-            )
-            return Rejected(
-                RejectReason.REFUSED,
-                f"{path}: Cube's proxy cannot start, because {user} has port {port}; to keep that "
-                "proxy, move ingress to it; to use Cube's, remove the ports 80 and 443 from it",
-            )
+    if why := _other_proxy(draft, spec, spelling):
+        path = spelling.group(min(sites.values()), "ingress")
+        return Rejected(RejectReason.REFUSED, f"{path}: {why}")
     return None
+
+
+def _other_proxy(draft: Draft, spec: JobSpec, spelling: Spelling) -> str:
+    """Describe the proxy that is in the way of the job's sites, and the ways out, or return ""."""
+    others = [job for job in draft.jobs_in_order() if job.listed and job.name != spec.name]
+    has_cubes = draft.job_named(INGRESS_JOB) is not None
+    if not sites_of(spec):
+        # All names get the same records, so a second proxy could keep a dead host in the first's.
+        rivals = [job.name for job in others if _held_sites(job)]
+        if not rivals:
+            return ""
+        if has_cubes:
+            return (
+                f"the sites of job {shown_job(draft, rivals[0])} need Cube's proxy on ports 80 and "
+                "443; remove those sites, or stop publishing these ports to use Cube's proxy too"
+            )
+        return _use_their_proxy(draft, rivals[0])
+    if has_cubes:
+        return ""
+    if found := web_port_user(spec):
+        name, port = found
+        is_public = bool(web_openings(spec.groups[name]))
+        edit = "make it the only service with ingress" if is_public else "publish on all addresses"
+        return (
+            f"Cube's proxy cannot start, because {spelling.service(name)} has port {port}; to keep "
+            f"that proxy, {edit}; to use Cube's, remove the ports 80 and 443 from it"
+        )
+    users = (job.name for job in others if web_port_user(job.spec))
+    return next((_use_their_proxy(draft, name) for name in users), "")
+
+
+def _use_their_proxy(draft: Draft, job: str) -> str:
+    return (
+        f"job {shown_job(draft, job)} has port 80 or 443, and a cluster has only one proxy; let that "
+        "job's proxy route this name, and move the name to its ingress; to use Cube's proxy instead, "
+        "remove those ports from that job"
+    )
 
 
 def is_proxy_in_the_way(draft: Draft, spec: JobSpec) -> bool:

@@ -8,7 +8,7 @@ from yarl import URL
 
 from cube.host.descriptors import is_resource_exhaustion
 from cube.model.units import format_duration
-from cube.ports.prober import RESPONSE_BYTES_MAX, Probed
+from cube.ports.prober import RESPONSE_BYTES_MAX, Probed, Redirect, Visit
 
 # maximum length of a status line or header; a longer line fails the check
 LINE_BYTES_MAX = 8 * 1024
@@ -55,21 +55,34 @@ class SocketProber:
             return _failed(error)
         return Probed(200 <= status < 400, str(status))
 
-    async def redirect(self, address: str, port: int, host: str, path: str, timeout_ms: int) -> str:
-        url = _url(address, port, path)
-        headers = {"Host": host, "X-Forwarded-Host": host, "X-Forwarded-Proto": "https"}
-        headers["X-Forwarded-For"] = "192.0.2.1"  # some programs ignore the others without it
+    async def redirect(self, address: str, visit: Visit, timeout_ms: int) -> Redirect | None:
+        url = _url(address, visit.port, visit.path)
         if url is None:
-            return ""
+            return None
+        headers = {"Host": visit.host}
+        if visit.is_forwarded:
+            headers |= {"X-Forwarded-Host": visit.host, "X-Forwarded-Proto": "https"}
+            headers["X-Forwarded-For"] = "192.0.2.1"  # some programs ignore the others without it
+        if visit.cookies:
+            headers["Cookie"] = "; ".join(map("=".join, visit.cookies.items()))
         try:
             async with (
                 asyncio.timeout(timeout_ms / 1000),
-                self._open().get(url, headers=headers, allow_redirects=False) as response,
+                self._open().get(
+                    url.with_scheme("https").with_port(visit.port) if visit.is_tls else url,
+                    headers=headers,
+                    allow_redirects=False,
+                    ssl=False,
+                    server_hostname=visit.host if visit.is_tls else None,
+                ) as response,
             ):
-                is_redirect = 300 <= response.status < 400 and "Set-Cookie" not in response.headers
-                return response.headers.get("Location", "") if is_redirect else ""
+                location = response.headers.get("Location")
+                if not (300 <= response.status < 400 and location):
+                    return None
+                cookies = {name: one.coded_value for name, one in response.cookies.items()}
+                return Redirect(location, cookies)
         except (aiohttp.ClientError, OSError, ValueError):
-            return ""
+            return None
 
     async def tcp(self, address: str, port: int, timeout_ms: int) -> Probed:
         try:

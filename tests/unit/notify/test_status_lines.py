@@ -299,7 +299,7 @@ CASES: dict[FindingCode, tuple[Callable[[], Machine], str, str]] = {
         "the DNS records of a.org cannot be updated",
     ),
     CODE.DNS_FOREIGN: (
-        lambda: with_records(DnsName(seen=(address_record("192.0.2.1"),))), "web",
+        lambda: with_records(DnsName(seen=(address_record("192.0.2.9"),))), "web",
         "a.org has DNS records that Cube does not manage",
     ),
     CODE.CERTIFICATE: (failed_certificate, "web", "cannot get a new certificate for a.org"),

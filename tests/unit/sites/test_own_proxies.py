@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from cube.api import attention
+from cube.api.handlers.services import services_of
 from cube.api.project_summaries import summarize
 from cube.api.slots import SlotsOfJobs
 from cube.jobfile.read import parse_tree
@@ -18,6 +19,7 @@ from cube.model.dns import DnsReport, RecordDnsNames, address_record
 from cube.model.entry_nodes import entry_nodes
 from cube.model.errors import BadConfig
 from cube.model.findings import Finding, JobDown, SiteDown, SiteFailing, describe
+from cube.model.ids import JobId
 from cube.model.levels import LEVEL, OLDEST_LEVEL, usable
 from cube.model.lifecycle import NodeStatus
 from cube.model.network.ingress import INGRESS_JOB, ingress_job
@@ -147,6 +149,21 @@ def test_own_proxy_replaces_cubes_unless_another_site_needs_that(has_other_site:
     outcome = team.do(team.command(proxy(**NAMED)))
     assert isinstance(outcome, Rejected if has_other_site else JobAccepted)
     assert (team.state.job_named(INGRESS_JOB) is not None) is has_other_site
+    assert ("the sites of job blog" in str(outcome)) is has_other_site
+
+
+@pytest.mark.parametrize("port", [{"target": 443, "host": 443}, {"target": 8000}])
+def test_second_project_is_told_to_use_the_first_ones_proxy(port: Tree) -> None:
+    team = Team()
+    team.deploy(proxy(["80:80"], **NAMED))
+    web: Tree = {
+        "driver": "docker",
+        "image": "blog",
+        "ports": {"http": port},
+        "ingress": f"blog.{ZONE}",
+    }
+    outcome = team.do(c.SubmitJob(job_spec("blog", web=web), JobId("blog")))
+    assert "let that job's proxy route this name" in str(outcome)
 
 
 @pytest.mark.parametrize(
@@ -158,7 +175,8 @@ def test_site_beside_an_own_proxy_is_refused_with_both_ways_out(ports: list[Any]
     outcome = team.do(team.command(proxy(ports) | {"web": WEB}))
     assert isinstance(outcome, Rejected)
     assert "because proxy has port" in outcome.message
-    assert "move ingress to it" in outcome.message
+    is_local = ports == ["127.0.0.1:80:80"]
+    assert ("on all addresses" if is_local else "the only service with ingress") in outcome.message
     team.deploy(proxy(["8080:80", "443:443/udp"]) | {"web": WEB})
 
 
@@ -170,6 +188,23 @@ def test_unserved_site_of_an_earlier_release_is_an_outage() -> None:
     [finding] = team.findings(SiteFailing)
     assert "port 80" in finding.detail
     assert team.word() == "down"
+
+
+def test_name_is_listed_once_among_the_addresses_of_an_own_proxy() -> None:
+    team = Team()
+    team.deploy(proxy(**NAMED))
+    services = services_of(team.state, team.now_ms, "shop")
+    assert [(one.published, site.name) for one in services for site in one.sites] == [(443, SHOP)]
+
+
+def test_foreign_record_of_a_dead_host_counts_although_no_resolver_shows_it() -> None:
+    team = Team()
+    team.protect(proxy(**NAMED))
+    set_dns(team, provider="rfc2136", zone=ZONE)
+    report = DnsReport(SHOP, (address_record(team.address),))
+    team.do(RecordDnsNames(team.term, team.state.settings.ingress.dns, (report,)))
+    team.down(team.home)
+    assert f"remove {team.address} from" in team.findings(SiteDown)[0].detail
 
 
 def test_verdict_asks_for_the_name_until_it_has_one_even_behind_a_load_balancer() -> None:

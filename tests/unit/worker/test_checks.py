@@ -35,8 +35,8 @@ class Answer:
     async def http(self, *_: object) -> Probed:
         return cast("Probed", self.answer)
 
-    async def redirect(self, *_: object) -> str:
-        return ""
+    async def redirect(self, *_: object) -> None:
+        return None
 
     async def tcp(self, *_: object) -> Probed:
         return cast("Probed", self.answer)

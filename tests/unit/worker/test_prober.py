@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager
 import pytest
 from aiohttp.client_proto import ResponseHandler
 
-from cube.ports.prober import RESPONSE_BYTES_MAX
+from cube.ports.prober import RESPONSE_BYTES_MAX, Redirect, Visit
 from cube.worker.adapters.prober import SocketProber
 
 HOST = "127.0.0.1"
@@ -259,13 +259,18 @@ async def test_http_check_parses_a_costly_response_in_small_pieces(
 
 @pytest.mark.parametrize(
     ("code", "cookie", "expected"),
-    [(301, "", "/x"), (302, "Set-Cookie: a=b\r\n", ""), (201, "", "")],
+    [
+        (301, "", Redirect("/x")),
+        (302, "Set-Cookie: a=b; Secure\r\n", Redirect("/x", {"a": "b"})),
+        (201, "", None),
+    ],
 )
 async def test_redirect_is_requested_as_the_proxy_would(
-    prober: SocketProber, code: int, cookie: str, expected: str
+    prober: SocketProber, code: int, cookie: str, expected: Redirect | None
 ) -> None:
     received: list[bytes] = []
     async with server(responds_with(status(code, f"Location: /x\r\n{cookie}"), received)) as port:
-        assert await prober.redirect(HOST, port, "a.org", "/", 30_000) == expected
-    assert b"\r\nHost: a.org\r\n" in received[0]
-    assert b"\r\nX-Forwarded-Proto: https\r\n" in received[0]
+        visit = Visit("a.org", "/", port, is_forwarded=True, cookies={"c": "d"})
+        assert await prober.redirect(HOST, visit, 30_000) == expected
+    for header in b"Host: a.org", b"X-Forwarded-Proto: https", b"Cookie: c=d":
+        assert b"\r\n" + header + b"\r\n" in received[0]

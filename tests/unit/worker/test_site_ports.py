@@ -53,7 +53,8 @@ def meter(monkeypatch: pytest.MonkeyPatch) -> Meter:
 async def start(world: World, **changes: Any) -> TaskId:
     world.prober.bad.add(HOST_PORT)
     group: dict[str, Any] = {"ports": {"http": PortSpec(80)}, "ingress": ("a.org",), **changes}
-    [task_id] = world.run(host_ports=(HOST_PORT,), **group)
+    host_ports = tuple(range(HOST_PORT, HOST_PORT + len(group["ports"])))
+    [task_id] = world.run(host_ports=host_ports, **group)
     await world.until_state(task_id, TaskState.RUNNING)
     return task_id
 
@@ -179,6 +180,10 @@ def test_proxy_reaches_a_process_at_its_hosts_address_and_a_container_at_its_own
         ({"/": "http://a.org/"}, {}, True),
         ({"/": "/login", "/login": "https://a.org/login"}, {}, True),
         ({"/app/": "https://a.org/app/"}, {"ingress": ("a.org/app",)}, True),
+        ({"/": "/s", "/s": "/s"}, {}, True),
+        ({"/": "https://www.a.org/"}, {"ingress": ("a.org", "www.a.org")}, True),
+        ({"/": "/"}, {"middlewares": (Middleware(redirect_from="^https://www"),)}, True),
+        ({"/": "/cookie"}, {}, False),
         ({"/": "/login"}, {}, False),
         ({"/": "/?lang=en"}, {}, False),
         ({"/": "https://www.a.org/"}, {}, False),
@@ -203,3 +208,52 @@ def test_new_task_does_not_serve_while_it_redirects_in_a_circle(
         await world.until(lambda: world.task(task_id).serving, 6_000)
 
     in_world(scenario)
+
+
+OWN_PROXY: dict[str, Any] = {
+    "ports": {"a": PortSpec(8080, publish=80), "b": PortSpec(8443, publish=443)},
+    "ingress": (),
+    "own_sites": ("a.org",),
+}
+
+
+@pytest.mark.parametrize(
+    ("listening", "ports", "location", "closed"),
+    [
+        (8080, "ab", "", None),
+        (8443, "ab", "", None),
+        (8080, "a", "https://a.org/", None),  # a load balancer handles HTTPS
+        (80, "ab", "", ClosedPort(8080, other_ports=(80,))),
+        (8080, "a", "http://a.org/", ClosedPort(8080, is_redirecting=True)),
+        (8443, "ab", "https://a.org/", ClosedPort(8080, is_redirecting=True)),
+    ],
+)
+def test_own_proxy_serves_only_if_it_listens_and_does_not_redirect_in_a_circle(
+    meter: Meter,
+    monkeypatch: pytest.MonkeyPatch,
+    listening: int,
+    ports: str,
+    location: str,
+    closed: ClosedPort | None,
+) -> None:
+    monkeypatch.setattr("cube.worker.worker_loop.site_address", lambda *_: "10.0.0.1")
+
+    async def scenario(world: World) -> None:
+        meter.found = (Listener("0.0.0.0", listening),)
+        world.prober.bad |= {8080, 8443}
+        world.prober.redirects = {"/": location}
+        own = {name: OWN_PROXY["ports"][name] for name in ports}
+        task_id = await start(world, **OWN_PROXY | {"ports": own})
+        await world.pass_ms(5_000)
+        assert world.task(task_id).closed_port == closed
+
+    in_world(scenario)
+
+
+def test_own_proxy_is_checked_only_at_an_address_of_its_own() -> None:
+    cluster = MeshCluster(mesh_facts("a", advertise="192.0.2.1"))
+    cluster.submit(job("shop", {"web": container(**OWN_PROXY)}))
+    [task] = cluster.run("shop", "web", "a")
+    proxy = group(**OWN_PROXY)
+    assert site_address(cluster.state, task, proxy, JobType.SERVICE)
+    assert not site_address(cluster.state, replace(task, number=0), proxy, JobType.SERVICE)
