@@ -215,8 +215,10 @@ def cut_power_without_dns(reader: Reader, number: int, ledger: set[str]) -> None
     assert not is_up()
     assert "resolved" not in notified(), notified()
 
-    reader.run("cube secret set dns/credentials ../dns.txt")
-    misled = last_visitor_sent_to(reader, address)
+    with ThreadPoolExecutor(1) as pool:  # the record may be gone before the command returns
+        last = pool.submit(last_visitor_sent_to, reader, address)
+        reader.run("cube secret set dns/credentials ../dns.txt")
+    misled = last.result()
     wait_for("the project is up", is_up, WAIT_S)
     assert misled.try_get()
     assert ledger <= stored_notes(reader)

@@ -143,7 +143,10 @@ class Damper:
         resolved = self._resolved(known, findings, now_ms, monotonic_ms)
         # The steps of a recovery wait for its end, so that one message reports them all.
         recovering = self._recovering(known, findings, monotonic_ms)
-        closed = [key for key in resolved if known.open[key].cause not in recovering][:CHANGES_MAX]
+        held = _failovers_without_visitors(known, findings)
+        closed = [
+            key for key in resolved if known.open[key].cause not in recovering and key not in held
+        ][:CHANGES_MAX]
         due = [
             finding
             for finding in self._due(announced, findings, now_ms, monotonic_ms)
@@ -234,6 +237,16 @@ class Damper:
 def _flapping(record: FindingRecord) -> str:
     """Return the problem whose earlier returns delay the record's all-clear."""
     return record.cause if record.code is FindingCode.JOB_DOWN else record.problem
+
+
+def _failovers_without_visitors(known: Notifications, findings: Sequence[Finding]) -> set[str]:
+    """Return the announced failovers from a host to which a site's name still leads."""
+    hosts = {one.cause for one in findings if isinstance(one, SiteDown) and not one.is_hidden}
+    return {
+        key
+        for key, record in known.open.items()
+        if record.code is FindingCode.FAILOVER_POSSIBLE and record.cause in hosts - {""}
+    }
 
 
 def _outages(

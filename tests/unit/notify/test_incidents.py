@@ -9,6 +9,7 @@ from unittest.mock import Mock
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from cube.api.attention import findings, shown
 from cube.api.slots import SlotsOfJobs
@@ -133,6 +134,18 @@ async def test_promised_recovery_that_does_not_come_causes_another_message() -> 
     await rig.wait(300)  # nothing here runs the failover
     assert rig.titles() == [f"{home} is down", "shop is down"]
     assert "should have been back by now" in rig.sender.sent[1][1].body
+
+
+@pytest.mark.parametrize(("cause", "is_resolved"), [("node/n1", False), ("node/n2", True)])
+def test_failover_is_not_resolved_while_a_name_leads_to_the_dead_host(
+    cause: str, is_resolved: bool
+) -> None:
+    failover = f.FailoverPossible("db", "", cause="node/n1").record()
+    known = replace(NO_NOTIFICATIONS, open={failover.key: failover})
+    site, damper = [f.SiteDown("shop", "a.org", 1, cause=cause)], Damper()
+    damper.step(known, site, 0, 0, {})
+    change = damper.step(known, site, 600_000, 600_000, {})
+    assert (change is not None and failover.key in change.closed) is is_resolved
 
 
 def test_backups_that_fail_for_one_reason_share_a_message_and_a_bounded_list() -> None:

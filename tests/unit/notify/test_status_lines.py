@@ -50,6 +50,7 @@ from cube.model.storage.stored_values import StoredKind
 from cube.scheduler.why.explain import explain
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.cron_cluster import HOUR_MS, MINUTE_MS, Crontab, nightly
+from tests.fakes.dns_cluster import ALL
 from tests.fakes.scheduler_cluster import Cluster, one, web
 from tests.fakes.served import Served, served
 from tests.support.builders import Machine, facts, group, job
@@ -192,6 +193,7 @@ def with_records(known: DnsName) -> Cluster:
     world = healthy(ingress=("a.org",))
     world.do(c.ChangeSettings(ingress=IngressSettings(dns=DnsSettings("rfc2136", "a.org"))))
     world.do(c.RegisterNode(facts("n1", advertise="192.0.2.1")))
+    world.do(c.RegisterNode(facts("n2", advertise="192.0.2.2")))
     world.state = replace(world.state, dns_names={"a.org": known})
     return world
 
@@ -299,7 +301,7 @@ CASES: dict[FindingCode, tuple[Callable[[], Machine], str, str]] = {
         "the DNS records of a.org cannot be updated",
     ),
     CODE.DNS_FOREIGN: (
-        lambda: with_records(DnsName(seen=(address_record("192.0.2.9"),))), "web",
+        lambda: with_records(DnsName(seen=tuple(map(address_record, ALL[:2])))), "web",
         "a.org has DNS records that Cube does not manage",
     ),
     CODE.CERTIFICATE: (failed_certificate, "web", "cannot get a new certificate for a.org"),
