@@ -33,7 +33,7 @@ from tests.application.team import Team
 from tests.faults.cluster import Agent
 from tests.faults.networked import Networked, add_server, networked
 from tests.faults.traffic.proxies import IMAGE, import_proxy
-from tests.faults.traffic.test_sites import Site
+from tests.support.sites.rig import Site
 
 SAMPLE_EVERY = 10  # deploys; a backup is made as often
 LAYER_BYTES = 1 << 20

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections.abc import AsyncIterator
 from pathlib import Path
 
 import aiohttp
@@ -17,36 +15,8 @@ from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
 from cube.model.parsing.addresses import join_address
 from cube.trust.joining.record import RECORD, NodeRecord
+from tests.support.cluster.agent_addresses import READY_S, running
 from tests.support.ports import free_ports
-
-READY_S = 30
-
-
-@contextlib.asynccontextmanager
-async def running(host: str, directory: Path, join: str = "") -> AsyncIterator[Agent]:
-    """Start an agent, wait until it is ready, and yield it."""
-    http, raft, gossip = free_ports(3, host)
-    flags: dict[str, object] = {
-        "insecure": True, "bind": host, "http": http, "raft": raft, "gossip": gossip,
-        "data_dir": str(directory), "name": directory.name,
-    }  # fmt: skip
-    if join:
-        flags["join"] = [join]
-    tree = {"drivers": {"docker": {"enabled": "off"}, "process": {"enabled": "on"}}}
-    agent = Agent(build(tree, {}, flags))
-    stop, ready = asyncio.Event(), asyncio.Event()
-    agent_task = asyncio.create_task(agent.run(stop, lambda _: ready.set()))
-    waiting = asyncio.create_task(ready.wait())
-    try:
-        async with asyncio.timeout(READY_S):
-            await asyncio.wait({agent_task, waiting}, return_when=asyncio.FIRST_COMPLETED)
-        if agent_task.done():
-            await agent_task
-        yield agent
-    finally:
-        waiting.cancel()
-        stop.set()
-        await agent_task
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1"])

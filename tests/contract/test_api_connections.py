@@ -30,11 +30,11 @@ from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster, FakePeers
 from tests.fakes.keys import stored_values
 from tests.fakes.served import SETTINGS, token_issuer
+from tests.support.api.auth import IDS, SECRET, bearer
 from tests.support.builders import World
 from tests.support.descriptors import no_descriptors
 from tests.support.ipv6 import ipv6_socket
 from tests.support.ports import free_port
-from tests.unit.api.security.test_api_auth import IDS, SECRET, bearer
 
 HOST = "127.0.0.1"
 HEADER_TIMEOUT_S = 0.3  # The tests use this instead of the normal header timeout of ten seconds.

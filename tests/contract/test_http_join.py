@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import ssl
-from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
 import msgspec
@@ -16,43 +14,19 @@ from cube.model.ids import ClusterId, NodeId
 from cube.model.security.trust import JoinToken, NodeKeys
 from cube.ports.trust import EnrolGrant, EnrolRefusal, EnrolRequest, RefusalCode
 from cube.trust.adapters.authority import X509Certificates, make_request
-from cube.trust.adapters.http_join import CA_PATH, ENROL_PATH, RESPONSE_BYTES_MAX, HttpJoin
+from cube.trust.adapters.http_join import RESPONSE_BYTES_MAX, HttpJoin
 from cube.trust.adapters.tls import NodeTls
 from cube.trust.joining.certificates import CERTIFICATE, Enrolment
 from cube.trust.joining.keyring import Keyring
 from tests.fakes.disk import FakeDisk
-from tests.unit.trust.test_enrolment import EnrolmentRig
-from tests.unit.trust.test_node_tls import CLUSTER, Authority
+from tests.support.cluster.http_join import responding_with, served
+from tests.support.trust.enrolment import EnrolmentRig
+from tests.support.trust.node_tls import CLUSTER, Authority
 
 KEYS = NodeKeys(cluster_key=b"c" * 32, gossip_keys=(b"g" * 32,))
 GRANT = EnrolGrant(certificate_pem="pem", keys=KEYS)
 REFUSAL = EnrolRefusal(RefusalCode.WRONG_SECRET, "no")
 REQUEST = EnrolRequest(node_id=NodeId("n"), secret=b"s" * 16, request_pem="csr")
-
-Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
-
-
-@contextlib.asynccontextmanager
-async def served(context: ssl.SSLContext | None, ca: Handler, enrol: Handler) -> AsyncIterator[str]:
-    app = web.Application()
-    app.router.add_get(CA_PATH, ca)
-    app.router.add_post(ENROL_PATH, enrol)
-    runner = web.AppRunner(app, access_log=None)
-    await runner.setup()
-    site = web.TCPSite(runner, "127.0.0.1", 0, ssl_context=context)
-    await site.start()
-    try:
-        yield f"127.0.0.1:{runner.addresses[0][1]}"
-    finally:
-        await runner.cleanup()
-
-
-def responding_with(body: bytes | str, status: int = 200) -> Handler:
-    async def answer(request: web.Request) -> web.StreamResponse:
-        data = body.encode() if isinstance(body, str) else body
-        return web.Response(body=data, status=status)
-
-    return answer
 
 
 @pytest.fixture

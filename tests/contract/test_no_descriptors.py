@@ -25,9 +25,9 @@ from cube.model.launch import RunState
 from cube.worker.adapters.host_ports import port_free
 from cube.worker.adapters.prober import SocketProber
 from tests.contract.driver_cases import ended, new_task_id, until
-from tests.contract.process.test_process_driver_launch import output_of
 from tests.contract.process_rig import ProcessRig, process_rig
 from tests.support.descriptors import no_descriptors
+from tests.support.drivers.driver_launch import output_of
 
 HOST = "127.0.0.1"
 

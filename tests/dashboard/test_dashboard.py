@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import re
-from collections.abc import AsyncIterator
 from pathlib import Path
 
 import msgspec
 import pytest
-from playwright.async_api import Page, expect
+from playwright.async_api import expect
 
 from cube.api.security.auth import Access
 from cube.model import commands as c
@@ -21,44 +19,10 @@ from cube.model.lifecycle import Health, TaskState
 from cube.model.notifications import SendError, SendFailure
 from cube.model.security.trust import ApiToken, TokenRole, format_api_token, secret_hash
 from tests.dashboard import sample
-from tests.dashboard.browser import DashboardBrowser, launch_browser
-from tests.fakes.served import Served, served
 from tests.support.builders import START_MS, job_spec
+from tests.support.dashboard.rig import MARKUP, expect_headline, open_dashboard
 
 pytestmark = [pytest.mark.root]
-MARKUP = '<img src=x onerror="document.title=1">'
-
-
-@contextlib.asynccontextmanager
-async def open_dashboard(
-    world: sample.Sample, tmp_path: Path, access: Access | None = None
-) -> AsyncIterator[tuple[Served, DashboardBrowser]]:
-    """Yield the sample cluster's API and a browser.
-
-    On exit, assert that no script error or CSP violation occurred.
-    """
-    async with launch_browser(tmp_path) as browser, node_for(browser, world, access=access) as api:
-        yield api, browser
-        assert browser.faults == []
-
-
-@contextlib.asynccontextmanager
-async def node_for(
-    browser: DashboardBrowser,
-    world: sample.Sample,
-    node: str = "off-1",
-    access: Access | None = None,
-) -> AsyncIterator[Served]:
-    async with served(world, node, access=access, cluster_type=sample.ExplainingCluster) as api:
-        api.cluster.leader = node
-        api.clock.wall_ms = world.now_ms
-        assert api.server.port is not None
-        await browser.reach(api.server.port)
-        yield api
-
-
-async def expect_headline(page: Page, text: str | re.Pattern[str]) -> None:
-    await expect(page.locator("main h1")).to_have_text(text)
 
 
 async def test_dashboard_shows_an_unhealthy_task_and_lets_the_user_scale_a_job(

@@ -15,9 +15,9 @@ from cube.model.security.trust import ApiToken, TokenRole, format_api_token, sec
 from cube.model.storage.stored_values import StoredKind
 from cube.model.views.volumes import ComposeVolume
 from tests.dashboard import sample
-from tests.dashboard.test_dashboard import expect_headline, node_for, open_dashboard
 from tests.fakes.local_volumes import FakeLocalVolumes
 from tests.support.builders import TERM
+from tests.support.dashboard.rig import expect_headline, node_for, open_dashboard
 
 pytestmark = [pytest.mark.root]
 TASK_COLUMN_PX = 96

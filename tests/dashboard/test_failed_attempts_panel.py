@@ -9,8 +9,8 @@ from playwright.async_api import expect
 
 from cube.model.launch import LogChunk
 from tests.dashboard import sample
-from tests.dashboard.test_dashboard import MARKUP, open_dashboard
 from tests.fakes.failures import failure
+from tests.support.dashboard.rig import MARKUP, open_dashboard
 
 pytestmark = [pytest.mark.root]
 

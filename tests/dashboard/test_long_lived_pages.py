@@ -19,8 +19,8 @@ from cube.model.security.trust import ApiToken, TokenRole, format_api_token, sec
 from cube.model.task import Task
 from tests.dashboard import sample
 from tests.dashboard.browser import DashboardBrowser, launch_browser
-from tests.dashboard.test_dashboard import expect_headline, node_for
 from tests.support.builders import START_MS
+from tests.support.dashboard.rig import expect_headline, node_for
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.root]

@@ -12,7 +12,7 @@ from cube.model.diagnostics.event_text import describe_event
 from tests.dashboard.browser import launch_browser
 from tests.fakes.served import served
 from tests.support.builders import World
-from tests.unit.model.test_event_text import recorded_events
+from tests.support.cluster.event_text import recorded_events
 
 pytestmark = [pytest.mark.root]
 

@@ -8,9 +8,9 @@ import pytest
 from playwright.async_api import expect
 
 from tests.dashboard import sample
-from tests.dashboard.test_dashboard import open_dashboard
 from tests.fakes.mesh_cluster import ON
 from tests.fakes.network import switched
+from tests.support.dashboard.rig import open_dashboard
 
 pytestmark = [pytest.mark.root]
 

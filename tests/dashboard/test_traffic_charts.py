@@ -8,7 +8,7 @@ import pytest
 from playwright.async_api import expect
 
 from tests.dashboard import sample
-from tests.dashboard.test_dashboard import open_dashboard
+from tests.support.dashboard.rig import open_dashboard
 from tests.support.site_traffic import access_line, attach_traffic
 
 pytestmark = [pytest.mark.root]

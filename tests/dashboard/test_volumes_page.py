@@ -24,9 +24,9 @@ from cube.model.storage.requests import OperationKind, StartRestore
 from cube.model.units import format_time
 from cube.ports.volumes import CopyProgress, VolumeSnapshot
 from tests.dashboard import sample
-from tests.dashboard.test_dashboard import MARKUP, node_for, open_dashboard
 from tests.fakes.local_volumes import FakeLocalVolumes
 from tests.support.builders import job_spec
+from tests.support.dashboard.rig import MARKUP, node_for, open_dashboard
 from tests.support.failovers import PROTECTED
 from tests.support.shown_databases import join, seed
 from tests.support.volume_operations import assign_standby, finish_failover, protect, record_round

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.harness import TestCluster, wait_for
-from tests.e2e.jobs.test_docker_walkthroughs import docker_ready
+from tests.support.projects.docker_walkthroughs import docker_ready
 from tests.support.servers.s3 import CREDENTIALS, s3_server
 
 pytestmark = [

@@ -17,8 +17,8 @@ from cube.model.levels import LEVEL
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done, Rejected, RejectReason
 from cube.ports.log import Log
-from tests.contract.raft.test_raft_faults import Partition, node_of
 from tests.support.builders import facts
+from tests.support.raft.faults import Partition, node_of
 from tests.support.raft_support import RealCluster
 from tests.support.waiting import until
 

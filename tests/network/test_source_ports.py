@@ -14,10 +14,10 @@ from cube.model.job import Protocol
 from cube.model.network.addressing import Transport, service_address
 from cube.network.adapters.linux.links import INBOUND_PORT
 from cube.network.core.values import Endpoint
-from tests.network import test_attackers
 from tests.network.conftest import skip_reason
 from tests.network.lab import RANGE, REPLY_TIMEOUT_S, TUNNEL_PORT, Lab
-from tests.network.test_attackers import (
+from tests.support.network import attackers
+from tests.support.network.attackers import (
     DB1,
     DB2,
     GATE1,
@@ -31,7 +31,7 @@ from tests.network.test_attackers import (
 
 pytestmark = pytest.mark.root
 
-lab = test_attackers.lab
+lab = attackers.lab
 
 EPHEMERAL_PORTS = range(32768, 61000)  # the default of ip_local_port_range; see ip(7)
 TCP = (socket.AF_INET, socket.SOCK_STREAM)

@@ -12,14 +12,14 @@ from cube.model.job import JobSpec, UpdatePolicy
 from cube.model.lifecycle import NodeStatus, TaskState
 from tests.fakes.scheduler_cluster import Cluster
 from tests.support.examples import examples
-from tests.unit.scheduler.test_scheduler_anonymous_volumes import (
+from tests.support.scheduler.anonymous_volumes import (
     mounted,
     shop,
     started,
     unfinished,
     write,
 )
-from tests.unit.scheduler.test_scheduler_dropped_volumes import report_mounts
+from tests.support.scheduler.dropped_volumes import report_mounts
 
 CHANGES: list[JobSpec | c.Body] = [
     shop(1, count=2),

@@ -11,8 +11,8 @@ from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render
 from cube.jobfile.schema import job_schema
 from cube.model.errors import BadConfig
-from tests.property.test_jobfile_properties import jobs
 from tests.support.examples import examples
+from tests.support.properties.jobfile import jobs
 
 VALIDATOR = jsonschema_rs.Draft202012Validator(job_schema())
 

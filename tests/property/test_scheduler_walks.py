@@ -35,11 +35,11 @@ from cube.scheduler.placement.node_scores import scores_for
 from cube.scheduler.placement.place import Placer
 from cube.scheduler.placement.vector import Demand, policy_cost, power, share
 from cube.scheduler.plan import Scheduler
-from tests.property.test_scheduler_properties import check_choices, happen, requests_of
 from tests.support.builders import Machine, facts, group, job
 from tests.support.examples import examples
 from tests.support.invariants import violations
 from tests.support.naive_placement import marginal_unit
+from tests.support.properties.scheduler import check_choices, happen, requests_of
 
 MIB = 1 << 20
 PORTS: list[dict[str, PortSpec]] = [

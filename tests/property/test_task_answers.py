@@ -51,8 +51,8 @@ from tests.fakes.cluster import FakeCluster
 from tests.support.postgres import health, server
 from tests.support.virtual_time import VirtualClock, run_virtual
 from tests.support.volume_operations import node_context
-from tests.unit.postgres.test_streams import Streaming
-from tests.unit.worker import test_prober
+from tests.support.volumes.streams import Streaming
+from tests.support.worker.prober import HOST, server
 
 pytestmark = pytest.mark.promise("P2")
 
@@ -332,9 +332,9 @@ def test_any_response_to_a_check_fits_into_the_log(response: bytes) -> None:
             await asyncio.sleep(0.001)  # so that the parts usually arrive separately
 
     async def check() -> None:
-        async with test_prober.server(answer) as port:
+        async with server(answer) as port:
             prober = SocketProber()
-            probed = await prober.http(test_prober.HOST, port, "/", 100)
+            probed = await prober.http(HOST, port, "/", 100)
             await prober.close()
         assert len(encode(probed)) < 1_000
 

@@ -21,8 +21,8 @@ from cube.raft.node import RaftNode
 from cube.raft.settings import RaftSettings
 from cube.raft.storage.journal import FileJournal
 from cube.raft.storage.snapshots import SnapshotHeader
-from tests.raft.test_raft_library_bugs import OTHER, SELF, THIRD, XFAIL_ON_STOCK
-from tests.raft.test_raft_rules import stock_with_journal
+from tests.support.raft.library_bugs import OTHER, SELF, THIRD, XFAIL_ON_STOCK
+from tests.support.raft.rules import stock_with_journal
 from tests.support.raft_support import ListReplica
 
 BOTH = [pytest.param("stock", marks=XFAIL_ON_STOCK), "ours"]

@@ -33,7 +33,7 @@ from cube.raft.transport.links import Link
 from cube.raft.transport.peer_tls import admit
 from cube.raft.transport.streams import TlsStream
 from cube.raft.transport.transport import HANDSHAKE_BUDGET_PER_TURN_S
-from tests.raft.test_raft_library_bugs import (
+from tests.support.raft.library_bugs import (
     OTHER,
     SELF,
     THIRD,
@@ -43,6 +43,7 @@ from tests.raft.test_raft_library_bugs import (
     StockCounter,
     ours,
 )
+from tests.support.raft.rules import stock_with_journal
 from tests.support.raft_support import ListReplica
 
 __all__ = ["ours"]  # a pytest fixture imported from another test module
@@ -84,14 +85,6 @@ def test_log_entry_contains_exactly_the_proposed_bytes(ours: RaftNode) -> None:
     ours.tick(0.0)
     assert isinstance(ours.applier._replica, ListReplica)
     assert ours.applier._replica.entries == [(2, 1, 7, b"anything 2"), (3, 1, 7, b"anything 3")]
-
-
-def stock_with_journal(path: Path) -> Any:
-    options: Any = library_conf(RaftSettings())
-    options.journalFile = str(path)
-    return pysyncobj.SyncObj(
-        Node(SELF), [Node(OTHER)], options, nodeClass=Node, transport=SilentTransport()
-    )
 
 
 @XFAIL_ON_STOCK

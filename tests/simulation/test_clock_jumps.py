@@ -10,7 +10,7 @@ import pytest
 from cube.cluster.heartbeats import HEARTBEAT_S
 from tests.simulation.cluster import Cluster
 from tests.simulation.scenario import form
-from tests.simulation.test_full_disk import run_in_subprocess
+from tests.support.simulation.full_disk import run_in_subprocess
 
 NODES = 5
 

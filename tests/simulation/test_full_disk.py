@@ -9,10 +9,7 @@ they are garbage collected, and that code would fail without an event loop.
 from __future__ import annotations
 
 import asyncio
-import multiprocessing
-from collections.abc import Callable, Coroutine
-from concurrent.futures import ProcessPoolExecutor
-from typing import Any, TypeVar
+from typing import Any
 
 from cube.model.job import DriverName, OnPartition
 from cube.model.lifecycle import NodeStatus
@@ -22,25 +19,7 @@ from tests.simulation.host import Host
 from tests.simulation.scenario import form
 from tests.simulation.users import User
 from tests.support.builders import group, job
-
-T = TypeVar("T")
-Scenario = Callable[[Cluster], Coroutine[Any, Any, T]]
-
-
-def run_in_subprocess(scenario: Scenario[T], size: int = 3) -> T:
-    """Run the scenario in a separate process and return its result."""
-    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
-        return process.submit(run_scenario, scenario, size).result()
-
-
-def run_scenario(scenario: Scenario[T], size: int) -> T:
-    cluster, found = Cluster(seed=3, size=size), []
-
-    async def main() -> None:
-        found.append(await scenario(cluster))
-
-    cluster.run(main())
-    return found[0]
+from tests.support.simulation.full_disk import run_in_subprocess
 
 
 async def submit(cluster: Cluster, name: str, **changes: Any) -> None:

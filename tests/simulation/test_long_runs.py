@@ -10,7 +10,7 @@ import pytest
 
 from tests.simulation.campaign import Results, play_all, seeds_by_kind
 from tests.simulation.scenario import RunResult
-from tests.simulation.test_simulation import simulate
+from tests.support.simulation.rig import simulate
 
 
 def test_resumed_run_plays_only_the_new_seeds_and_reports_all(tmp_path: Path) -> None:

@@ -2,12 +2,7 @@
 
 from __future__ import annotations
 
-import json
 import re
-import subprocess
-import sys
-from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -18,10 +13,9 @@ from tests.simulation.planted import (
     PLANTED_IN_VOLUMES,
 )
 from tests.simulation.planted_postgres import PLANTED_IN_POSTGRES
+from tests.support.simulation.rig import SEEDS_MAX, simulate
 
-SIMULATE = Path(__file__).parent.parent.parent / "scripts" / "campaigns" / "simulate"
 FAILED = 1
-SEEDS_MAX = 20  # most bugs are found with the first seed, but some need about six seeds
 BUSY_SEEDS = (3,)
 FAILOVER_SEEDS = (1, 11)
 POSTGRES_SEEDS = (1, 2)
@@ -40,22 +34,6 @@ FAILED_BEFORE = (
     # leaders handed over to each other for ever after all clocks were set back
     "--postgres --seed 5",
 )
-
-
-def simulate(*arguments: object) -> tuple[int, dict[str, Any], str]:
-    """Run scripts/campaigns/simulate and return its exit code, summary and failure report.
-
-    The script runs in a separate process, because injecting a bug patches Cube's code and because
-    the hash seed must be fixed.
-    """
-    result = subprocess.run(
-        [sys.executable, SIMULATE, *map(str, arguments)],
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert result.stdout, result.stderr
-    return result.returncode, json.loads(result.stdout), result.stderr
 
 
 def test_same_seed_produces_the_same_simulation_history() -> None:

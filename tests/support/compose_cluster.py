@@ -18,8 +18,8 @@ from cube.model.outcome import JobAccepted
 from cube.model.storage.operations import Contents
 from cube.model.task import Task
 from tests.fakes.scheduler_cluster import Cluster
+from tests.support.compose.hostpaths import directory, file, mounted
 from tests.unit.compose.composing import composed
-from tests.unit.compose.test_compose_hostpaths import directory, file, mounted
 
 Tree = dict[str, Any]
 VOTERS = Surroundings(voters=frozenset("xyz"))

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from cube.model.ids import ClusterId, NodeId
 from cube.trust.adapters.tls import NodeTls
-from tests.unit.trust.test_node_tls import Authority
+from tests.support.trust.node_tls import Authority
 
 __all__ = ["Authority", "MemberTls", "Roster"]
 

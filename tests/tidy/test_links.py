@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.tidy.test_tidy import ROOT, TEXT, shown
+from tests.support.tidy.rig import ROOT, TEXT, shown
 
 PAGES = [path for path in TEXT if path.suffix == ".md"]
 # These names refer either to pages of external specifications (Compose, OCI images and registries)

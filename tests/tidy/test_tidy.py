@@ -4,29 +4,15 @@ from __future__ import annotations
 
 import ast
 import functools
-import os
 import re
 from collections import Counter
 from collections.abc import Iterator
-from fnmatch import fnmatch
 from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).resolve().parents[2]
-# Anything else at the top level belongs to the user, such as a virtual environment or a log.
-TOP_LEVEL = (
-    ".ci",
-    ".github",
-    "cube",
-    "docs",
-    "scripts",
-    "tests",
-    "CHANGELOG.md",
-    "README.md",
-    "cluster.example.toml",
-    "pyproject.toml",
-)
+from tests.support.tidy.rig import FILES, ROOT, TEXT, shown
+
 MODULE_LINES_MAX = 800
 FUNCTION_LINES_MAX = 100  # generous, so that there is no reason to pack statements
 DESIGN_WORDS_MAX = 700  # about one page of text
@@ -39,30 +25,8 @@ SHORT_BODY_LINES_MAX = 8  # a function body this short is quicker to read than a
 SHORT_CLASS_LINES_MAX = 12
 
 
-def project_files() -> Iterator[Path]:
-    """Yield the project's files without asking git, which an unpacked archive cannot use."""
-    ignored = [line.rstrip("/") for line in (ROOT / ".gitignore").read_text().split()]
-    for name in TOP_LEVEL:
-        if (ROOT / name).is_file():
-            yield ROOT / name
-        for directory, folders, files in os.walk(ROOT / name):
-            folders[:] = sorted(one for one in folders if not any(fnmatch(one, p) for p in ignored))
-            yield from (Path(directory, one) for one in sorted(files) if not one.startswith("."))
-
-
-def shown(path: Path) -> str:
-    return str(path.relative_to(ROOT))
-
-
-FILES = list(project_files())
 PYTHON = [path for path in FILES if path.suffix == ".py"]
 PRODUCT = [path for path in PYTHON if path.is_relative_to(ROOT / "cube")]
-TEXT = [
-    path
-    for path in FILES
-    if path.suffix in {".py", ".md", ".toml", ".sh", ".js", ".html", ".css", ".yaml", ".yml", ""}
-    and "vendor" not in path.parts
-]
 
 
 @functools.cache
@@ -288,6 +252,25 @@ def test_every_test_file_has_a_unique_name() -> None:
             names.setdefault(path.name, []).append(shown(path))
     duplicates = {name: where for name, where in names.items() if len(where) > 1}
     assert not duplicates, f"give these test files unique names: {duplicates}"
+
+
+def imported_modules(tree: ast.Module) -> Iterator[str]:
+    """Yield the dotted name of everything that the module imports."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.ImportFrom):
+            yield from (f"{node.module}.{alias.name}" for alias in node.names)
+        elif isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+
+
+def test_nothing_imports_a_test_module() -> None:
+    found = [
+        f"{shown(path)}: {name}"
+        for path in PYTHON
+        for name in imported_modules(tree_of(path))
+        if name.startswith("tests.") and ".test_" in name
+    ]
+    assert not found, f"move what these tests share to tests/support/: {found}"
 
 
 def test_no_file_contains_merge_conflict_markers() -> None:

@@ -29,16 +29,16 @@ from cube.model.security.trust import TokenRole
 from cube.ports.images import ImageStore
 from tests.contract.docker_rig import IMAGE, DockerRig, shell
 from tests.contract.driver_cases import ended, new_task_id, read, text
-from tests.contract.images.test_registry_tools import layer
 from tests.contract.private_engine import private_engine
 from tests.e2e.registry import registry
 from tests.fakes.blobs import FakeBlobs
 from tests.fakes.served import served
 from tests.support import pushing
+from tests.support.api.auth import IDS, bearer
+from tests.support.images.registry_tools import layer
 from tests.support.ports import free_ports
 from tests.support.servers.distribution import Distribution, distribution
 from tests.unit.api.passing import create_token, forwarding_access
-from tests.unit.api.security.test_api_auth import IDS, bearer
 
 pytestmark = pytest.mark.docker
 JOB_IMAGE = "shop/web:1"  # the image name used in job specs

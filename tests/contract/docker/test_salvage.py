@@ -18,9 +18,9 @@ from cube.model.storage.operations import Abandonment
 from cube.volumes.adapters import salvage as adapter
 from cube.volumes.adapters import transfer_source
 from cube.volumes.core.salvage import Differences, Omission, Selection, select
-from tests.contract.docker.test_transfer import ODD_NAMES
 from tests.contract.docker.transfer_rig import OTHER, TARGET, Move, started_move
 from tests.contract.docker_rig import DockerRig
+from tests.support.drivers.transfer import ODD_NAMES
 from tests.support.volume_operations import advance
 
 pytestmark = pytest.mark.docker

@@ -36,6 +36,7 @@ from cube.volumes.core import transfer
 from tests.contract.docker.transfer_rig import OTHER, TARGET, Move, started_move
 from tests.contract.docker_rig import IMAGE, DockerRig
 from tests.raft.disks import Disk, why_unavailable
+from tests.support.drivers.transfer import ODD_NAMES
 from tests.support.raft_tls import Authority
 from tests.support.waiting import until
 
@@ -47,7 +48,6 @@ CAPABILITY = bytes.fromhex("0100000200200000") + bytes(12)  # NET_RAW, in versio
 # the owner, user 77, the group, the mask and others
 ACL_ENTRIES = ((1, 6, -1), (2, 4, 77), (4, 4, -1), (16, 4, -1), (32, 4, -1))
 ACL = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in ACL_ENTRIES)
-ODD_NAMES = ("line\nbreak", "-x", "#comment", " a  b ", "*[?\\", os.fsdecode(b"\xff"))
 
 
 @pytest.fixture

@@ -9,10 +9,8 @@ import asyncio
 import gzip
 import json
 import os
-import tarfile
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
-from io import BytesIO
 from pathlib import Path
 
 import pytest
@@ -25,11 +23,12 @@ from cube.model.images.manifests import OCI_INDEX
 from cube.model.security.trust import ApiToken, TokenRole, format_api_token, secret_hash
 from tests.fakes.blobs import FakeBlobs
 from tests.fakes.served import Served, served
+from tests.support.api.auth import IDS, bearer
+from tests.support.images.registry_tools import layer
 from tests.support.ports import free_port
 from tests.support.programs import require
 from tests.support.pushing import Image, image, index
 from tests.unit.api.passing import create_token, forwarding_access
-from tests.unit.api.security.test_api_auth import IDS, bearer
 
 TOOL_TIMEOUT_S = 60
 
@@ -72,16 +71,6 @@ async def shop(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[
         address = api.address if request.param == "api" else port.address()
         yield RegistryUnderTest(api, address, tmp_path, {"DOCKER_CONFIG": str(tmp_path / "docker")})
         await port.close()
-
-
-def layer(name: str, text: bytes) -> bytes:
-    """Return a tar archive that contains one file."""
-    file = BytesIO()
-    with tarfile.open(fileobj=file, mode="w") as tar:
-        entry = tarfile.TarInfo(name)
-        entry.size = len(text)
-        tar.addfile(entry, BytesIO(text))
-    return file.getvalue()
 
 
 def write_layout(directory: Path, whole: Image) -> None:

@@ -15,7 +15,8 @@ from cube.drivers.process.wire import pack, unpack
 from cube.model.errors import DriverFailed
 from cube.model.launch import Launch, Observation, RunState
 from tests.contract.driver_cases import NEVER_MS, ended, new_task_id, read, text, until
-from tests.contract.process.test_process_driver_lifecycle import (
+from tests.contract.process_rig import ProcessRig, pids_of
+from tests.support.drivers.driver_lifecycle import (
     LOST_AFTER_MS,
     STOP_TIMEOUT_MS,
     claim_of,
@@ -28,7 +29,6 @@ from tests.contract.process.test_process_driver_lifecycle import (
     wait_for_no_processes,
     wait_for_text,
 )
-from tests.contract.process_rig import ProcessRig, pids_of
 
 __all__ = ["plain_rig", "rig"]  # re-export the pytest fixtures
 

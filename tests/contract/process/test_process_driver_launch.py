@@ -7,10 +7,9 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
-import msgspec
 import pytest
 
 from cube.drivers.process.settings import ProcessSettings
@@ -27,15 +26,9 @@ from tests.contract.driver_cases import (
     until,
 )
 from tests.contract.process_rig import ProcessRig, open_directory, pids_of, process_rig
+from tests.support.drivers.driver_launch import changed, limited, needs_root, output_of, rig
 
-MIB = 1024 * 1024
-needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
-
-
-@pytest.fixture
-async def rig(tmp_path: Path) -> AsyncIterator[ProcessRig]:
-    async with process_rig(tmp_path / "tasks") as rig:
-        yield rig
+__all__ = ["limited", "rig"]  # fixtures
 
 
 @pytest.fixture
@@ -44,28 +37,9 @@ def public_dir() -> Iterator[Path]:
         yield directory
 
 
-@pytest.fixture
-async def limited(rig: ProcessRig) -> ProcessRig:
-    if rig.process_driver.cgroup_version == "none":
-        pytest.skip("no writable cgroups here")
-    return rig
-
-
-def changed(launch: Launch, **changes: object) -> Launch:
-    return msgspec.structs.replace(launch, **changes)
-
-
 async def prepare_and_start(rig: ProcessRig, launch: Launch) -> None:
     await rig.driver.prepare(launch)
     await rig.driver.start(launch)
-
-
-async def output_of(rig: ProcessRig, launch: Launch) -> str:
-    await rig.driver.start(launch)
-    observation = await ended(rig, launch.task_id)
-    output = text(await read(rig, launch.task_id))
-    assert observation.exit_code == 0, output
-    return output
 
 
 # -- environment, working directory and exec -------------------------------------------------------

@@ -31,7 +31,8 @@ from tests.contract.driver_cases import (
     until,
     wait_for_output,
 )
-from tests.contract.process.test_process_driver_launch import (
+from tests.contract.process_rig import ProcessRig, pids_of, process_rig
+from tests.support.drivers.driver_launch import (
     MIB,
     changed,
     limited,
@@ -39,7 +40,6 @@ from tests.contract.process.test_process_driver_launch import (
     output_of,
     rig,
 )
-from tests.contract.process_rig import ProcessRig, pids_of, process_rig
 
 __all__ = ["limited", "rig"]  # re-export the pytest fixtures
 

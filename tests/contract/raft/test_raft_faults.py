@@ -18,11 +18,11 @@ from cube.model.errors import BadConfig, BadPacket, OutcomeUnknown, Unavailable
 from cube.ports.log import Committed, RaftRole
 from cube.raft import PySyncObjLog, RaftSettings
 from cube.raft.commands import stamped, unstamped
-from cube.raft.node import RaftNode
 from cube.raft.settings import LEADER_FALLBACK_MS
 from cube.raft.storage.journal import FileJournal
 from cube.raft.transport import wire
 from tests.support.ports import free_port
+from tests.support.raft.faults import Partition, node_of
 from tests.support.raft_support import PROPOSE_MS, ListReplica, RealCluster, propose_until_committed
 from tests.support.waiting import until
 
@@ -32,25 +32,6 @@ async def cluster(tmp_path: Path) -> AsyncIterator[RealCluster]:
     instance = RealCluster(tmp_path, RaftSettings(snapshot_tail=5, segment_bytes=1_000))
     yield instance
     await instance.close()
-
-
-def node_of(cluster: RealCluster, number: int) -> RaftNode:
-    log = cluster.logs[number]
-    assert isinstance(log, PySyncObjLog)
-    assert log._thread.node is not None
-    return log._thread.node
-
-
-class Partition:
-    """A network partition that drops all of a member's messages but keeps its connections open."""
-
-    def __init__(self, node: RaftNode) -> None:
-        self._bypassed = vars(node.transport)
-        self._bypassed["on_message"] = lambda _peer, _message: None
-        self._bypassed["send"] = lambda _peer, _message: True
-
-    def heal(self) -> None:
-        del self._bypassed["on_message"], self._bypassed["send"]
 
 
 async def test_partitioned_follower_does_not_depose_leader_when_it_returns(

@@ -14,7 +14,7 @@ from cube.model.encoding.saved_state import read_whole
 from cube.raft.storage.snapshots import read_snapshot
 from cube.statemachine import snapshot
 from cube.statemachine.divergence import REPLACED_STATE_FILE
-from tests.contract.test_agent_addresses import READY_S, running
+from tests.support.cluster.agent_addresses import READY_S, running
 from tests.support.waiting import until
 
 DIGEST_INTERVAL = 50

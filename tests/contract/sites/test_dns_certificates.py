@@ -22,16 +22,16 @@ from cube.sites.adapters.site_certificates import X509SiteCertificates
 from cube.sites.adapters.zones.provider import ProcessDnsProvider
 from cube.sites.certificate_loop import CertificateDependencies
 from cube.sites.core.proxy_config import Site
-from tests.contract.sites import test_site_proxy
-from tests.contract.sites.test_site_proxy import CaddyProcess
 from tests.support.ports import free_port
 from tests.support.programs import require
 from tests.support.servers import acme_with_bind
 from tests.support.servers.bind import Bind
 from tests.support.servers.pebble import HOST, Pebble
-from tests.unit.sites.test_dns_challenges import ALL, TXT, ZONE, ZonedCluster
+from tests.support.sites import site_proxy
+from tests.support.sites.dns_challenges import ALL, TXT, ZONE, ZonedCluster
+from tests.support.sites.site_proxy import CaddyProcess
 
-caddy = test_site_proxy.caddy
+caddy = site_proxy.caddy
 
 
 @pytest.fixture

@@ -21,20 +21,18 @@ from aiohttp import web
 from msgspec.structs import replace
 from yarl import URL
 
-from cube.model.logins import parse_users
-from cube.model.middlewares import BasicAuth, Middleware
+from cube.model.middlewares import Middleware
 from cube.sites.adapters.site_certificates import X509SiteCertificates
 from cube.sites.core.proxy_config import Site
 from cube.sites.core.sticky_config import ONLY_TASK, Sticky
-from tests.contract.sites import test_site_proxy
-from tests.contract.sites.test_site_proxy import TO_SHOP, CaddyProcess
-from tests.support.logins import ANN, BOB, authorization
+from tests.support.logins import authorization
 from tests.support.programs import find_program
+from tests.support.sites import site_proxy
+from tests.support.sites.site_access import LOGIN, USERS
+from tests.support.sites.site_proxy import TO_SHOP, CaddyProcess
 from tests.support.waiting import until
 
 GRPC_ECHO = str(Path(__file__).parents[2] / "support" / "servers" / "grpc_echo.py")
-USERS = {"shop": {"staff": parse_users(f"{ANN}\n{BOB}".encode())}}
-LOGIN = Middleware(basic_auth=BasicAuth("staff", "X-User"))
 BALANCER, OFFICE, STRANGER = "127.0.0.2", "127.0.1.7", "127.0.0.3"
 DEAD = "127.0.0.1:9"
 
@@ -46,7 +44,7 @@ async def caddy(
     program = find_program("/usr/bin/caddy" if request.param == "debian" else "caddy")
     if program is None:
         pytest.skip("needs apt-get install caddy")
-    monkeypatch.setattr(test_site_proxy, "CADDY", program)
+    monkeypatch.setattr(site_proxy, "CADDY", program)
     made = CaddyProcess(tmp_path)
     try:
         await made.start()

@@ -16,10 +16,10 @@ from msgspec.structs import replace
 
 from cube.model.middlewares import Middleware
 from cube.sites.core.proxy_config import Site
-from tests.contract.sites import test_site_proxy
-from tests.contract.sites.test_site_proxy import CaddyProcess
 from tests.faults.traffic.proxies import UNVERIFIED_TLS
 from tests.support.programs import find_program
+from tests.support.sites import site_proxy
+from tests.support.sites.site_proxy import CaddyProcess
 
 BALANCER, STRANGER = "127.0.0.2", "127.0.0.3"
 HTTP, HTTPS, FORWARDED = range(3)  # indexes of CaddyProcess.ports
@@ -35,7 +35,7 @@ async def caddy(
     program = find_program("/usr/bin/caddy" if request.param == "debian" else "caddy")
     if program is None:
         pytest.skip("needs apt-get install caddy")
-    monkeypatch.setattr(test_site_proxy, "CADDY", program)
+    monkeypatch.setattr(site_proxy, "CADDY", program)
 
     async def answer(got: web.BaseRequest) -> web.Response:
         seen = (got.headers[f"X-Forwarded-{name}"] for name in ("Proto", "For"))

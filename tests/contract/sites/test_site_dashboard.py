@@ -20,15 +20,15 @@ from cube.model.security.trust import TokenRole
 from cube.sites.adapters.site_certificates import X509SiteCertificates
 from cube.sites.core import proxy_config
 from cube.sites.core.proxy_config import Site
-from tests.contract.sites import test_site_wildcards
-from tests.contract.sites.test_site_proxy import TO_SHOP, CaddyProcess
 from tests.fakes.served import served
+from tests.support.api.auth import IDS, bearer
 from tests.support.builders import job
+from tests.support.sites import site_wildcards
+from tests.support.sites.site_proxy import TO_SHOP, CaddyProcess
 from tests.unit.api.passing import create_token
-from tests.unit.api.security.test_api_auth import IDS, bearer
 
 pytestmark = pytest.mark.promise("P1")
-caddy = test_site_wildcards.caddy
+caddy = site_wildcards.caddy
 
 
 def agent_tls(directory: Path, key: bytes) -> tuple[ssl.SSLContext, str]:

@@ -19,8 +19,8 @@ from cube.compose.routes.traefik_middlewares import translate
 from cube.jobfile.middlewares import PATTERNS_MAX
 from cube.model.middlewares import Middleware
 from cube.sites.core.proxy_config import Site
-from tests.contract.sites.test_site_proxy import CERTIFICATE, TO_SHOP, CaddyProcess
-from tests.contract.sites.test_site_proxy import caddy as caddy
+from tests.support.sites.site_proxy import CERTIFICATE, TO_SHOP, CaddyProcess
+from tests.support.sites.site_proxy import caddy as caddy
 
 Options = dict[str, str]
 

@@ -26,15 +26,15 @@ from cube.model.network.ingress import IngressSettings
 from cube.model.network.site_traffic import SiteRequest
 from cube.sites.core import proxy_config
 from cube.sites.core.proxy_config import Site
-from tests.contract.sites import test_site_proxy
-from tests.contract.sites.test_site_access import LOGIN, USERS
-from tests.contract.sites.test_site_proxy import TO_SHOP, CaddyProcess
 from tests.fakes.mesh_cluster import MeshCluster, container
 from tests.support.builders import job
 from tests.support.logins import authorization
 from tests.support.ports import free_ports
 from tests.support.programs import find_program, require
 from tests.support.site_traffic import NodeTraffic
+from tests.support.sites import site_proxy
+from tests.support.sites.site_access import LOGIN, USERS
+from tests.support.sites.site_proxy import TO_SHOP, CaddyProcess
 
 SECRET = "s3cr3t"
 
@@ -104,7 +104,7 @@ async def proxy(
     request: pytest.FixtureRequest, data: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[Proxy]:
     require("caddy")
-    monkeypatch.setattr(test_site_proxy, "CADDY", request.param("caddy") or find_program("caddy"))
+    monkeypatch.setattr(site_proxy, "CADDY", request.param("caddy") or find_program("caddy"))
     monkeypatch.setattr(proxy_config, "TRY_FOR", "1ms")
     runner = web.ServerRunner(web.Server(answer))
     await runner.setup()

@@ -6,8 +6,6 @@ import asyncio
 import contextlib
 import ssl
 import time
-from collections.abc import AsyncIterator
-from pathlib import Path
 
 import pytest
 from cryptography import x509
@@ -17,17 +15,19 @@ from cube.model.ids import NodeId
 from cube.model.middlewares import Middleware
 from cube.sites.adapters.site_certificates import X509SiteCertificates
 from cube.sites.core.proxy_config import SitePlanner
-from tests.contract.sites import test_site_paths, test_site_proxy
-from tests.contract.sites.test_site_paths import Client
-from tests.contract.sites.test_site_proxy import CaddyProcess
 from tests.fakes.mesh_cluster import MeshCluster
 from tests.support.builders import job
-from tests.support.programs import find_program
-from tests.unit.sites.test_proxy_config import web
-from tests.unit.statemachine.test_proxy_ownership import with_sites
+from tests.support.scheduler.proxy_ownership import with_sites
+from tests.support.sites import site_paths
+from tests.support.sites.proxy_config import web
+from tests.support.sites.site_paths import Client
+from tests.support.sites.site_proxy import CaddyProcess
+from tests.support.sites.site_wildcards import caddy
+
+__all__ = ["caddy"]  # fixtures
 
 pytestmark = pytest.mark.promise("P1")
-backends = test_site_paths.backends
+backends = site_paths.backends
 
 # Caddy matches long lists of names and policies in another way than short ones.
 MANY = [f"n{number}.a.org/x" for number in range(101)]
@@ -58,22 +58,6 @@ REQUESTS = [
     ("*.a.org", "/", ""),
     ("b.a.org", "/a/../api", ""),
 ]
-
-
-@pytest.fixture(params=["caddy", "/usr/bin/caddy"])
-async def caddy(
-    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[CaddyProcess]:
-    if not (program := find_program(request.param)):
-        pytest.skip("needs apt-get install caddy")
-    monkeypatch.setattr(test_site_proxy, "CADDY", program)
-    made = CaddyProcess(tmp_path / "caddy")
-    try:
-        await made.start()
-        yield made
-    finally:
-        made.kill()
-        made.disk.close()
 
 
 async def certified_name(port: int, name: str, authority: str) -> str:

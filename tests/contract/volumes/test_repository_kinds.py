@@ -12,11 +12,11 @@ from cube.model.storage.operations import STAGING_PREFIX
 from cube.volumes.adapters import restic as restic_module
 from cube.volumes.core.cluster_backups import Part
 from tests.contract.volumes.backup_rig import BackupRig
-from tests.contract.volumes.test_cluster_restore import Site
-from tests.contract.volumes.test_restic import AT_MS, opened
+from tests.support.cli.restore import a_world, restored_state
 from tests.support.servers.s3 import ACCESS_KEY, SECRET_KEY, find_rclone, s3_server
 from tests.support.servers.sshd import sftp_server
-from tests.unit.cli.cluster.test_cli_restore import a_world, restored_state
+from tests.support.volumes.cluster_restore import Site
+from tests.support.volumes.restic import AT_MS, opened
 
 pytestmark = [pytest.mark.root, pytest.mark.docker]
 

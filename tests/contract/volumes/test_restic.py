@@ -24,10 +24,10 @@ from cube.volumes.adapters.restic_cluster import list_snapshots
 from cube.volumes.core.restic_output import format_time, size_tags, volume_tags
 from tests.contract.volumes.backup_rig import BackupRig, describe, plant_odd_files
 from tests.support.servers.s3 import CREDENTIALS, PASSWORD, S3Server, s3_server
+from tests.support.volumes.restic import AT_MS, granted, opened
 
 pytestmark = pytest.mark.docker
 
-AT_MS = 1_700_000_000_123
 HOLE_BYTES = 8 << 20
 DAY_MS = 24 * 3_600_000
 
@@ -41,17 +41,6 @@ def s3(tmp_path: Path) -> Iterator[S3Server]:
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(restic_module, "OPEN_TIMEOUT_S", 120.0)
-
-
-async def granted() -> bool:
-    return True
-
-
-def opened(
-    node: BackupRig, address: str, password: str = PASSWORD, credentials: str = CREDENTIALS
-) -> Restic:
-    variables = restic_environment(address, password.encode(), credentials.encode())
-    return Restic(node.toolbox, variables, bandwidth_bytes_per_s=1 << 30, claim=granted)
 
 
 async def test_restore_reproduces_one_volume_of_a_set_with_all_metadata(

@@ -19,10 +19,10 @@ from cube.volumes.adapters import toolbox
 from cube.volumes.adapters.restic import Restic
 from cube.volumes.core.locks import ENDED_AFTER_MS
 from tests.contract.volumes.backup_rig import BackupRig
-from tests.contract.volumes.test_restic import AT_MS
 from tests.support.restic_locks import hanging_script
 from tests.support.servers.s3 import PASSWORD
-from tests.unit.volumes.test_locks import Cluster, no_leader
+from tests.support.volumes.locks import Cluster, no_leader
+from tests.support.volumes.restic import AT_MS
 
 pytestmark = pytest.mark.docker
 

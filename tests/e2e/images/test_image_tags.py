@@ -8,8 +8,8 @@ import docker
 import pytest
 
 from tests.e2e.harness import TestCluster, wait_for
-from tests.e2e.jobs.test_docker_walkthroughs import docker_ready
 from tests.e2e.registry import Registry, registry
+from tests.support.projects.docker_walkthroughs import docker_ready
 
 pytestmark = [pytest.mark.e2e, pytest.mark.docker]
 

@@ -8,8 +8,8 @@ import docker
 import pytest
 
 from tests.e2e.harness import TestCluster, task_identity, wait_for
-from tests.e2e.jobs.test_names_on_one_engine import form_cluster
 from tests.e2e.upgrades import following
+from tests.support.projects.names_on_one_engine import form_cluster
 
 pytestmark = [pytest.mark.e2e, pytest.mark.docker]
 

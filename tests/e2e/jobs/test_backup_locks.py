@@ -9,8 +9,8 @@ import docker
 import pytest
 
 from tests.e2e.harness import ROOT, TestCluster, wait_for
-from tests.e2e.jobs.test_names_on_one_engine import form_cluster
 from tests.support.command_line import cube_alone
+from tests.support.projects.names_on_one_engine import form_cluster
 from tests.support.restic_locks import hanging_script
 from tests.support.servers.s3 import PASSWORD
 

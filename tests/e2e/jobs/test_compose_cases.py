@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.harness import TestCluster, wait_for, wait_for_response
-from tests.e2e.jobs.test_docker_walkthroughs import docker_ready
+from tests.support.projects.docker_walkthroughs import docker_ready
 
 pytestmark = [pytest.mark.e2e, pytest.mark.docker]
 

@@ -9,7 +9,7 @@ import docker
 import pytest
 
 from tests.e2e.harness import TestCluster, wait_for
-from tests.e2e.jobs.test_docker_walkthroughs import docker_ready
+from tests.support.projects.docker_walkthroughs import docker_ready
 
 pytestmark = [pytest.mark.e2e, pytest.mark.docker]
 

@@ -14,7 +14,7 @@ import pytest
 
 from tests.contract.process_rig import open_directory
 from tests.e2e.harness import Json, TestCluster, wait_for
-from tests.e2e.jobs.test_docker_walkthroughs import docker_ready
+from tests.support.projects.docker_walkthroughs import docker_ready
 
 pytestmark = pytest.mark.e2e
 

@@ -11,8 +11,8 @@ import pytest
 from tests.application.base_images import MARIADB, POSTGRES, import_image
 from tests.contract.docker_rig import engine_for_tests
 from tests.e2e.harness import TestCluster
-from tests.e2e.jobs.test_names_on_one_engine import form_cluster
 from tests.support.programs import require
+from tests.support.projects.names_on_one_engine import form_cluster
 
 pytestmark = [pytest.mark.e2e, pytest.mark.docker, pytest.mark.timeout(600)]
 

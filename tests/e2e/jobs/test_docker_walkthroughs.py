@@ -28,26 +28,11 @@ from tests.e2e.harness import (
 )
 from tests.e2e.registry import registry
 from tests.support.ports import free_port
+from tests.support.projects.docker_walkthroughs import address, docker_ready, is_running
 
 pytestmark = [pytest.mark.e2e, pytest.mark.docker]
 
 SHOP = str(EXAMPLES / "shop.toml")
-
-
-def address(task: Json, port: str) -> str:
-    return f"http://{task['address']}:{task['ports'][port]['host']}"
-
-
-def docker_ready(cluster: TestCluster) -> bool:
-    answer = cluster.running()[0].try_get("/v1/nodes")
-    return answer is not None and all(n["drivers"]["docker"]["healthy"] for n in answer["items"])
-
-
-def is_running(engine: docker.APIClient, container: str) -> bool:
-    try:
-        return bool(engine.inspect_container(container)["State"]["Running"])
-    except docker.errors.NotFound:
-        return False
 
 
 def test_example_web_app_starts_after_its_cache_and_survives_node_crashes(

@@ -12,7 +12,7 @@ from cube.drivers.docker.leases.reach import kill_processes
 from tests.contract.docker_rig import connect
 from tests.contract.private_engine import private_engine
 from tests.e2e.harness import TestCluster, wait_for
-from tests.e2e.jobs.test_docker_walkthroughs import docker_ready
+from tests.support.projects.docker_walkthroughs import docker_ready
 
 pytestmark = [pytest.mark.e2e, pytest.mark.docker, pytest.mark.root, pytest.mark.promise("P2")]
 

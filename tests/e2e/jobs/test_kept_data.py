@@ -9,17 +9,11 @@ import docker
 import pytest
 
 from tests.e2e.harness import TestCluster, wait_for
-from tests.e2e.jobs.test_docker_walkthroughs import docker_ready
+from tests.support.projects.docker_walkthroughs import docker_ready
+from tests.support.projects.kept_data import DOCKERFILE, IMAGE, SERVICE, write
 
 pytestmark = [pytest.mark.e2e, pytest.mark.docker]
 
-IMAGE = "cube-test-user:1"
-DOCKERFILE = b"FROM busybox\nRUN echo app:x:1234:2345::/:/bin/sh >>/etc/passwd\nUSER app\n"
-SERVICE = """
-    command: ["sleep", "1000"]
-    stop_grace_period: 0s
-    x-cube: { update: { min_healthy: 0s } }
-"""
 SITE = f"""
 name: site
 services:
@@ -37,12 +31,6 @@ services:
     volumes: ["data:/data"]
 volumes: {{ data: }}
 """
-
-
-def write(directory: Path, files: dict[str, str]) -> None:
-    for name, text in files.items():
-        (directory / name).parent.mkdir(parents=True, exist_ok=True)
-        (directory / name).write_text(text)
 
 
 def test_redeploying_applies_local_file_edits_and_keeps_files_written_by_the_task(

@@ -14,8 +14,8 @@ import docker
 import pytest
 
 from tests.e2e.harness import TestCluster, wait_for
-from tests.e2e.jobs.test_docker_walkthroughs import docker_ready
-from tests.e2e.jobs.test_kept_data import DOCKERFILE, IMAGE, SERVICE, write
+from tests.support.projects.docker_walkthroughs import docker_ready
+from tests.support.projects.kept_data import DOCKERFILE, IMAGE, SERVICE, write
 
 pytestmark = [pytest.mark.e2e, pytest.mark.docker]
 

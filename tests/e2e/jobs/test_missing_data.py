@@ -14,8 +14,8 @@ import pytest
 from tests.contract.docker_rig import connect
 from tests.contract.private_engine import private_engine
 from tests.e2e.harness import Json
-from tests.e2e.jobs.test_names_on_one_engine import form_cluster
-from tests.e2e.jobs.test_volume_standby_use import Hosts
+from tests.support.projects.names_on_one_engine import form_cluster
+from tests.support.projects.volume_standby_use import Hosts
 from tests.support.servers.s3 import CREDENTIALS, PASSWORD, s3_server
 
 pytestmark = [pytest.mark.needs("rsync", "restic"), pytest.mark.e2e, pytest.mark.docker]

@@ -8,8 +8,9 @@ import docker
 import pytest
 
 from tests.e2e.harness import Json, TestCluster, task_identity, wait_for, wait_for_response
-from tests.e2e.jobs.test_docker_walkthroughs import docker_ready, is_running
 from tests.support.ports import free_port
+from tests.support.projects.docker_walkthroughs import is_running
+from tests.support.projects.names_on_one_engine import form_cluster
 
 pytestmark = [pytest.mark.e2e, pytest.mark.docker]
 
@@ -26,11 +27,6 @@ command = ["sh", "-c", "mkdir /tmp/w; echo {job} > /tmp/w/index.html; httpd -f -
 image = "busybox"
 command = ["httpd", "-f", "-p", "80", "-h", "/etc"]
 """
-
-
-def form_cluster(cluster: TestCluster, count: int) -> None:
-    cluster.form(count)
-    wait_for("every node's engine answers", lambda: docker_ready(cluster))
 
 
 def task_of(cluster: TestCluster, job: str, group: str) -> Json:

@@ -22,7 +22,7 @@ import psutil
 import pytest
 
 from tests.e2e.harness import ROOT, WAIT_S, Node, TestCluster, wait_for
-from tests.e2e.jobs.test_docker_walkthroughs import docker_ready
+from tests.support.projects.docker_walkthroughs import docker_ready
 
 pytestmark = pytest.mark.e2e
 

@@ -20,8 +20,8 @@ from tests.contract.docker_rig import connect
 from tests.contract.private_engine import private_engine
 from tests.contract.volumes.backup_rig import describe, plant_odd_files
 from tests.e2e.harness import ROOT
-from tests.e2e.jobs.test_names_on_one_engine import form_cluster
-from tests.e2e.jobs.test_volume_standby_use import Hosts
+from tests.support.projects.names_on_one_engine import form_cluster
+from tests.support.projects.volume_standby_use import Hosts
 
 pytestmark = [pytest.mark.needs("rsync"), pytest.mark.e2e, pytest.mark.docker, pytest.mark.root]
 

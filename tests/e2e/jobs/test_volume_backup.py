@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.harness import ROOT, TestCluster, wait_for
-from tests.e2e.jobs.test_docker_walkthroughs import docker_ready
-from tests.e2e.jobs.test_names_on_one_engine import form_cluster
 from tests.support.command_line import cube_alone
+from tests.support.projects.docker_walkthroughs import docker_ready
+from tests.support.projects.names_on_one_engine import form_cluster
 from tests.support.servers.s3 import CREDENTIALS, PASSWORD, s3_server
 
 pytestmark = [pytest.mark.needs("rsync", "restic"), pytest.mark.e2e, pytest.mark.docker]

@@ -10,7 +10,7 @@ import docker
 import pytest
 
 from tests.e2e.harness import ROOT, TestCluster
-from tests.e2e.jobs.test_names_on_one_engine import form_cluster
+from tests.support.projects.names_on_one_engine import form_cluster
 
 pytestmark = [pytest.mark.needs("rsync"), pytest.mark.e2e, pytest.mark.docker]
 

@@ -9,7 +9,7 @@ import docker
 import pytest
 
 from tests.e2e.harness import TestCluster, wait_for
-from tests.e2e.jobs.test_names_on_one_engine import form_cluster
+from tests.support.projects.names_on_one_engine import form_cluster
 
 pytestmark = [pytest.mark.needs("rsync", "restic"), pytest.mark.e2e, pytest.mark.docker]
 

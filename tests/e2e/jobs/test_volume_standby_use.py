@@ -6,15 +6,14 @@ import contextlib
 import json
 import os
 from collections.abc import Iterator
-from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
 
 from tests.contract.docker_rig import connect
 from tests.contract.private_engine import private_engine
-from tests.e2e.harness import Json, Node, TestCluster
-from tests.e2e.jobs.test_names_on_one_engine import form_cluster
+from tests.support.projects.names_on_one_engine import form_cluster
+from tests.support.projects.volume_standby_use import Hosts
 from tests.support.servers.s3 import CREDENTIALS, PASSWORD, s3_server
 
 pytestmark = [pytest.mark.needs("rsync", "restic"), pytest.mark.e2e, pytest.mark.docker]
@@ -34,25 +33,6 @@ placement.affinities = [{ attribute = "node.name", value = "n1", weight = 100 }]
 """
 # At this rate, sending the 32 MiB file would take 17 minutes, which no command waits for.
 SLOW_LINK = "volume_bandwidth=32K"
-
-
-@dataclass
-class Hosts(TestCluster):
-    engines: dict[str, str] = field(default_factory=dict)  # each node's Docker address, by name
-
-    def _default_environment(self, node: Node) -> dict[str, str]:
-        own = {"CUBE_DRIVERS_DOCKER_HOST": self.engines[node.name]}
-        return super()._default_environment(node) | own
-
-    def shell(self, script: str) -> str:
-        return self.cube("exec", "ledger.db.0", "--", "sh", "-ec", script).stdout
-
-    def storage_event(self, kind: str) -> bool:
-        return kind in self.nodes[0].read("/v1/events?follow=false&tail=200").decode()
-
-    def last_operation(self) -> Json:
-        operations = self.nodes[0].get("/v1/volume-operations")["items"]
-        return max(operations, key=lambda operation: operation["started_at"])
 
 
 @pytest.fixture

@@ -26,7 +26,7 @@ from cube.api.call import Kind
 from cube.api.routes import ROUTES
 from cube.drivers.task_files import ROOTS
 from tests.e2e.harness import ROOT, Node, TestCluster, wait_for
-from tests.e2e.jobs.test_names_on_one_engine import form_cluster
+from tests.support.projects.names_on_one_engine import form_cluster
 
 pytestmark = pytest.mark.e2e
 

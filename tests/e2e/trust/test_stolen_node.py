@@ -34,7 +34,7 @@ from cube.trust.adapters.envelope import open_envelope
 from cube.trust.joining.certificates import CA_KEY_PURPOSE
 from cube.trust.joining.keyring import Keyring
 from tests.e2e.harness import Node, TestCluster, task_identity, wait_for
-from tests.e2e.trust.test_trust import status_of
+from tests.support.trust.rig import status_of
 
 pytestmark = [pytest.mark.e2e, pytest.mark.promise("P6")]
 

@@ -22,6 +22,7 @@ from cube.ports.trust import EnrolRequest
 from cube.trust.adapters.authority import X509Certificates
 from cube.trust.joining.record import NodeRecord
 from tests.e2e.harness import EXAMPLES, ROOT, Node, TestCluster, curl, task_identity, wait_for
+from tests.support.trust.rig import status_of
 
 pytestmark = pytest.mark.e2e
 
@@ -32,18 +33,6 @@ HELLO = str(EXAMPLES / "hello.toml")
 def secure(cluster: TestCluster) -> TestCluster:
     cluster.is_secure = True
     return cluster
-
-
-def status_of(url: str, context: ssl.SSLContext, token: str = "") -> int:
-    """Return the HTTP status of a GET request. Raise OSError if the TLS handshake fails."""
-    headers = {"Authorization": f"Bearer {token}"} if token else {}
-    try:
-        request = urllib.request.Request(url, headers=headers)
-        with urllib.request.urlopen(request, timeout=15, context=context) as answer:
-            status: int = answer.status
-            return status
-    except urllib.error.HTTPError as error:
-        return error.code
 
 
 def wait_for_exit(node: Node) -> int:

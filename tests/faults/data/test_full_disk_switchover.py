@@ -15,9 +15,9 @@ import pytest
 from tests.e2e.harness import Json, wait_for
 from tests.faults.cluster import Agent
 from tests.faults.data.databases import connect
-from tests.faults.data.test_project_rounds import directories, service, volumes, wait_for_round
 from tests.faults.nemeses import fill
 from tests.faults.networked import TASK_LABEL, Networked, empty_hosts
+from tests.support.volumes.project_rounds import directories, service, volumes, wait_for_round
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark.timeout(600)]
 

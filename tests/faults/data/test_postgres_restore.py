@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import datetime
 import json
-import os
 import re
-import subprocess
 import time
 from pathlib import Path
 
@@ -17,10 +14,10 @@ from tests.application.newest_postgres import IMAGES, NEWEST
 from tests.application.team import Team
 from tests.faults.data.postgres import COMPOSE, VOLUME, Bank, finished_second, new_bank
 from tests.faults.networked import empty_hosts
+from tests.support.volumes.postgres_restore import PASSWORD, newest_snapshot
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark.timeout(900)]
 
-PASSWORD = "correct horse battery staple"
 EARLY = """
 name: early
 services:
@@ -122,19 +119,6 @@ def test_dropped_table_comes_back_by_a_restore_across_a_failover(tmp_path: Path)
         cube("run", "--yes", "early.yaml")
         query = "psql", "-U", "bank", "-Atc", "select note from notes"
         assert cube("exec", "early.db.0", "--", *query).strip() == "early"
-
-
-def newest_snapshot(repository: Path, prefix: str) -> tuple[float, str]:
-    """Return the time and the tag of the last snapshot with such a tag, according to restic."""
-    argv = "restic", "-r", str(repository), "--no-lock", "--no-cache", "snapshots", "--json"
-    listed = subprocess.check_output(argv, env=os.environ | {"RESTIC_PASSWORD": PASSWORD})
-    found = (
-        (datetime.datetime.fromisoformat(snapshot["time"]).timestamp(), tag)
-        for snapshot in json.loads(listed)
-        for tag in snapshot["tags"]
-        if tag.startswith(prefix)
-    )
-    return max(found, default=(0, ""))
 
 
 def write_and_lose_all_hosts(bank: Bank, repository: Path) -> None:

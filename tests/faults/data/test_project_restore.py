@@ -12,8 +12,8 @@ import pytest
 from tests.application.base_images import POSTGRES, import_image
 from tests.application.team import Team
 from tests.faults.data.postgres import Bank, new_bank
-from tests.faults.data.test_postgres_restore import PASSWORD, newest_snapshot
 from tests.faults.networked import empty_hosts
+from tests.support.volumes.postgres_restore import PASSWORD, newest_snapshot
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark.timeout(1800)]
 

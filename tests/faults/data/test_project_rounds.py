@@ -4,20 +4,24 @@ from __future__ import annotations
 
 import json
 import time
-from pathlib import Path
 
 import pytest
 
 from tests.e2e.harness import Json, wait_for
 from tests.faults.cluster import Agent
 from tests.faults.data.databases import connect
-from tests.faults.data.failovers import seconds
 from tests.faults.networked import Networked, networked
+from tests.support.volumes.project_rounds import (
+    WAIT_S,
+    directories,
+    service,
+    volumes,
+    wait_for_round,
+)
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark.timeout(900)]
 
 HOSTS = (1, 2, 3)
-WAIT_S = 240
 # The engine's first check would be due long after this test.
 HEALTHCHECK = {"Test": ["CMD-SHELL", "test -e /own/log"], "Interval": 3600 * 10**9}
 # Two services take turns, so at any instant their logs differ by at most one byte.
@@ -28,15 +32,6 @@ PLAY = (
 CACHE = "head -c 9000000 /dev/urandom >/own/`cat /settings`; exec sleep 1d"
 
 
-def service(script: str, *volumes: str, image: str = "busybox") -> Json:
-    return {
-        "image": image,
-        "command": ["sh", "-c", script],
-        "volumes": volumes,
-        "restart": "always",
-    }
-
-
 def deploy(cluster: Networked, services: Json, *volumes: str) -> None:
     file = cluster.directory / "compose.yaml"
     project = {"name": "game", "services": services, "volumes": dict.fromkeys(volumes)}
@@ -45,31 +40,9 @@ def deploy(cluster: Networked, services: Json, *volumes: str) -> None:
     cluster.cube("run", "--detach", "--yes", str(file))
 
 
-def volumes(agent: Agent) -> dict[str, Json]:
-    found = agent.try_get("/v1/volumes") or {"items": []}
-    return {volume["name"]: volume for volume in found["items"]}
-
-
 def tasks(agent: Agent, group: str) -> list[Json]:
     found = agent.try_get("/v1/tasks") or {"items": []}
     return [task for task in found["items"] if task["group"] == group]
-
-
-def wait_for_round(agent: Agent, since: float) -> Json:
-    """Wait until the standby has a copy from after that time, and return the standby."""
-
-    def refreshed() -> Json:
-        standby = volumes(agent).get("game_ping", {}).get("standby") or {}
-        return (
-            standby if standby.get("good_until") and seconds(standby["good_until"]) > since else {}
-        )
-
-    return wait_for("a round ends", refreshed, WAIT_S)
-
-
-def directories(cluster: Networked, agent: Agent) -> dict[str, Path]:
-    with connect(cluster.network.engine(agent.number)) as client:
-        return {item["Name"]: Path(item["Mountpoint"]) for item in client.volumes()["Volumes"]}
 
 
 def test_project_stays_protected_while_services_crash_cannot_start_or_add_volumes() -> None:

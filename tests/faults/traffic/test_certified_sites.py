@@ -17,10 +17,10 @@ from tests.faults.cluster import Agent
 from tests.faults.engines import resolving_with
 from tests.faults.networked import Networked, networked
 from tests.faults.traffic.proxies import IMAGE, import_proxy
-from tests.faults.traffic.test_sites import HOST, JOB
 from tests.support.programs import require
 from tests.support.servers.bind import Bind
 from tests.support.servers.pebble import Pebble
+from tests.support.sites.rig import HOST, JOB
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker]
 OUTSIDE = "10.99.0.250"

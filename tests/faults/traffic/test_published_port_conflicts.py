@@ -13,7 +13,7 @@ from cube.model.network.ingress import INGRESS_JOB
 from tests.e2e.harness import ROOT
 from tests.faults.engines import why_no_engines
 from tests.faults.networked import networked
-from tests.faults.traffic.test_sites import Shop, new_shop
+from tests.support.sites.rig import Shop, new_shop
 
 pytestmark = [
     pytest.mark.e2e,

@@ -7,10 +7,10 @@ import re
 import pytest
 
 from tests.simulation.planted import Plant
-from tests.simulation.test_simulation import SEEDS_MAX, simulate
 from tests.simulation.year.hazards import HAZARDS
 from tests.simulation.year.known import KNOWN, name_of_known
 from tests.simulation.year.planted import PLANTED_IN_HAZARDS, PLANTED_IN_THE_YEAR
+from tests.support.simulation.rig import SEEDS_MAX, simulate
 
 # Seeds whose first month showed a fault. They are tried in turn, because any change to Cube's
 # timing or placement may take the fault out of one. Keep them when the fault is fixed.

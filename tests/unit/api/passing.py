@@ -16,7 +16,7 @@ from cube.model import commands as c
 from cube.model.ids import ClusterId, NodeId
 from cube.model.security.trust import CertificateIdentity, NodeRole, TokenRole, secret_hash
 from cube.trust.adapters.tickets import Ed25519Tickets, token_key
-from tests.unit.api.security.test_api_auth import IDS, SECRET
+from tests.support.api.auth import IDS, SECRET
 
 OnHeaders = Callable[[CIMultiDictProxy[str]], None]
 

@@ -44,12 +44,12 @@ from tests.fakes.dns_cluster import with_foreign_record
 from tests.fakes.failures import failure
 from tests.fakes.local_volumes import FakeLocalVolumes
 from tests.fakes.served import Served, served
+from tests.support.api.auth import IDS, bearer
+from tests.support.api.ca import init_ca
 from tests.support.builders import START_MS, TERM, Machine, World, job_spec, node_facts
 from tests.support.site_traffic import attach_traffic
 from tests.support.volume_operations import assign_standby, finish_failover, protect, record_round
 from tests.unit.api.passing import create_token
-from tests.unit.api.security.test_api_auth import IDS, bearer
-from tests.unit.api.security.test_api_ca import init_ca
 
 VERSION = "0.3.0"  # a fixed version, so that the examples do not change with each release
 WEB = {

@@ -30,10 +30,10 @@ from cube.sites.core.record_status import name_views, record_findings, warnings
 from tests.fakes.dns_cluster import SHOP, ZONE, set_dns, submit_site, with_foreign_record
 from tests.fakes.dns_provider import FakeDnsProvider
 from tests.fakes.served import served
+from tests.support.api.auth import IDS
 from tests.support.builders import World, group, job, node_facts
 from tests.support.command_line import cube
 from tests.unit.api.passing import create_token
-from tests.unit.api.security.test_api_auth import IDS
 
 SETTINGS = f"cluster settings dns_provider=rfc2136 dns_zone={ZONE}"
 STORE = c.StoreVersion(StoredKind.SECRET, DNS_SECRET, b"sealed value", 5, bytes(32))

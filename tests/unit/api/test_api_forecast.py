@@ -23,10 +23,11 @@ from cube.model.security.trust import TokenRole, secret_hash
 from cube.ports.cluster import MemberView
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.served import served
-from tests.support.builders import World, group, job, job_spec, node_facts
+from tests.support.api.auth import SECRET, bearer
+from tests.support.api.forecast import three
+from tests.support.builders import World, group, job, job_spec
+from tests.support.cli.plan import cube
 from tests.support.volume_operations import volumes
-from tests.unit.api.security.test_api_auth import SECRET, bearer
-from tests.unit.cli.jobs.test_cli_plan import cube
 
 SURVIVES = "everything survives the loss of any one host"
 DATABASE = """
@@ -37,10 +38,6 @@ image = "db:1"
 mounts = [{type = "volume", source = "data", target = "/data"}]
 """
 AUTOMATIC = '[volumes.data]\nmax_loss = "1m"\n'
-
-
-def three() -> World:
-    return World(*(node_facts(f"n{number}", number) for number in (1, 2, 3)))
 
 
 class Counting(FakeCluster):

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
 from types import SimpleNamespace
 from typing import Any
 
 import msgspec
 import pytest
-from aiohttp import ClientPayloadError, ClientResponse, SocketTimeoutError
+from aiohttp import ClientPayloadError, SocketTimeoutError
 
 from cube.api.limits.shares import Lane
 from cube.api.logs.task_logs import read_remote
@@ -21,49 +20,9 @@ from cube.model.launch import LogChunk
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.task import Task
 from tests.fakes.served import SETTINGS, Served, served
-from tests.support.builders import START_MS, TERM, World, job_spec, node_facts
+from tests.support.api.streams import events, past_events, set_log_output, two_nodes
+from tests.support.builders import START_MS, TERM, job_spec, node_facts
 from tests.support.waiting import until
-
-Json = Any
-
-
-class Events:
-    """The client side of an event stream."""
-
-    def __init__(self, response: ClientResponse) -> None:
-        self._response = response
-        self.heartbeats = 0
-
-    async def next(self) -> tuple[str, str, Json]:
-        """Return the next event as (id, name, data)."""
-        found = await self.next_or_end()
-        assert found is not None, "the stream ended"
-        return found
-
-    async def next_or_end(self) -> tuple[str, str, Json] | None:
-        fields: dict[str, str] = {}
-        async with asyncio.timeout(10):
-            while True:
-                line = (await self._response.content.readline()).decode()
-                if not line:
-                    return None
-                line = line.rstrip("\n")
-                if line.startswith(":"):
-                    self.heartbeats += line == ": heartbeat"
-                elif line:
-                    name, _, value = line.partition(": ")
-                    fields[name] = value
-                elif fields:
-                    data = msgspec.json.decode(fields["data"])
-                    return fields.get("id", ""), fields["event"], data
-
-
-@contextlib.asynccontextmanager
-async def events(api: Served, query: str = "", last_id: str = "") -> AsyncIterator[Events]:
-    headers = {"Last-Event-ID": last_id} if last_id else {}
-    async with api.client.get(f"/v1/events{query}", headers=headers) as response:
-        assert response.status == 200 and response.content_type == "text/event-stream"
-        yield Events(response)
 
 
 async def test_event_stream_can_resume_after_any_event_id() -> None:
@@ -98,17 +57,6 @@ async def test_resuming_from_an_expired_event_id_sends_a_reset_event_and_continu
             assert (id_, name) == ("", "reset") and data == {"index": api.world.state.index}
             api.world.submit(job_spec("later"))
             assert (await stream.next())[2]["job"] == "later"
-
-
-async def past_events(
-    api: Served, query: str = "", last_id: str = ""
-) -> list[tuple[str, str, Any]]:
-    """Return all events from a stream opened with `follow=0`."""
-    found = []
-    async with asyncio.timeout(10), events(api, f"?follow=0{query}", last_id) as stream:
-        while (event := await stream.next_or_end()) is not None:
-            found.append(event)
-    return found
 
 
 async def test_event_stream_without_follow_option_returns_stored_events_and_ends() -> None:
@@ -181,13 +129,6 @@ def _large_capacity() -> Any:
     from cube.model.resources import Resources
 
     return Resources(1_000_000, 1 << 40, 1 << 40)
-
-
-def set_log_output(api: Served, *texts: str) -> None:
-    api.local_tasks.chunks = [
-        LogChunk("stderr" if text.startswith("!") else "stdout", text.encode(), START_MS)
-        for text in texts
-    ]
 
 
 async def output(api: Served, task: Task, query: str = "") -> str:
@@ -306,13 +247,6 @@ async def test_log_request_returns_502_when_the_driver_fails_immediately() -> No
         for query in ("", "?follow=1"):
             problem = await api.problem("GET", f"/v1/tasks/{task.id}/logs{query}", 502)
             assert problem["code"] == "driver_failed" and problem["detail"] == "docker hangs"
-
-
-@contextlib.asynccontextmanager
-async def two_nodes() -> AsyncIterator[tuple[Served, Served]]:
-    world = World()
-    async with served(world, "n1") as first, served(world, "n2") as second:
-        yield first, second
 
 
 async def test_task_logs_can_be_read_through_any_node() -> None:

@@ -7,7 +7,6 @@ from collections import Counter
 
 import msgspec
 import pytest
-from prometheus_client.parser import text_string_to_metric_families
 from tables.metrics import reference
 
 from cube.api.handlers.metrics import EXPLAINED_MAX, PENDING_REASONS
@@ -20,29 +19,10 @@ from cube.model.lifecycle import Health, NodeStatus, TaskState
 from cube.model.network.certificates import CertificateStage, SiteCertificate
 from cube.model.storage.operations import FailureCode, VolumeFailure
 from cube.model.storage.stored_values import StoredKind
-from tests.fakes.served import Served, served
+from tests.fakes.served import served
+from tests.support.api.metrics import sample_key, scrape
 from tests.support.builders import START_MS, TERM, World, job_spec
 from tests.support.volume_operations import assign_standby, protect, record_round
-
-Sample = tuple[str, frozenset[tuple[str, str]]]
-
-
-async def scrape(api: Served) -> dict[Sample, float]:
-    """Parse /metrics as Prometheus would, and assert that no sample is duplicated."""
-    async with api.client.get("/metrics") as response:
-        assert response.status == 200 and response.content_type == "text/plain"
-        text = await response.text()
-    found: dict[Sample, float] = {}
-    for family in text_string_to_metric_families(text):
-        for sample in family.samples:
-            key = sample.name, frozenset(sample.labels.items())
-            assert key not in found, key
-            found[key] = sample.value
-    return found
-
-
-def sample_key(name: str, **labels: str) -> Sample:
-    return name, frozenset(labels.items())
 
 
 async def test_leader_exports_the_last_round_of_a_standby() -> None:

@@ -10,8 +10,8 @@ import pytest
 from cube.api.node_connector import NodeConnector
 from cube.model.ids import NodeId
 from cube.trust.adapters.tls import NodeTls
-from tests.contract.test_http_join import responding_with, served
-from tests.unit.trust.test_node_tls import CLUSTER, Authority
+from tests.support.cluster.http_join import responding_with, served
+from tests.support.trust.node_tls import CLUSTER, Authority
 
 
 async def get(here: NodeTls, address: str, expected: dict[str, set[NodeId]]) -> str:

@@ -16,9 +16,9 @@ from cube.model.diagnostics.version_changes import describe_change
 from cube.model.lifecycle import NodeStatus
 from cube.model.views.summary import ProjectSummary
 from tests.fakes.served import served
+from tests.support.cli.plan import cube
 from tests.support.compose_cluster import LINE, ComposeCluster, Tree, service
-from tests.unit.cli.jobs.test_cli_plan import cube
-from tests.unit.data.test_joined_sets import protected
+from tests.support.volumes.joined_sets import protected
 
 WEB = service("web", "uploads:/uploads")
 

@@ -32,6 +32,7 @@ from cube.ports.blob_parts import DiskFailed
 from cube.ports.blobs import PIECE_BYTES, FoundBlob, Secured
 from tests.fakes.blobs import FakeBlobs
 from tests.fakes.served import SETTINGS, PlainServer, Served, served
+from tests.support.api.auth import IDS, bearer
 from tests.support.pushing import (
     LAYER,
     Client,
@@ -45,7 +46,6 @@ from tests.support.pushing import (
 )
 from tests.support.waiting import until
 from tests.unit.api.passing import create_token, forwarding_access
-from tests.unit.api.security.test_api_auth import IDS, bearer
 
 LAYER_1, LAYER_2 = b"layer one", b"layer two"
 ENGINE_PASSWORD = "engine-password"

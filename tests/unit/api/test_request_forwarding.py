@@ -6,13 +6,9 @@ that is valid only for that request.
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import AsyncIterator
-
 import msgspec
 import pytest
 from aiohttp import WSMsgType
-from multidict import CIMultiDictProxy
 
 from cube.api.security.auth import FORWARDED
 from cube.api.security.tickets import (
@@ -28,30 +24,14 @@ from cube.model.lifecycle import NodeStatus
 from cube.model.security.trust import TokenRole
 from cube.model.sessions import ExecCaller
 from cube.trust.adapters.tickets import Ed25519Tickets
-from tests.fakes.served import Served, served
-from tests.support.builders import TERM, World, job_spec
+from tests.fakes.served import Served
+from tests.support.api.auth import IDS, SECRET, bearer
+from tests.support.api.exec import command, receive_all
+from tests.support.api.request_forwarding import two_guarded
+from tests.support.api.streams import set_log_output
+from tests.support.builders import TERM, job_spec
 from tests.support.waiting import until
-from tests.unit.api.passing import create_token, forwarding_access
-from tests.unit.api.security.test_api_auth import IDS, SECRET, bearer
-from tests.unit.api.tasks.test_api_exec import command, receive_all
-from tests.unit.api.test_api_streams import set_log_output
-
-Headers = CIMultiDictProxy[str]
-
-
-@contextlib.asynccontextmanager
-async def two_guarded() -> AsyncIterator[tuple[Served, Served, list[Headers]]]:
-    """Yield two nodes that require tokens, and the request headers that the second node receives."""
-    world, received = World(), list[Headers]()
-    async with (
-        served(world, "n1", access=forwarding_access()) as first,
-        served(world, "n2", access=forwarding_access(received.append)) as second,
-    ):
-        for role in TokenRole:
-            world.do(create_token(role))
-        for node in (first, second):
-            node.clock.wall_ms = world.state.now_ms
-        yield first, second, received
+from tests.unit.api.passing import create_token
 
 
 async def test_forwarded_requests_never_contain_the_token_of_the_user() -> None:

@@ -7,9 +7,9 @@ from multidict import CIMultiDict
 
 from cube.api.tracing import STATE_CHARS_MAX, context_of, trace_of
 from tests.fakes.served import served
+from tests.support.api.auth import IDS, bearer
+from tests.support.api.request_forwarding import two_guarded
 from tests.support.builders import job_spec
-from tests.unit.api.security.test_api_auth import IDS, bearer
-from tests.unit.api.test_request_forwarding import two_guarded
 
 TRACE, PARENT = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
 GOOD = f"00-{TRACE}-{PARENT}-01"

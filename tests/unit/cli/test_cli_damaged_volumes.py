@@ -19,9 +19,9 @@ from cube.scheduler.why.explain import explain
 from tests.fakes.local_volumes import FakeLocalVolumes
 from tests.fakes.served import served
 from tests.support.builders import World
+from tests.support.cli.failover import copy_to_n1, mark, shop, warning
 from tests.support.command_line import cube
 from tests.support.volume_operations import node_id, record_round, start
-from tests.unit.cli.test_cli_failover import copy_to_n1, mark, shop, warning
 
 MISSING = VolumeFailure(FailureCode.NO_DATA, "data")
 

@@ -34,13 +34,13 @@ from tests.fakes.dns_cluster import with_foreign_record
 from tests.fakes.keys import NODE_KEYS
 from tests.fakes.local_volumes import FakeLocalVolumes
 from tests.fakes.served import Served, served
+from tests.support.api.auth import IDS
 from tests.support.builders import TERM, World, job_spec, node_facts
+from tests.support.cli.images import ONE, push
 from tests.support.command_line import Done, TerminalInput, cube
 from tests.support.data_dirs import make_data_dir
 from tests.support.volume_operations import assign_standby, complete, protect, record_round
 from tests.unit.api.passing import create_token
-from tests.unit.api.security.test_api_auth import IDS
-from tests.unit.cli.images.test_cli_images import ONE, push
 
 # Commands that ask for confirmation, each with arguments that would destroy something in the
 # `scene` fixture.

@@ -19,11 +19,11 @@ from cube.model.security.trust import TokenRole
 from tests.fakes.failures import failure
 from tests.fakes.served import Served, served
 from tests.support import command_line
+from tests.support.api.auth import IDS, bearer
+from tests.support.api.streams import two_nodes
 from tests.support.builders import START_MS, TERM, job_spec
 from tests.support.waiting import until
 from tests.unit.api.passing import create_token, forwarding_access
-from tests.unit.api.security.test_api_auth import IDS, bearer
-from tests.unit.api.test_api_streams import two_nodes
 
 ROOT = Path(__file__).resolve().parents[3]
 TIMEOUT_S = 30

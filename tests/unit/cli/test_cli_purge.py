@@ -24,11 +24,11 @@ from cube.model.security.trust import TokenRole, secret_hash
 from cube.model.storage.stored_values import FINGERPRINT_BYTES, StoredKind
 from cube.volumes.core.leftovers import Leftover, leftovers
 from tests.fakes.served import Served, served
+from tests.support.api.auth import SECRET, bearer
 from tests.support.builders import TERM, Machine, World, job_spec
+from tests.support.cli.images import ONE, TWO, push
 from tests.support.command_line import cube
 from tests.support.volume_operations import complete, start
-from tests.unit.api.security.test_api_auth import SECRET, bearer
-from tests.unit.cli.images.test_cli_images import ONE, TWO, push
 
 SHOP = b"""
 name: shop

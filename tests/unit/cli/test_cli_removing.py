@@ -9,7 +9,7 @@ from cube.cli.job_state import stop_s
 from cube.cli.waiting.rollout import tasks_gone
 from cube.model.views.jobs import GroupCounts, JobView
 from tests.fakes.client import FakeClient
-from tests.unit.cli.jobs.test_cli_progress_output import TASK
+from tests.support.cli.progress_output import TASK
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,9 @@ from cube.model.storage.standbys import AcknowledgeFailover, RecordSalvage
 from cube.model.storage.volumes import RelocateVolume
 from tests.fakes.local_volumes import FakeLocalVolumes
 from tests.fakes.served import served
-from tests.support.builders import Machine, World, node_facts
+from tests.support.builders import World, node_facts
+from tests.support.cli.failover import copy_to_n1, finding, mark, shop
+from tests.support.cli.salvage import abandon_files
 from tests.support.command_line import cube
 from tests.support.compose_cluster import FILES, LINE, service
 from tests.support.volume_operations import (
@@ -27,15 +29,7 @@ from tests.support.volume_operations import (
     record_round,
     start,
 )
-from tests.unit.cli.test_cli_failover import copy_to_n1, fail_over, finding, mark, shop
 from tests.unit.compose.composing import composed
-
-
-def abandon_files(world: Machine) -> None:
-    fail_over(world)
-    world.do(AcknowledgeFailover("first1"))
-    mark(world, "n2", NodeStatus.READY)
-    world.do(RecordSalvage(node_id(world, "n2"), "data", 3))
 
 
 def test_files_are_reported_despite_an_earlier_acknowledgement_until_another() -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from cube.cli.commands.tasks.ps import message_of
 from cube.cli.output import fitted, table
-from tests.unit.cli.jobs.test_cli_progress_output import TASK
+from tests.support.cli.progress_output import TASK
 
 HEADER = ["TASK", "HEALTH", "RESTARTS", "AGE", "RUNS", "MESSAGE"]
 HEALTHY_ROWS = [["a.b.0", "–", "0", "5m", "process", ""], ["a.b.1", "–", "0", "9m", "process", ""]]

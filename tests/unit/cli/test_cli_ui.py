@@ -13,9 +13,9 @@ from cube.cli.commands.ui import FRAGMENT, find_browser, open_browser
 from cube.model.security.trust import TokenRole
 from tests.e2e.harness import wait_for
 from tests.fakes.served import served
+from tests.support.api.auth import IDS, bearer
 from tests.support.command_line import cube
 from tests.unit.api.passing import create_token, forwarding_access
-from tests.unit.api.security.test_api_auth import IDS, bearer
 
 ROOT = Path(__file__).resolve().parents[3]
 URL = "http://127.0.0.1:1/ui/#sign-in=abc"

@@ -17,8 +17,8 @@ from cube.client.client import Client
 from cube.client.credentials import Credentials, find
 from cube.client.errors import BadAnswer, NoAgent
 from cube.model.sessions import ExecOrder
-from tests.unit.client.test_credentials import TOKEN, data_dir
-from tests.unit.trust.test_node_tls import Authority
+from tests.support.cli.credentials import TOKEN, data_dir
+from tests.support.trust.node_tls import Authority
 
 ROOT = Path(__file__).resolve().parents[3]
 SECRET = b"a secret that is being set"

@@ -5,17 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import pty
 import random
-import select
 import signal
 import socket
 import subprocess
 import sys
 import termios
 import threading
-import time
-from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -29,11 +25,10 @@ from cube.client.conversation import UNSENT_BYTES_MAX, ExecResult, ExecSession
 from cube.model.sessions import MESSAGE_BYTES_MAX
 from tests.fakes.served import Served, served
 from tests.support.builders import job_spec
+from tests.support.cli.conversation import ROOT, TIMEOUT_S, terminal
 from tests.support.waiting import until
 
 TEXT, BINARY, CLOSE, PING, PONG = 1, 2, 8, 9, 10  # frame opcodes (RFC 6455)
-ROOT = Path(__file__).resolve().parents[3]
-TIMEOUT_S = 30
 
 
 def cube(api: Served, *arguments: str) -> list[str]:
@@ -92,57 +87,6 @@ async def test_exec_reports_a_broken_connection_without_a_traceback() -> None:
             result = await exec_task
         assert result.returncode == 7
         assert b"lost the connection" in result.stderr and b"Traceback" not in result.stderr
-
-
-def _restore_sigint() -> None:
-    """Restore the default SIGINT handler, because SIGINT is ignored when tests run in the background."""
-    signal.signal(signal.SIGINT, signal.default_int_handler)
-
-
-class Terminal:
-    """A program that runs on its own pseudo-terminal."""
-
-    def __init__(self, arguments: list[str]) -> None:
-        self.fd, inner = pty.openpty()
-        self._inner = inner
-        self.before = termios.tcgetattr(inner)
-        self.program = subprocess.Popen(
-            arguments,
-            stdin=inner,
-            stdout=inner,
-            stderr=inner,
-            cwd=ROOT,
-            start_new_session=True,
-            env={**os.environ, "TERM": "xterm"},
-            preexec_fn=_restore_sigint,
-        )
-        self.seen = b""
-
-    @property
-    def is_as_before(self) -> bool:
-        return termios.tcgetattr(self._inner) == self.before
-
-    def until(self, wanted: Callable[[], bool]) -> None:
-        deadline = time.monotonic() + TIMEOUT_S
-        while not wanted():
-            assert time.monotonic() < deadline, self.seen
-            if select.select([self.fd], [], [], 0.05)[0]:
-                self.seen += os.read(self.fd, 4096)
-
-    def close(self) -> None:
-        self.program.kill()
-        self.program.wait()
-        os.close(self.fd)
-        os.close(self._inner)
-
-
-@contextlib.contextmanager
-def terminal(arguments: list[str]) -> Iterator[Terminal]:
-    tty = Terminal(arguments)
-    try:
-        yield tty
-    finally:
-        tty.close()
 
 
 async def test_exec_forwards_control_keys_and_restores_the_terminal() -> None:

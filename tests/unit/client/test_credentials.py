@@ -14,21 +14,13 @@ from cube.client.client import Client
 from cube.client.credentials import Credentials, find
 from cube.client.errors import NoAgent
 from cube.trust.adapters.tls import NodeTls
-from tests.unit.trust.test_node_tls import CLUSTER, Authority
-
-TOKEN = "cube_00000000_" + "a" * 64
+from tests.support.cli.credentials import TOKEN, data_dir
+from tests.support.trust.node_tls import CLUSTER, Authority
 
 
 @pytest.fixture
 def authority() -> Authority:
     return Authority()
-
-
-def data_dir(authority: Authority, directory: Path, *, has_token: bool) -> Path:
-    authority.node(directory, "n1")
-    if has_token:
-        (directory / "operator-token").write_text(TOKEN + "\n")
-    return directory
 
 
 def test_credentials_are_taken_from_flags_then_the_environment_then_the_data_directory(

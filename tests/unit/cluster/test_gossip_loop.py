@@ -22,12 +22,10 @@ from cube.model.ids import ClusterId, NodeId
 from cube.ports.datagrams import Datagrams
 from tests.fakes.memory_net import MemoryNet
 from tests.fakes.plain_seal import PlainSeal
+from tests.support.cluster.gossip_loop import FAST
 from tests.support.waiting import until
 
 ALIVE, SUSPECT, DEAD, LEFT = MemberState
-FAST = GossipSettings(
-    probe_ms=150, probe_timeout_ms=60, gossip_ms=20, tick_ms=10, sync_ms=500, reconnect_ms=200
-).check()
 SEAL = PlainSeal(ClusterId("test"))
 DEADLINE_S = 15.0
 

@@ -25,9 +25,9 @@ from tests.fakes.log_node import Leader
 from tests.fakes.scheduler_cluster import Cluster, web
 from tests.support.builders import TERM, World, facts, group, job, job_spec
 from tests.support.invariants import violations
+from tests.support.scheduler.leader_loop import run_with_leader
 from tests.support.virtual_time import run_virtual
 from tests.support.waiting import until
-from tests.unit.manager.test_leader_loop import run_with_leader
 
 N2 = NodeId("id-n2")
 MINUTE_MS = 60_000

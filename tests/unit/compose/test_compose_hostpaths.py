@@ -18,29 +18,8 @@ from cube.data.project_files import inner_paths
 from cube.model.job import MountType
 from cube.model.storage.bundles import Listing
 from cube.model.storage.stored_values import CONFIG_BYTES_MAX, SECRET_BYTES_MAX
-from tests.unit.compose.composing import around, composed, errors
-
-HERE = around()
-
-
-def mounted(**paths: LocalFiles | None) -> Any:
-    """Return a parsing environment in which the given bind mount sources exist.
-
-    Each keyword is a source path, with "_" in place of ".". Its value holds the files at that path.
-    """
-    return msgspec.structs.replace(
-        HERE, mounted={name.replace("_", "."): one for name, one in paths.items()}
-    )
-
-
-def file(data: bytes = b"text\n", mode: int = 0o644) -> LocalFiles:
-    return LocalFiles({"": LocalFile(data, mode)})
-
-
-def directory(**files: bytes) -> LocalFiles:
-    return LocalFiles(
-        {name.replace("_", "."): LocalFile(data) for name, data in files.items()}, is_directory=True
-    )
+from tests.support.compose.hostpaths import directory, file, mounted
+from tests.unit.compose.composing import composed, errors
 
 
 def web(*volumes: object) -> dict[str, Any]:

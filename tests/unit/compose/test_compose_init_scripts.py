@@ -10,9 +10,9 @@ from cube.manager.host_loss import HostLoss
 from cube.model.commands import SetNodeStatus
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage.volumes import volumes_of
+from tests.support.compose.hostpaths import directory, file, mounted
 from tests.support.compose_cluster import LINE, VOTERS, ComposeCluster, Tree, service
 from tests.unit.compose.composing import composed
-from tests.unit.compose.test_compose_hostpaths import directory, file, mounted
 
 DATA = "./data:/var/lib/postgresql/data"
 SCRIPTS = "/docker-entrypoint-initdb.d"

@@ -10,8 +10,8 @@ import pytest
 from cube.compose.project import Composed
 from cube.compose.surroundings import LocalFiles
 from cube.model.storage.volumes import shared_by, volumes_of
+from tests.support.compose.hostpaths import directory, file, mounted
 from tests.unit.compose.composing import composed
-from tests.unit.compose.test_compose_hostpaths import directory, file, mounted
 
 Services = dict[str, dict[str, Any]]
 FILE, DIRECTORY = file(), directory(ca_pem=b"a")

@@ -13,9 +13,7 @@ from cube.compose.surroundings import ProjectInputs
 from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render
 from cube.model.middlewares import BasicAuth
-from tests.support.logins import ANN, BOB, MD5, in_label
-from tests.unit.compose.composing import composed
-from tests.unit.compose.test_compose_routes import (
+from tests.support.compose.routes import (
     ADMIN,
     HOST,
     REDIRECT,
@@ -29,6 +27,8 @@ from tests.unit.compose.test_compose_routes import (
     using,
     without_refused,
 )
+from tests.support.logins import ANN, BOB, MD5, in_label
+from tests.unit.compose.composing import composed
 
 USERS = f"basicauth.users={in_label(ANN, BOB)}"
 LOGIN = middleware("m", USERS)

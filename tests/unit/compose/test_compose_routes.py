@@ -7,52 +7,29 @@ from typing import Any
 
 import pytest
 
-from cube.compose.project import Composed, yield_taken_sites
 from cube.compose.routes.withdraw import SiteRights
 from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render
-from cube.model.network.ingress import site_port, sites_of
 from cube.model.security.apps import App
-from tests.unit.compose.composing import composed
+from tests.support.compose.routes import (
+    ADMIN,
+    CLEARS_USER,
+    HOST,
+    PORT,
+    REDIRECT,
+    SCHEME,
+    V1,
+    labelled,
+    middleware,
+    project,
+    router,
+    served,
+    using,
+    without_refused,
+)
 
-HOST = "Host(`a.org`)"
-PORT = "traefik.http.services.s.loadbalancer.server.port=80"
-SCHEME = "traefik.http.services.s.loadbalancer.server.scheme"
-REDIRECT = "traefik.http.middlewares.up.redirectscheme.scheme=https"
 LOGIN = "traefik.http.middlewares.login.basicauth.users=ann:x"
 CADDY = ["caddy=a.org", "caddy.reverse_proxy={{upstreams 80}}"]
-
-
-def router(name: str = "r", rule: str = HOST, **options: str) -> list[str]:
-    return [
-        f"traefik.http.routers.{name}.{key.replace('_', '.')}={value}"
-        for key, value in {"rule": rule, **options}.items()
-    ]
-
-
-def labelled(*labels: str, **more: Any) -> dict[str, Any]:
-    return {"labels": [PORT, *labels], **more}
-
-
-def middleware(name: str, *settings: str) -> list[str]:
-    return [f"traefik.http.middlewares.{name}.{setting}" for setting in settings]
-
-
-def using(*settings: str) -> dict[str, Any]:
-    return labelled(*router(middlewares="m"), *middleware("m", *settings))
-
-
-def project(**services: dict[str, Any]) -> Composed:
-    return composed({"services": {name: {"image": "app", **s} for name, s in services.items()}})
-
-
-def served(found: Composed) -> dict[str, str]:
-    """Map each site to GROUP:PORT."""
-    groups = found.spec.groups
-    return {
-        str(site): f"{name}:{groups[name].ports[site_port(groups[name])].target}"
-        for site, name in sites_of(found.spec).items()
-    }
 
 
 @pytest.mark.parametrize(
@@ -100,9 +77,6 @@ def test_each_way_to_write_a_route_becomes_a_site(web: dict[str, Any]) -> None:
     found = project(web=web)
     assert served(found) == {"a.org": "web:80"}
     assert not found.warnings
-
-
-V1 = ["traefik.frontend.rule=Host:a.org", "traefik.port=80"]
 
 
 @pytest.mark.parametrize(
@@ -272,10 +246,6 @@ def test_malformed_deploy_labels_are_accepted(labels: object) -> None:
     assert not served(project(web={"deploy": {"labels": labels}}))
 
 
-def without_refused(found: Composed, rights: SiteRights) -> tuple[Composed, list[str]]:
-    return yield_taken_sites(found, rights.refusals(found.spec))
-
-
 def test_converted_site_of_another_job_is_dropped_with_its_port() -> None:
     found = project(web=labelled(*router()))
     assert without_refused(found, SiteRights({"a.org": "shop"})) == (found, [])
@@ -319,10 +289,6 @@ def test_middleware_applies_only_to_the_sites_of_its_router() -> None:
 def test_middleware_with_two_definitions_is_not_converted() -> None:
     other = {"labels": middleware("m", "basicauth.users=ann:x")}
     assert not served(project(web=using("compress=true"), other=other))
-
-
-CLEARS_USER = middleware("m", "headers.customrequestheaders.X-User=")
-ADMIN = router("admin", f"{HOST} && PathPrefix(`/admin`)", middlewares="m")
 
 
 def test_site_does_not_bypass_a_middleware_that_may_restrict_access() -> None:

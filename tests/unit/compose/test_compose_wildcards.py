@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cube.compose.routes.withdraw import SiteRights
-from tests.unit.compose.test_compose_routes import (
+from tests.support.compose.routes import (
     CLEARS_USER,
     labelled,
     project,

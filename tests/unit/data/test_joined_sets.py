@@ -7,31 +7,17 @@ import pytest
 from cube.data.project_leases import needing_project_lease
 from cube.data.protection import protection_of
 from cube.data.volume_options import backup_options
-from cube.data.volume_sets import VolumeSet, set_or_alone
 from cube.model.commands.storage import ReportVolumes, WrittenVolume
 from cube.model.outcome import Done
 from cube.model.storage.operations import ForgetVolumeCopy, engine_name
 from cube.scheduler.standbys import next_change
 from tests.support.compose_cluster import LINE, ComposeCluster, Tree, service
 from tests.support.invariants import violations
+from tests.support.scheduler.project_verdicts import POSTGRES
 from tests.support.volume_operations import complete, record_round
-from tests.unit.manager.test_project_verdicts import POSTGRES
+from tests.support.volumes.joined_sets import WEB, guest, protected, set_with
 
-WEB = service("web", "uploads:/uploads")
 DAY_MS = 86_400_000
-
-
-def protected(nodes: str = "abc") -> ComposeCluster:
-    cluster = ComposeCluster(nodes)
-    cluster.deploy({"web": WEB, "db": POSTGRES}, **LINE)
-    cluster.fill_standbys()
-    for name in "shop_uploads", "shop_tables":
-        cluster.see(name, cluster.hosts()[0], is_unchanged=False)
-    return cluster
-
-
-def set_with(cluster: ComposeCluster, name: str = "shop_uploads") -> VolumeSet:
-    return set_or_alone(cluster.state, cluster.tasks_of()[0].node_id, name)
 
 
 def just_joined(mount: str) -> ComposeCluster:
@@ -99,12 +85,6 @@ def test_anonymous_database_keeps_its_backups_beside_a_volume_with_fewer(own: Tr
     cluster.do(ReportVolumes(task.node_id, (WrittenVolume(task.id, "/var/lib/mysql", "a" * 64),)))
     options = backup_options(cluster.state, set_with(cluster, "shop_db-var-lib-mysql"))
     assert (options.backup_ms, options.keep_daily) == (DAY_MS, 7)
-
-
-def guest(volume: str = "shop_uploads", **own: object) -> Tree:
-    """Return the top level of a project whose volume `uploads` belongs to the shop."""
-    borrowed = {"external": True, "name": volume, "x-cube": own}
-    return {"name": "report", "volumes": {"uploads": borrowed}}
 
 
 @pytest.mark.parametrize(

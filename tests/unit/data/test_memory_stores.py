@@ -8,21 +8,11 @@ import pytest
 
 from cube.data.memory_stores import unsaved_groups
 from tests.fakes.served import served
+from tests.support.api.forecast import three
 from tests.support.command_line import cube
 from tests.support.compose_cluster import LINE, ComposeCluster, Tree, service
-from tests.unit.api.test_api_forecast import three
-from tests.unit.manager.test_project_verdicts import write
-
-
-def with_queue(image: str, **keys: object) -> ComposeCluster:
-    cluster = ComposeCluster()
-    cluster.deploy({"queue": service(image, "tables:/data", **keys)}, **LINE)
-    cluster.fill_standbys()
-    return cluster
-
-
-def with_stock_redis() -> ComposeCluster:
-    return with_queue("redis:7")
+from tests.support.scheduler.project_verdicts import write
+from tests.support.volumes.memory_stores import with_queue, with_stock_redis
 
 
 @pytest.mark.parametrize(

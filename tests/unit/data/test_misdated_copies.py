@@ -19,10 +19,10 @@ from cube.model.storage.operations import (
 from cube.scheduler.failovers import next_step
 from tests.support.builders import Machine
 from tests.support.failovers import LEASE_MS, StandbyCluster, database
+from tests.support.scheduler.project_verdicts import MARIADB
 from tests.support.volume_operations import start
-from tests.unit.data.test_rewinds import SERVICES, Shop
-from tests.unit.manager.test_project_verdicts import MARIADB
-from tests.unit.volumes import test_project_backups
+from tests.support.volumes import project_backups
+from tests.support.volumes.rewinds import SERVICES, Shop
 
 HOUR_MS = 3_600_000
 
@@ -156,8 +156,8 @@ def test_migration_is_not_repeated_for_a_backup_from_after_a_jump() -> None:
 
 @pytest.mark.parametrize("later_ms", [100_000, 2 * HOUR_MS])
 async def test_restore_prefers_the_newest_backup_to_one_from_a_fast_clock(later_ms: int) -> None:
-    cluster = test_project_backups.Shop()
-    files = test_project_backups.FILES
+    cluster = project_backups.Shop()
+    files = project_backups.FILES
     jump(cluster, HOUR_MS)
     cluster.backups.append(cluster.backup("a", files, 3_600 + 100))
     jump(cluster, -HOUR_MS)

@@ -17,11 +17,11 @@ from cube.model.spelling import Spelling
 from cube.scheduler.project_plans import obstacle, warnings
 from tests.fakes.scheduler_cluster import Cluster
 from tests.fakes.served import served
+from tests.support.api.forecast import three
 from tests.support.builders import facts
 from tests.support.command_line import cube
 from tests.support.failovers import PROTECTED, database
 from tests.support.volume_operations import volumes
-from tests.unit.api.test_api_forecast import three
 
 HOURLY, OFF = Options(max_loss_ms=3_600_000), Options(max_loss_ms=0)
 JOB_FILE = """

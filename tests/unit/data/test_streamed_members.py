@@ -28,9 +28,9 @@ from cube.scheduler.reconcile import reconcile
 from tests.fakes.served import served
 from tests.support.command_line import cube
 from tests.support.compose_cluster import LINE, VOTERS, ComposeCluster, Tree, service
+from tests.support.scheduler.project_verdicts import POSTGRES
 from tests.support.volume_operations import complete, finish_failover, start
-from tests.unit.data.test_joined_sets import WEB, protected, set_with
-from tests.unit.manager.test_project_verdicts import POSTGRES
+from tests.support.volumes.joined_sets import WEB, protected, set_with
 
 
 def database(mount: str, **keys: object) -> Tree:

@@ -16,11 +16,11 @@ from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.storage.operations import VolumeSettings
 from cube.scheduler import weakenings
 from tests.fakes.served import served
+from tests.support.api.forecast import three
 from tests.support.command_line import cube
 from tests.support.compose_cluster import LINE, ComposeCluster, Tree, service
-from tests.unit.api.test_api_forecast import three
-from tests.unit.data.test_joined_sets import WEB, guest, protected
-from tests.unit.manager.test_project_verdicts import MARIADB, POSTGRES, write
+from tests.support.scheduler.project_verdicts import MARIADB, POSTGRES, write
+from tests.support.volumes.joined_sets import WEB, guest, protected
 
 PINNED: Tree = {"deploy": {"placement": {"constraints": ["node.hostname == a"]}}}
 NO_BACKUPS: Tree = {"volumes": {"uploads": {"x-cube": {"backup": "off"}}}}

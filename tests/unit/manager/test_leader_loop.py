@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
-from typing import Any
 
 import msgspec
 import pytest
@@ -26,29 +24,9 @@ from cube.scheduler.why.explain import explain
 from tests.fakes.log import FakeLog, FakeLogCluster
 from tests.fakes.log_node import Leader
 from tests.support.builders import facts, group, job
+from tests.support.scheduler.leader_loop import ME, run_with_leader
 from tests.support.virtual_time import VirtualClock, run_virtual
 from tests.support.waiting import until
-
-ME = NodeId("id-n1")
-
-
-def run_with_leader(
-    test: Callable[[Leader], Coroutine[Any, Any, None]], log_type: type[FakeLog] = FakeLog
-) -> None:
-    """Run `test` in virtual time against a leader with a running loop."""
-
-    async def main() -> None:
-        leader = Leader(FakeLogCluster(), log_type=log_type)
-        await leader.log.start()
-        running = asyncio.create_task(leader.loop.run())
-        try:
-            await test(leader)
-            assert not running.done(), running
-        finally:
-            running.cancel()
-            await asyncio.gather(running, return_exceptions=True)
-
-    run_virtual(main())
 
 
 def test_leader_places_the_tasks_of_a_submitted_job() -> None:

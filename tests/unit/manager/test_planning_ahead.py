@@ -22,8 +22,8 @@ from cube.scheduler.plan_draft import Plan
 from tests.fakes.log import FakeLog
 from tests.fakes.log_node import Leader
 from tests.support.builders import facts, job
+from tests.support.scheduler.leader_loop import ME, run_with_leader
 from tests.support.waiting import until
-from tests.unit.manager.test_leader_loop import ME, run_with_leader
 
 
 class SlowLog(FakeLog):

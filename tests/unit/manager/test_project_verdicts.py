@@ -5,7 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-import yaml
 
 from cube.data.project_backups import is_project
 from cube.data.volume_claims import volume_reference
@@ -16,15 +15,13 @@ from cube.scheduler import project_plans
 from cube.scheduler.why.shared_hosts import shared_hosts
 from cube.scheduler.why.standbys import standby_warnings
 from tests.fakes.served import served
+from tests.support.api.forecast import three
 from tests.support.command_line import cube
 from tests.support.compose_cluster import LINE, ComposeCluster, Tree, service
-from tests.unit.api.test_api_forecast import three
+from tests.support.scheduler.project_verdicts import MARIADB, MIGRATED, POSTGRES, write
 
 ADVICE = "add x-cube: {max_loss: 1m} at the top of the compose file"
-POSTGRES = service("postgres:17", "tables:/var/lib/postgresql/data")
-MARIADB = service("mariadb:11", "tables:/var/lib/mysql")
 WEB = service("web:1", "uploads:/uploads", "./var/my_data:/data", "./app.conf:/app.conf")
-MIGRATED = {"depends_on": {"migrate": {"condition": "service_completed_successfully"}}}
 
 
 @pytest.mark.parametrize(
@@ -111,13 +108,6 @@ def test_cache_without_data_gets_no_verdict_and_no_second_replica() -> None:
     found = ComposeCluster().preview({"cache": service("redis:7", ports=["6379:6379"])})
     [group] = found.hosts[0].jobs[0].groups
     assert (found.projects, group.outcome, group.fix) == ((), "comes_back", "")
-
-
-def write(directory: Path, web: Tree, top: Tree) -> str:
-    tree = {"name": "shop", "services": {"web": web}, "volumes": {"uploads": {}}, **top}
-    (directory / "app.conf").write_text("settings")
-    (directory / "compose.yaml").write_text(yaml.safe_dump(tree))
-    return str(directory / "compose.yaml")
 
 
 async def test_each_command_gives_the_advice_once(tmp_path: Path) -> None:

@@ -22,8 +22,8 @@ from cube.model.launch import DriverInfo
 from cube.model.lifecycle import NodeStatus
 from cube.model.resources import DISK_FACT, DISK_SHORT, Resources
 from tests.fakes.scheduler_cluster import Cluster, one, web
-from tests.property.test_remedy_properties import check
 from tests.support.builders import GIB, facts, group, job
+from tests.support.properties.remedy import check
 
 MIB = 1 << 20
 DISK = Constraint("node.labels.disk", Operator.EQ, "ssd")

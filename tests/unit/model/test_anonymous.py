@@ -13,7 +13,7 @@ from cube.model.ids import NodeId, TaskId
 from cube.model.job import DockerOptions, JobType, MountSpec, MountType
 from cube.model.network.templates import hostname_of
 from tests.support.builders import job
-from tests.unit.scheduler.test_scheduler_anonymous_volumes import (
+from tests.support.scheduler.anonymous_volumes import (
     NAME,
     db,
     mount,

@@ -5,22 +5,15 @@ from __future__ import annotations
 import ast
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
-import msgspec
 import pytest
 
 from cube import statemachine
-from cube.model import commands as c
-from cube.model.cluster import ClusterState
 from cube.model.deployment import DeploymentStatus
 from cube.model.diagnostics.event_text import SENTENCES, describe_event
-from cube.model.encoding import codec
-from cube.model.network.floating import LeaseAddress
 from cube.model.storage.operations import OperationStep
 from cube.model.storage.requests import OperationKind
-from cube.statemachine.apply import apply
-from tests.releases import recording
+from tests.support.cluster.event_text import recorded_events
 
 # The functions that emit events: their topic, and the position of the kind among their arguments.
 EMITTERS = {
@@ -79,24 +72,6 @@ def kinds_in_source() -> Iterator[tuple[str, str]]:
                     case ast.Call(ast.Name(name) | ast.Attribute(attr=name)) if name in EMITTERS:
                         topic, position = EMITTERS[name]
                         yield from ((topic, kind) for kind in literals(node.args[position], scope))
-
-
-def recorded_events() -> list[dict[str, Any]]:
-    """Return one event of each kind, obtained by replaying generated logs."""
-    found: dict[tuple[str, ...], dict[str, Any]] = {}
-    for history in recording.sample():
-        state = ClusterState()
-        for index, term, at_ms, data in history.entries:
-            command = codec.decode_command(bytes.fromhex(data))
-            step = apply(state, c.Entry(index, term, at_ms, command))
-            state = step.state
-            if isinstance(command.body, LeaseAddress) and not command.body.address:
-                continue  # Only generated logs lease an address when none is configured.
-            for event in step.events:
-                fields = msgspec.to_builtins(event)
-                kind = [str(fields.get(key, "")) for key in ("topic", "kind", "state", "status")]
-                found.setdefault(tuple(kind), fields | {"actor": "token:3fa9 (operator, for CI)"})
-    return list(found.values())
 
 
 def test_every_kind_that_the_state_machine_emits_has_a_sentence() -> None:

@@ -11,9 +11,9 @@ from cube.model.job import DockerOptions
 from cube.network.upstreams import Upstreams
 from tests.fakes.mesh_cluster import address, container
 from tests.support.builders import job
+from tests.support.network.names import Names
+from tests.support.network.resolver import ResolverWorld, Server, question
 from tests.support.virtual_time import run_virtual
-from tests.unit.network.test_names import Names
-from tests.unit.network.test_resolver import ResolverWorld, Server, question
 
 
 def test_short_name_of_another_job_resolves_only_if_it_is_shared_and_unambiguous() -> None:

@@ -22,7 +22,7 @@ from cube.statemachine import snapshot
 from tests.fakes.mesh_cluster import ON, MeshCluster, address, container, mesh_facts
 from tests.fakes.scheduler_cluster import Cluster
 from tests.support.builders import job
-from tests.unit.network.test_names import HOST, Names
+from tests.support.network.names import HOST, Names
 
 DATA = (MountSpec(type=MountType.VOLUME, source="data", target="/data"),)
 

@@ -23,9 +23,9 @@ from cube.model.storage.volumes import Volume
 from cube.scheduler.why.explain import explain
 from tests.fakes.cron_cluster import HOUR_MS
 from tests.fakes.scheduler_cluster import Cluster, web
+from tests.support.api.runs import two_runs
 from tests.support.builders import job_spec
 from tests.support.volume_operations import volumes
-from tests.unit.api.jobs.test_api_runs import two_runs
 
 
 def said(state: ClusterState, later_ms: int = 0) -> list[tuple[str, str]]:

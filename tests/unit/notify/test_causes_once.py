@@ -15,9 +15,9 @@ from cube.model.resources import Resources
 from tests.fakes.scheduler_cluster import Cluster
 from tests.fakes.served import served
 from tests.support.builders import Machine, World, group, job, job_spec
+from tests.support.cli.failover import mark
 from tests.support.command_line import cube
-from tests.unit.cli.test_cli_failover import mark
-from tests.unit.notify.test_status_lines import CASES, Explaining
+from tests.support.notify.status_lines import CASES, Explaining
 
 
 def dead_host(max_loss_ms: int = 0, **options: object) -> Machine:

@@ -17,8 +17,8 @@ from cube.model.network.site_reports import SiteReport
 from cube.model.reasons import TaskReason
 from tests.fakes.scheduler_cluster import Cluster, web
 from tests.support.builders import group, job
+from tests.support.notify.loop import Rig
 from tests.support.volume_operations import volumes
-from tests.unit.notify.test_notify_loop import Rig
 
 GRACE_S = 1_200  # longer than any other patience
 SLOW: dict[str, Any] = {"stop_timeout_ms": GRACE_S * 1000}

@@ -16,7 +16,7 @@ from cube.notify.core.messages import compose
 from cube.scheduler.why.explain import explain
 from tests.fakes.scheduler_cluster import Cluster
 from tests.support.builders import job_spec
-from tests.unit.notify.test_notify_loop import Rig
+from tests.support.notify.loop import Rig
 
 TOO_BIG = {"resources": {"memory": "900GiB"}}
 

@@ -34,14 +34,14 @@ from cube.ports.volumes import VolumeSnapshot
 from tests.fakes.local_volumes import FakeLocalVolumes
 from tests.fakes.served import served
 from tests.support.builders import START_MS, facts, job_spec
+from tests.support.cli.failover import mark
 from tests.support.command_line import cube
 from tests.support.compose_cluster import LINE, VOTERS, ComposeCluster, Tree, service
 from tests.support.jargon import jargon_in
+from tests.support.notify.loop import Rig
+from tests.support.notify.outages import set_engine
+from tests.support.notify.status_lines import without_backup
 from tests.support.volume_operations import start
-from tests.unit.cli.test_cli_failover import mark
-from tests.unit.notify.test_notify_loop import Rig
-from tests.unit.notify.test_outages import set_engine
-from tests.unit.notify.test_status_lines import without_backup
 
 WEB = service("web", "uploads:/uploads")
 

@@ -27,11 +27,11 @@ from cube.scheduler.why.standbys import standby_warnings
 from tests.fakes.scheduler_cluster import Cluster
 from tests.fakes.served import served
 from tests.support.builders import group, job
+from tests.support.cli.failover import copy_to_n1, mark, shop
 from tests.support.command_line import cube
 from tests.support.failovers import MANUAL, StandbyCluster, database
+from tests.support.scheduler.standby_room import rival, with_standby
 from tests.support.volume_operations import assign_standby, record_round
-from tests.unit.cli.test_cli_failover import copy_to_n1, mark, shop
-from tests.unit.scheduler.test_scheduler_standby_room import rival, with_standby
 
 
 def behind_kept_room() -> Cluster:

@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
 from cube.model import commands as c
 from cube.model.cluster_warnings import Topic, WarningText
 from cube.model.findings import JobFailed
 from cube.model.job import (
-    CheckSpec,
-    CheckType,
     DriverName,
     JobType,
     PortSpec,
@@ -29,12 +25,10 @@ from cube.model.task import Task
 from cube.scheduler.restart import RELEASE_WAIT_MS
 from tests.fakes.scheduler_cluster import Cluster, one, web
 from tests.support.builders import facts, group, job
+from tests.support.notify.loop import Rig
+from tests.support.notify.outages import CHECKED, set_engine
 from tests.support.volume_operations import volumes
-from tests.unit.notify.test_notify_loop import Rig
 
-CHECKED: dict[str, Any] = {
-    "checks": (CheckSpec(name="up", type=CheckType.EXEC, command=("true",)),)
-}
 Fault = Callable[[Cluster, Task], object]
 
 
@@ -230,12 +224,6 @@ async def test_job_is_named_with_its_node_and_then_by_itself_if_it_stays_down(
     await schedule(rig, 50)
     assert rig.titles()[1] == f"resolved: {home} is down"
     assert [title.split()[0] for title in rig.titles()[2:]] == ["web.g.0"]
-
-
-def set_engine(world: Cluster, name: str, *, works: bool) -> None:
-    known = world.state.nodes[world.node(name)].facts
-    info = DriverInfo("docker", works, "" if works else "no engine")
-    world.do(c.RegisterNode(replace(known, drivers={**known.drivers, "docker": info})))
 
 
 async def test_dead_engine_is_announced_even_on_an_idle_node_but_a_quick_restart_is_not() -> None:

@@ -30,8 +30,8 @@ from cube.postgres.core.archive import Archive, Base, Piece, Position, replay_to
 from tests.fakes.cluster import FakeCluster
 from tests.support.virtual_time import VirtualClock
 from tests.support.volume_operations import complete, data_on, node_context, start
-from tests.unit.postgres.test_streams import Streaming
-from tests.unit.volumes.test_move_loops import virtual
+from tests.support.volumes.move_loops import virtual
+from tests.support.volumes.streams import Streaming
 
 SEGMENT = 16 << 20
 

@@ -24,8 +24,8 @@ from cube.scheduler.failovers import failover_outlook
 from tests.fakes.cluster import FakeCluster
 from tests.support.postgres import health, server
 from tests.support.volume_operations import node_context
-from tests.unit.postgres.test_streams import Streaming
-from tests.unit.volumes.test_move_loops import virtual
+from tests.support.volumes.move_loops import virtual
+from tests.support.volumes.streams import Streaming
 
 
 async def watch_for_a_while(

@@ -14,7 +14,7 @@ from cube.model.outcome import Done
 from cube.model.storage.streams import RecordStream, StreamStep
 from cube.scheduler.standbys import next_change
 from tests.support.failovers import MANUAL, StandbyCluster, database, postgres
-from tests.unit.postgres.test_streams import Streaming
+from tests.support.volumes.streams import Streaming
 
 
 def assign(cluster: StandbyCluster) -> dict[tuple[str, ...], bool]:

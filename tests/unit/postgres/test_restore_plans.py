@@ -27,8 +27,8 @@ from tests.fakes.local_volumes import FakeLocalVolumes
 from tests.fakes.served import Served, served
 from tests.support.command_line import cube
 from tests.support.volume_operations import data_on, start
-from tests.unit.postgres.test_streams import Streaming
-from tests.unit.postgres.test_wal_archive import base, piece
+from tests.support.volumes.streams import Streaming
+from tests.support.volumes.wal_archive import base, piece
 
 # A number stands for a backup that was made in that second while the server was down.
 Stored = Sequence[Base | Piece | int]

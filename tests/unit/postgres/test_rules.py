@@ -18,7 +18,7 @@ from cube.postgres.core.commits import Gate, Replication, Step, standby_name
 from cube.postgres.core.reuse import OldCopy, Refill, Source, refill_of, wal_offset
 from cube.postgres.core.servers import Server, refusal
 from tests.support.postgres import server
-from tests.unit.postgres.test_streams import Streaming
+from tests.support.volumes.streams import Streaming
 
 DATA = "/var/lib/postgresql/data"
 NAMES = "synchronous_standby_names"

@@ -25,8 +25,8 @@ from tests.fakes.cluster import FakeCluster
 from tests.support.failovers import postgres
 from tests.support.virtual_time import VirtualClock
 from tests.support.volume_operations import advance, complete, node_context, start
-from tests.unit.postgres.test_streams import Streaming
-from tests.unit.volumes.test_move_loops import virtual
+from tests.support.volumes.move_loops import virtual
+from tests.support.volumes.streams import Streaming
 
 WORKING = Reading()
 DOWN = Reading(ServerFault.DOWN)

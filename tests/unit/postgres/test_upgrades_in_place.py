@@ -18,7 +18,7 @@ from cube.model.storage.operations import Contents, DataDirectory
 from tests.support.builders import group
 from tests.support.failovers import StandbyCluster, database, postgres
 from tests.support.volume_operations import data_on
-from tests.unit.postgres.test_streams import Streaming, updated
+from tests.support.volumes.streams import Streaming, updated
 
 OLD = DataDirectory("", 15)
 NEW = DataDirectory("", 18)

@@ -11,7 +11,6 @@ from cube.model.storage.operations import FailureCode
 from cube.postgres import wal_archives
 from cube.postgres.core.archive import (
     Archive,
-    Base,
     Piece,
     Position,
     archive_of,
@@ -26,18 +25,7 @@ from cube.postgres.core.archive import (
 from cube.postgres.core.recovery import target_time
 from cube.volumes.core.restic_listing import ListedSnapshot
 from cube.volumes.core.restic_output import BackupList
-
-SEGMENT, DAY_S, CHAIN = 16 << 20, 86_400, "abc.7"
-
-
-def piece(name: str, start: int, end: float, at_s: int, line: int = 1, chain: str = CHAIN) -> Piece:
-    """Return a piece on the timeline `line`, whose offsets are given in segments."""
-    return Piece(chain, line, start * SEGMENT, int(end * SEGMENT), at_s * 1000, name)
-
-
-def base(name: str, start: float, at_s: int, chain: str = CHAIN) -> Base:
-    """Return a base backup that took five seconds."""
-    return Base(chain, 1, int(start * SEGMENT), (at_s - 5) * 1000, at_s * 1000, name)
+from tests.support.volumes.wal_archive import CHAIN, DAY_S, SEGMENT, base, piece
 
 
 def files(short: str) -> list[str]:

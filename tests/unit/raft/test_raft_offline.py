@@ -21,6 +21,7 @@ from cube.raft.offline import ORDER, Order, apply_recovery_order, read_contents,
 from cube.raft.settings import RaftSettings
 from cube.raft.storage.journal import FileJournal
 from cube.raft.storage.snapshots import SnapshotHeader, write_snapshot
+from tests.support.raft.offline import files
 
 ME, OTHER, THIRD = "127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"
 TERM = 3
@@ -54,14 +55,6 @@ def make_raft_directory(
         header = SnapshotHeader(snapshot, TERM, (ME, OTHER, THIRD))
         write_snapshot(directory / "snapshot", header, iter([b"the ", b"state"]))
     return directory
-
-
-def files(directory: Path) -> dict[str, bytes]:
-    return {
-        str(path.relative_to(directory)): path.read_bytes()
-        for path in sorted(directory.rglob("*"))
-        if path.is_file() and path.name != "lock"
-    }
 
 
 def entry_payloads(directory: Path) -> list[bytes]:

@@ -6,60 +6,26 @@ The tests run the real scheduler, worker and state machine in virtual time.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
 
 from cube.api.render_tasks import task_view
-from cube.manager.leader_loop import COALESCE_MS
-from cube.model import commands as c
 from cube.model.cluster import ClusterSettings
-from cube.model.ids import NodeId
-from cube.model.job import DriverName, ReschedulePolicy, RestartPolicy
+from cube.model.job import ReschedulePolicy, RestartPolicy
 from cube.model.lifecycle import TaskState
 from cube.scheduler.why.explain import explain
 from tests.fakes.scheduler_cluster import Cluster, web
-from tests.fakes.worker_world import COMMIT_MS, World
-from tests.support.builders import group, job
+from tests.support.scheduler.crash_loops import MINUTE_MS, LedWorld
 from tests.support.virtual_time import VirtualClock, run_virtual
 
-MINUTE_MS = 60_000
 # The maximum number of log entries (plans and reports) for one node in the busiest minute. A
 # group's tasks share entries, so twenty crashing tasks need no more entries than a single task. We
 # measured 25 entries in the first minute (21 if the task exits immediately) and 55 in ten minutes.
 ENTRIES_MAX = 30
 AGGRESSIVE_ENTRIES_MAX = 50  # We measured 43 log entries with the most aggressive job file.
 S = TaskState
-
-
-class LedWorld(World):
-    """A test world whose leader makes a plan whenever the state changes or a plan's timer expires."""
-
-    entries_ms: list[int]  # times of the log entries since the job was submitted
-
-    async def crash(self, minutes: int, **shape: Any) -> None:
-        """Run a job with the given group settings for `minutes` and record its log entries."""
-        before = len(self.states.steps)
-        self.states.do(c.SetEligibility(NodeId("id-b"), False))
-        self.states.submit(job("crash", {"g": group(driver=DriverName.FAKE, **shape)}))
-        await self.pass_ms(minutes * MINUTE_MS)
-        self.entries_ms = [step.state.now_ms for step in self.states.steps[before:]]
-
-    async def lead(self) -> None:
-        while True:
-            plan = self.states.plan()
-            if plan.command is not None:
-                await asyncio.sleep(COMMIT_MS / 1000)
-                continue
-            wait_ms = 60_000
-            if plan.wake_at_ms is not None:
-                wait_ms = max(1, min(wait_ms, plan.wake_at_ms - VirtualClock().now_ms()))
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(wait_ms / 1000):
-                    await self.states.changed(self.states.state.index)
-                    await asyncio.sleep(COALESCE_MS / 1000)
 
 
 def worst_minute(entries_ms: list[int]) -> int:

@@ -24,9 +24,9 @@ from cube.model.launch import RunState
 from cube.model.task import Task
 from cube.scheduler.why.explain import explain
 from tests.fakes.driver import FakeAttempt
+from tests.support.scheduler.crash_loops import LedWorld
 from tests.support.virtual_time import VirtualClock, run_virtual
 from tests.unit.compose.composing import composed
-from tests.unit.scheduler.test_crash_loops import LedWorld
 
 MINUTE_S = 60
 SLACK_S = 5  # how much later than Docker's a start may be

@@ -10,15 +10,12 @@ from msgspec.structs import replace
 from cube.data.volume_claims import claims_of
 from cube.data.volume_contents import mounted_by
 from cube.model import commands as c
-from cube.model.commands.storage import MountedVolumes, ReportVolumes
 from cube.model.deployment import DeploymentAction
 from cube.model.job import DockerOptions, JobSpec
 from cube.model.storage.volumes import retired_id
 from cube.model.task import Task
 from tests.fakes.scheduler_cluster import Cluster
-from tests.support.invariants import violations
-from tests.support.volume_operations import complete
-from tests.unit.scheduler.test_scheduler_anonymous_volumes import (
+from tests.support.scheduler.anonymous_volumes import (
     NAME,
     deployed,
     most_at_once,
@@ -30,14 +27,10 @@ from tests.unit.scheduler.test_scheduler_anonymous_volumes import (
     with_data,
     write,
 )
+from tests.support.scheduler.dropped_volumes import report_mounts
+from tests.support.volume_operations import complete
 
 IN_FILE = DockerOptions(volumes=("/data",))
-
-
-def report_mounts(cluster: Cluster, *targets: str, task: Task | None = None) -> None:
-    task = task or task_of(cluster)
-    cluster.do(ReportVolumes(task.node_id, mounted=(MountedVolumes(task.id, targets),)))
-    assert violations(cluster.state) == []
 
 
 def update(cluster: Cluster, spec: JobSpec, *targets: str) -> None:

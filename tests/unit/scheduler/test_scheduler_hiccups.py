@@ -31,8 +31,8 @@ from tests.fakes.scheduler_cluster import Cluster
 from tests.support.builders import facts, group, job
 from tests.support.failovers import MANUAL, StandbyCluster, database
 from tests.support.virtual_time import VirtualClock
-from tests.unit.postgres.test_streams import Streaming
-from tests.unit.volumes.test_move_loops import virtual
+from tests.support.volumes.move_loops import virtual
+from tests.support.volumes.streams import Streaming
 
 A, B = NodeId("id-a"), NodeId("id-b")
 HOUR_MS = 3_600_000

@@ -21,8 +21,7 @@ from cube.scheduler.volume_drains import next_move
 from cube.scheduler.why.shared_hosts import shared_hosts
 from cube.volumes.moves import MoveRunner
 from tests.support.builders import GIB, job
-from tests.support.virtual_time import run_virtual
-from tests.unit.scheduler.test_scheduler_peers import (
+from tests.support.scheduler.peers import (
     CHECK,
     Groups,
     Quorum,
@@ -31,6 +30,7 @@ from tests.unit.scheduler.test_scheduler_peers import (
     on,
     remarks,
 )
+from tests.support.virtual_time import run_virtual
 
 DATABASES = {name: member(name, checks=CHECK) for name in ("users-db", "orders-db", "auth-db")}
 

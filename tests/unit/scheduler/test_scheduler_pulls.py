@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import msgspec
 import pytest
 
 from cube.manager.simulation import Simulation
@@ -13,7 +12,6 @@ from cube.model.deployment import DeploymentAction, DeploymentStatus
 from cube.model.job import (
     Constraint,
     DockerOptions,
-    DriverName,
     GroupSpec,
     MountSpec,
     MountType,
@@ -32,13 +30,10 @@ from cube.scheduler.pulls import RETRY_MS
 from cube.scheduler.why.explain import explain
 from tests.fakes.scheduler_cluster import Cluster
 from tests.support.builders import GIB, group, job
+from tests.support.scheduler.pulls import DEADLINE_MS, answer, app, are_running, drain_a, summaries
 
 DIGEST = f"sha256:{'a' * 64}"
 MISSING: dict[str, Any] = {"code": "image_missing", "message": "cannot pull app:2: not found"}
-
-
-def app(image: str, **changes: Any) -> GroupSpec:
-    return group(driver=DriverName.DOCKER, image=image, **changes)
 
 
 def updating(old: GroupSpec, new: GroupSpec, *nodes: str) -> tuple[Cluster, list[Task]]:
@@ -55,12 +50,6 @@ def updating(old: GroupSpec, new: GroupSpec, *nodes: str) -> tuple[Cluster, list
 def pulled(cluster: Cluster, task: Task, version: int = 2, **result: str) -> None:
     cluster.do(c.ReportImage(task.node_id, task.job_id, task.group, version, **result))
     cluster.settle()
-
-
-def are_running(cluster: Cluster, tasks: list[Task]) -> bool:
-    return all(
-        task.id in cluster.state.tasks and cluster.state.tasks[task.id].live for task in tasks
-    )
 
 
 @pytest.mark.parametrize("changes", [{}, {"count": 2}, {"everywhere": True}])
@@ -193,7 +182,6 @@ def test_update_that_keeps_the_image_stays_on_the_node_that_has_it() -> None:
 # Replacements on another node or in another group
 
 NOT_ON_A = Placement(constraints=(Constraint("node.name", Operator.NE, "a"),))
-DEADLINE_MS = 300_000
 
 
 def running_on_a(spec: GroupSpec) -> tuple[Cluster, Task]:
@@ -205,28 +193,9 @@ def running_on_a(spec: GroupSpec) -> tuple[Cluster, Task]:
     return cluster, cluster.live("web")[0]
 
 
-def drain_a(cluster: Cluster) -> None:
-    cluster.do(c.SetDrain(cluster.node("a"), DEADLINE_MS))
-    cluster.settle()
-
-
 def pulling_node(cluster: Cluster, task: Task) -> str:
     pull = wanted_pull(cluster.state, cluster.state.tasks[task.id])
     return "" if pull is None else cluster.state.name_of_node(pull.node_id)
-
-
-def answer(cluster: Cluster, task: Task, **result: str) -> str:
-    """Report the result of the pull that the task waits for, and return the name of its node."""
-    pull = wanted_pull(cluster.state, cluster.state.tasks[task.id])
-    assert pull is not None
-    assert are_running(cluster, [task])
-    cluster.do(msgspec.structs.replace(c.ReportImage(*pull), **result))
-    cluster.settle()
-    return cluster.state.name_of_node(pull.node_id)
-
-
-def summaries(cluster: Cluster) -> list[str]:
-    return [found.summary for found in explain(cluster.state, cluster.now_ms, "web")]
 
 
 @pytest.mark.parametrize("image", ["app:1", "app:2"])

@@ -7,7 +7,7 @@ import pytest
 from cube.manager.forecast import forecast
 from cube.model import commands as c
 from cube.model.diagnostics.forecast import Surroundings
-from cube.model.job import Affinity, FailoverMode, JobSpec, Placement
+from cube.model.job import FailoverMode
 from cube.model.launch import DriverInfo
 from cube.model.resources import Resources
 from cube.scheduler.standbys import next_change
@@ -15,22 +15,8 @@ from cube.scheduler.why.explain import explain
 from cube.scheduler.why.standbys import standby_warnings
 from tests.support.builders import facts, group, job
 from tests.support.failovers import AUTOMATIC, MANUAL, PROTECTED, StandbyCluster, database
+from tests.support.scheduler.standby_room import LARGE, rival, with_standby
 from tests.support.volume_operations import volumes
-
-LARGE = Resources(2500, 0, 0)  # a node has room for one such task
-LIKES_B = Placement(affinities=(Affinity("node.name", value="b", weight=100),))
-
-
-def rival(count: int = 1, priority: int = 50, resources: Resources = LARGE) -> JobSpec:
-    spec = group(count=count, resources=resources, placement=LIKES_B)
-    return job("rival", {"g": spec}, priority=priority)
-
-
-def with_standby(failover: FailoverMode = AUTOMATIC, closed: str = "") -> StandbyCluster:
-    cluster = StandbyCluster(database(failover=failover, resources=LARGE))
-    for name in closed:
-        cluster.do(c.SetEligibility(cluster.node(name), eligible=False))
-    return cluster
 
 
 @pytest.mark.parametrize("failover", [AUTOMATIC, MANUAL])

@@ -26,7 +26,7 @@ from cube.model.job import (
     RestartPolicy,
     VolumeOptions,
 )
-from cube.model.outcome import Done, Rejected
+from cube.model.outcome import Rejected
 from cube.model.resources import Resources
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
@@ -37,19 +37,23 @@ from cube.model.storage.operations import (
 )
 from cube.model.storage.requests import StartVolumeOperation
 from cube.scheduler.move_targets import best_target, move_obstacles
-from cube.scheduler.volume_drains import RECHECK_INTERVAL_MS, RETRY_MS, next_move
+from cube.scheduler.volume_drains import RECHECK_INTERVAL_MS, RETRY_MS
 from cube.scheduler.why.explain import explain
 from tests.fakes.scheduler_cluster import Cluster
 from tests.support.builders import GIB, facts, group, job
+from tests.support.scheduler.volume_moves import (
+    DEADLINE_MS,
+    drain,
+    finish,
+    mounting,
+    pass_deadline,
+    proposed,
+    start,
+)
 from tests.support.volume_operations import complete
 
-DEADLINE_MS = 60_000
 ON_A = Placement(constraints=(Constraint("node.name", Operator("=="), "a"),))
 NOT_ON_A = Placement(constraints=(Constraint("node.name", Operator("!="), "a"),))
-
-
-def mounting(name: str, *, shared: bool = False, **changes: Any) -> GroupSpec:
-    return group(mounts=(MountSpec(MountType.VOLUME, "/data", name, shared=shared),), **changes)
 
 
 def with_databases(*names: str, **changes: Any) -> Cluster:
@@ -76,35 +80,9 @@ def obstacles_on_b(cluster: Cluster) -> list[str]:
     return [reason.code for reason in reasons]
 
 
-def drain(cluster: Cluster, deadline_ms: int | None = DEADLINE_MS) -> None:
-    cluster.do(c.SetDrain(cluster.node("a"), deadline_ms))
-
-
-def proposed(cluster: Cluster) -> StartVolumeOperation | None:
-    return next_move(cluster.state, cluster.node("a"), cluster.now_ms, str(cluster.state.index))
-
-
-def start(cluster: Cluster) -> StartVolumeOperation:
-    request = proposed(cluster)
-    assert request is not None
-    assert cluster.do(request) == Done()
-    return request
-
-
-def finish(cluster: Cluster, request: StartVolumeOperation) -> None:
-    for step in (OperationStep.HOLDING, OperationStep.DONE):
-        cluster.do(AdvanceVolumeOperation(request.id, step))
-    cluster.settle()
-
-
 def fail(cluster: Cluster, request: StartVolumeOperation) -> None:
     failure = VolumeFailure(FailureCode.TRANSFER)
     cluster.do(AdvanceVolumeOperation(request.id, OperationStep.FAILED, failure))
-
-
-def pass_deadline(cluster: Cluster) -> None:
-    cluster.now_ms += DEADLINE_MS
-    cluster.settle()
 
 
 @pytest.mark.parametrize(

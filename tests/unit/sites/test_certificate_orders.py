@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 from functools import partial
 
-import immutables
 import msgspec
 import pytest
 from hypothesis import given
@@ -16,11 +15,9 @@ from cube.model.cluster import ClusterState
 from cube.model.network.certificates import (
     LETS_ENCRYPT,
     OFF,
-    CertificateSettings,
     CertificateStage,
     SiteCertificate,
 )
-from cube.model.storage.stored_values import Stored, StoredKind, StoredVersion
 from cube.sites.core import certificates as machine
 from cube.sites.core.certificate_status import explain_certificates, site_view
 from cube.sites.core.certificates import (
@@ -39,36 +36,7 @@ from cube.sites.core.certificates import (
 from cube.sites.core.certified_names import certified_names
 from tests.support.builders import START_MS as NOW
 from tests.support.builders import Machine, group, job
-
-HOUR, DAY = 3_600_000, 86_400_000
-SHOP, WWW = "shop.example.com", "www.example.com"
-
-
-def state(
-    *known: SiteCertificate,
-    secrets: tuple[str, ...] = (),
-    users: tuple[str, ...] = (),
-    acme: str = LETS_ENCRYPT,
-) -> ClusterState:
-    base = ClusterState()
-    settings = msgspec.structs.replace(base.settings, certificates=CertificateSettings(acme=acme))
-    stored = {}
-    for name in (*secrets, *users):
-        version = StoredVersion(
-            version=1, data=b"", fingerprint=b"", size_bytes=0, is_ordered=name in secrets
-        )
-        one = Stored(kind=StoredKind.SECRET, name=f"cert/{name}", versions=(version,))
-        stored[one.ref.key] = one
-    return msgspec.structs.replace(
-        base,
-        settings=settings,
-        certificates=immutables.Map((one.name, one) for one in known),
-        stored=immutables.Map(stored),
-    )
-
-
-def cert(name: str, stage: str, **changes: int | str) -> SiteCertificate:
-    return SiteCertificate(name=name, stage=CertificateStage(stage), **changes)  # type: ignore[arg-type]
+from tests.support.sites.certificate_orders import DAY, HOUR, SHOP, WWW, cert, state
 
 
 def valid(name: str, from_ms: int = NOW, days: int = 90) -> SiteCertificate:

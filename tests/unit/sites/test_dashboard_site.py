@@ -28,11 +28,11 @@ from cube.sites.core.proxy_config import SitePlanner
 from cube.sites.core.proxy_job import IDLE_MS, explain_sites, next_step
 from tests.fakes.mesh_cluster import MeshCluster, address
 from tests.fakes.served import served
+from tests.support.api.auth import IDS, bearer
 from tests.support.builders import World, facts
 from tests.support.command_line import cube
+from tests.support.scheduler.proxy_ownership import with_sites
 from tests.unit.api.passing import create_token, forwarding_access
-from tests.unit.api.security.test_api_auth import IDS, bearer
-from tests.unit.statemachine.test_proxy_ownership import with_sites
 
 SITE = "cube.a.org"
 ON = c.ChangeSettings(ingress=IngressSettings(dashboard_site=SITE))

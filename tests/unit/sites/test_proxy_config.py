@@ -11,7 +11,7 @@ from cube.jobfile.read import parse_toml
 from cube.model import commands as c
 from cube.model.errors import BadConfig
 from cube.model.ids import NodeId
-from cube.model.job import DriverName, GroupSpec, PortSpec, Protocol
+from cube.model.job import DriverName, PortSpec, Protocol
 from cube.model.middlewares import Middleware
 from cube.model.network.addressing import Mesh, MeshKind, gateway, service_address
 from cube.model.network.ingress import FORWARDED_PORT, INGRESS_JOB, ingress_job, site_name
@@ -22,12 +22,7 @@ from cube.sites.core.path_config import path_matcher
 from cube.sites.core.proxy_config import Certificate, SitePlanner, document
 from tests.fakes.mesh_cluster import RANGE, SQL, MeshCluster, address, container, mesh_facts
 from tests.support.builders import job
-
-HTTP = PortSpec(target=8000)
-
-
-def web(*sites: str, **changes: Any) -> GroupSpec:
-    return container(**({"ingress": sites, "ports": {"http": HTTP}} | changes))
+from tests.support.sites.proxy_config import web
 
 
 def upstreams(cluster: MeshCluster, node: str = "a") -> dict[str, tuple[str, ...]]:

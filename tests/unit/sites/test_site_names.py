@@ -35,10 +35,10 @@ from tests.fakes.clock import FakeClock
 from tests.fakes.mesh_cluster import container, mesh_facts
 from tests.fakes.served import served
 from tests.fakes.site_cluster import SiteCluster
+from tests.support.api.auth import SECRET, bearer
 from tests.support.builders import job
 from tests.support.command_line import cube
 from tests.support.waiting import until
-from tests.unit.api.security.test_api_auth import SECRET, bearer
 
 SHOP = "shop.example.com"
 A1, A2, A3, CDN, FLOATING = "192.0.2.1", "192.0.2.2", "192.0.2.3", "203.0.113.9", "192.0.2.50"

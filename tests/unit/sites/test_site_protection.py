@@ -26,7 +26,7 @@ from cube.sites.core.proxy_config import SitePlanner
 from tests.fakes.mesh_cluster import MeshCluster, address
 from tests.fakes.served import served
 from tests.support.logins import ANN, BOB, MD5
-from tests.unit.sites.test_site_loop import World
+from tests.support.sites.site_loop import World
 
 pytestmark = pytest.mark.promise("P1")
 

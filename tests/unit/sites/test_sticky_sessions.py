@@ -9,7 +9,7 @@ from cube.sites.core.proxy_config import SitePlanner
 from cube.sites.core.sticky_config import Sticky
 from tests.fakes.mesh_cluster import MeshCluster, address, mesh_facts
 from tests.support.builders import job
-from tests.unit.sites.test_proxy_config import web
+from tests.support.sites.proxy_config import web
 
 
 def submit(cluster: MeshCluster, count: int, image: str = "one") -> None:

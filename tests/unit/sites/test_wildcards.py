@@ -18,8 +18,8 @@ from cube.sites.core.certificates import OrderNext, SleepUntil, decide
 from cube.sites.core.proxy_config import Site, SitePlanner
 from tests.fakes.mesh_cluster import MeshCluster
 from tests.support.builders import job
-from tests.unit.sites.test_proxy_config import web
-from tests.unit.statemachine.test_proxy_ownership import DEPLOYER, store, with_deployer, with_sites
+from tests.support.scheduler.proxy_ownership import DEPLOYER, store, with_deployer, with_sites
+from tests.support.sites.proxy_config import web
 
 
 def planned(cluster: MeshCluster) -> dict[str, Site]:

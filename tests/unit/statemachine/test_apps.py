@@ -18,8 +18,8 @@ from cube.model.autoscaling import Autoscale
 from cube.model.cluster import Job
 from cube.model.deployment import DeploymentAction, DeploymentStatus, DeploymentStep
 from cube.model.events import ConfigEvent
-from cube.model.ids import JobId, NodeId
-from cube.model.images.repository import Blob, PushedImage, digest_of
+from cube.model.ids import NodeId
+from cube.model.images.repository import digest_of
 from cube.model.middlewares import BasicAuth, Middleware
 from cube.model.network.addressing import RANGES, SERVICE_NUMBER_MAX, NetworkSettings
 from cube.model.outcome import Outcome, Rejected, RejectReason
@@ -29,8 +29,8 @@ from cube.model.storage.stored_values import StoredKind
 from cube.statemachine.handlers import apps, volumes
 from cube.statemachine.snapshot import dump, load
 from tests.support.builders import Machine, facts, group, job
+from tests.support.scheduler.apps import SHOP, config, push, submit
 
-SHOP = "token:0000000a"
 SHOP_DB = (s.MountSpec(s.MountType.VOLUME, "/d", "shop_db"),)
 
 # Two sets of fields for each struct. The first set is read by cube.model.security.app_names. The
@@ -99,21 +99,6 @@ NOT_FOR_APPS = """InitCluster ChangeSettings RaiseLevel StartRebalance CorrectTi
     LeaseAddress RecordStream ReleaseCommits StartStandbyTask RecordArchive
     RecordSalvage
     AcknowledgeFailover ReportVolumes AdoptVolume AnnounceShutdown ReportImage RecordLookups"""
-
-
-def submit(name: str, **changes: Any) -> c.SubmitJob:
-    web = group(**({"driver": s.DriverName.DOCKER, "image": "nginx"} | changes))
-    return c.SubmitJob(job(name, {"web": web}), JobId(f"id-{name}"))
-
-
-def config(name: str, except_job: str = "") -> c.StoreVersion:
-    return c.StoreVersion(StoredKind.CONFIG, name, b"x", 1, except_job=except_job)
-
-
-def push(repository: str) -> c.PushImage:
-    digest = digest_of(repository.encode())
-    image = PushedImage(digest=digest, media_type="a/b", blobs=(Blob(digest, 1),))
-    return c.PushImage(repository, "1", image, 5)
 
 
 def is_forbidden(outcome: Outcome) -> bool:

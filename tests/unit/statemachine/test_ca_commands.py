@@ -10,7 +10,6 @@ from cube.model import commands as c
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done, NodeRegistered, Rejected, RejectReason, StoredAccepted
 from cube.model.security.rotation import (
-    ENVELOPE_VERSION,
     NodeKeyFacts,
     ResealedValue,
     RotationPhase,
@@ -22,18 +21,7 @@ from cube.model.storage.stored_values import StoredKind, StoredRef
 from cube.statemachine.snapshot import dump, load
 from tests.support.builders import Machine, facts
 from tests.support.invariants import violations
-
-OLD, NEW = "0a0a0a0a", "0b0b0b0b"  # the ids of the old and new cluster keys
-HASH = b"h" * 32
-BEGIN = c.BeginCaRotation("new ca", bytes.fromhex(f"02{NEW}") + b"key", NEW, "theft")
-
-
-def sealed(key: str, value: bytes = b"value") -> bytes:
-    return bytes((ENVELOPE_VERSION,)) + bytes.fromhex(key) + bytes(28) + value
-
-
-def secret(key: str, fingerprint: bytes, name: str = "db") -> c.StoreVersion:
-    return c.StoreVersion(StoredKind.SECRET, name, sealed(key), 5, fingerprint * 32)
+from tests.support.scheduler.ca_commands import BEGIN, HASH, NEW, OLD, sealed, secret
 
 
 def keys(*ids: str, ca: str = "old ca") -> NodeKeyFacts:

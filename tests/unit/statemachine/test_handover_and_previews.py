@@ -22,8 +22,8 @@ from cube.model.security.trust import TokenRole, secret_hash
 from tests.fakes.served import Served, served
 from tests.property.histories import TRUST
 from tests.support.builders import Machine, World
-from tests.unit.cli.cluster.test_cli_apps import JOB, TOKEN, as_operator, as_shop
-from tests.unit.statemachine.test_apps import SHOP, config, push, submit
+from tests.support.cli.apps import JOB, TOKEN, as_operator, as_shop
+from tests.support.scheduler.apps import SHOP, config, push, submit
 
 GRANT = "previews=shop-pr-*.example.com"
 

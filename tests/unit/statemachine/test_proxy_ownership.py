@@ -10,40 +10,21 @@ from cube.model.deployment import DeploymentAction
 from cube.model.errors import BadConfig
 from cube.model.ids import JobId
 from cube.model.images.repository import Blob, PushedImage
-from cube.model.job import MountSpec, MountType, PortSpec
+from cube.model.job import MountSpec, MountType
 from cube.model.network.certificates import ACCOUNT
 from cube.model.network.ingress import INGRESS_JOB, IngressSettings, ingress_job
 from cube.model.outcome import Rejected
 from cube.model.proxy_trust import ACTOR, RESERVED
-from cube.model.security.trust import TokenRole
 from cube.model.storage.stored_values import StoredKind
-from tests.fakes.mesh_cluster import MeshCluster, container
+from tests.fakes.mesh_cluster import container
 from tests.support.builders import job
-
-DEPLOYER = "token:0000000d"
-
-
-def with_deployer() -> MeshCluster:
-    cluster = MeshCluster("a")
-    cluster.do(c.CreateToken("0000000d", b"h" * 32, TokenRole.DEPLOYER))
-    return cluster
-
-
-def with_sites(name: str, *sites: str) -> c.SubmitJob:
-    group = container(ingress=sites, ports={"http": PortSpec(target=80)})
-    return c.SubmitJob(job(name, {"web": group}), JobId(name))
+from tests.support.scheduler.proxy_ownership import DEPLOYER, store, with_deployer, with_sites
 
 
 def push(repository: str) -> c.PushImage:
     digest = f"sha256:{'1' * 64}"
     image = PushedImage(digest=digest, media_type="m", blobs=(Blob(digest, 1),))
     return c.PushImage(repository, "2", image, 10)
-
-
-def store(kind: StoredKind, name: str) -> c.StoreVersion:
-    if kind is StoredKind.CONFIG:
-        return c.StoreVersion(kind, name, b"new", 3)
-    return c.StoreVersion(kind, name, b"sealed", 3, b"f" * 32)
 
 
 def test_deployer_cannot_run_any_command_on_the_proxy_job() -> None:

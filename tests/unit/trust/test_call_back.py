@@ -12,7 +12,7 @@ from cube.model.ids import NodeId
 from cube.ports.cluster import JoinRequest
 from cube.ports.trust import AgentPorts, CallBackReport, CallBackRequest, EnrolRefusal, RefusalCode
 from cube.trust.joining.call_back import AddressLearned, CallBack, CallBackService, Unreachable
-from tests.unit.trust.test_enrolment import NEW_SECRET, NODE, SECRET, EnrolmentRig
+from tests.support.trust.enrolment import NEW_SECRET, NODE, SECRET, EnrolmentRig
 
 PRIVATE, PUBLIC = "192.168.2.2", "203.0.113.2"
 PORTS = ("7700/tcp", "7701/tcp", "7702/tcp", "7702/udp")

@@ -17,8 +17,8 @@ from cube.ports.datagrams import Datagrams
 from cube.trust.adapters.gossip_seal import AesSeal
 from tests.fakes.disk import FakeDisk
 from tests.fakes.memory_net import MemoryNet
+from tests.support.cluster.gossip_loop import FAST
 from tests.support.waiting import until
-from tests.unit.cluster.test_gossip_loop import FAST
 
 ALIVE = MemberState.ALIVE
 KEY, NEXT_KEY = b"k" * 32, b"n" * 32

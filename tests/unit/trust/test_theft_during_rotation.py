@@ -15,8 +15,8 @@ from cube.model.security.rotation import RotationPhase
 from cube.statemachine.handlers.rotation import rejection_reason
 from tests.fakes.rotation_world import World
 from tests.support.builders import facts
+from tests.support.trust.ca_rotation_loops import Loops, begin_rotation
 from tests.support.virtual_time import run_virtual
-from tests.unit.trust.test_ca_rotation_loops import Loops, begin_rotation
 
 
 @pytest.mark.parametrize("phase", RotationPhase)

@@ -30,7 +30,7 @@ from cube.ports.log import LogPosition
 from cube.tls import client_context, is_cut_off, new_context
 from cube.trust.adapters.http_join import HttpJoin
 from cube.trust.adapters.tls import NodeTls
-from tests.unit.trust.test_node_tls import CLUSTER, Authority
+from tests.support.trust.node_tls import CLUSTER, Authority
 
 BODY = b"x" * 200_000
 # Truncate the response after this many bytes. The cut is made at a TLS record boundary so that the

@@ -52,8 +52,8 @@ from tests.support.volume_operations import (
     record_round,
     start,
 )
+from tests.support.volumes.volume_commands import GIB, HOUR_MS, Shop, shop
 from tests.support.waiting import until
-from tests.unit.volumes.test_volume_commands import GIB, HOUR_MS, Shop, shop
 
 __all__ = ["shop"]
 

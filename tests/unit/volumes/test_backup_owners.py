@@ -20,8 +20,8 @@ from tests.fakes.local_volumes import FakeLocalVolumes
 from tests.fakes.served import served
 from tests.support.builders import Machine, World, job_spec
 from tests.support.command_line import Done, cube
-from tests.unit.volumes.test_restic_output import parse_backups
-from tests.unit.volumes.test_volume_commands import DB
+from tests.support.volumes.restic_output import parse_backups
+from tests.support.volumes.volume_commands import DB
 
 FIRST, SECOND, THIRD = "a" * 64, "b" * 64, "c" * 64
 

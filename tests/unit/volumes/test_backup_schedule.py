@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import Any
 from unittest.mock import AsyncMock, MagicMock
 
 import pytest
@@ -40,7 +39,8 @@ from tests.fakes.scheduler_cluster import Cluster
 from tests.support.virtual_time import run_virtual
 from tests.support.volume_operations import node_context
 from tests.support.volume_operations import start as start_operation
-from tests.unit.volumes.test_backup_status import (
+from tests.support.volumes.backup_schedule import operation
+from tests.support.volumes.backup_status import (
     ADDRESS,
     HOUR_MS,
     OFF,
@@ -60,13 +60,6 @@ STORED = StoredBackup(VolumeSnapshot(id="abc", at_ms=5, series={"data": A}), {"d
 def due_in_ms(cluster: Cluster) -> int | None:
     due_ms = schedule.due_at_ms(cluster.state, only_set(cluster))
     return None if due_ms is None else due_ms - cluster.state.now_ms
-
-
-def operation(cluster: Cluster, kind: OperationKind) -> Any:
-    id_ = start(cluster, kind)
-    found = cluster.state.storage.operation(id_)
-    assert found is not None
-    return MagicMock(request=found.request, state=cluster.state)
 
 
 def test_backup_is_never_due_when_it_is_off_or_has_no_repository() -> None:

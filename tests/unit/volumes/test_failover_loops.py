@@ -32,10 +32,10 @@ from tests.fakes.cluster import FakeCluster
 from tests.fakes.log_node import Leader
 from tests.support.builders import facts
 from tests.support.failovers import PROTECTED, StandbyCluster, database
+from tests.support.scheduler.leader_loop import run_with_leader
 from tests.support.volume_operations import complete, node_context, start
+from tests.support.volumes.move_loops import virtual
 from tests.support.waiting import until
-from tests.unit.manager.test_leader_loop import run_with_leader
-from tests.unit.volumes.test_move_loops import virtual
 
 GOOD, LOG = "data.cube-standbyb-a", "data.cube-standbyb-a-log"
 A_WHILE_S = 30.0

@@ -3,62 +3,18 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
 
 import pytest
 from msgspec.structs import replace
 
-from cube.api.attention import findings
-from cube.api.slots import SlotsOfJobs
-from cube.model.findings import Finding, MaxLossUnmet, StandbyBehind
-from cube.model.job import JobSpec, VolumeOptions
+from cube.model.findings import StandbyBehind
+from cube.model.job import JobSpec
 from cube.model.outcome import Done, Rejected
 from cube.model.restarts import AnnounceShutdown, ShutdownStep
 from cube.model.storage.operations import FailureCode
-from cube.volumes.core.standby_rounds import frozen_percent_max, round_gap_ms, unused_mounts
-from tests.support.failovers import StandbyCluster, database
-
-ROUND_MS = 3_000  # without the freeze
-
-
-def project(*names: str, max_loss_ms: int = 60_000) -> JobSpec:
-    return replace(database(*names, options=VolumeOptions()), max_loss_ms=max_loss_ms)
-
-
-class Paced(StandbyCluster):
-    """A cluster whose rounds run when they are due."""
-
-    took_ms = 0
-
-    def gap_ms(self) -> int:
-        return round_gap_ms(self.state, self.volume_set(), self.standby, self.took_ms)
-
-    def rounds(self, freezes_ms: Iterable[int]) -> list[int]:
-        """Run a round for each freeze, and return the age of the copy that each replaces."""
-        ages_ms = []
-        for freeze_ms in freezes_ms:
-            self.now_ms += self.gap_ms()
-            self.took_ms = freeze_ms + ROUND_MS
-            record = self.next_round(age_ms=self.took_ms)
-            self.now_ms += self.took_ms
-            assert record.copy is not None and self.standby.copy is not None
-            ages_ms.append(self.now_ms - self.standby.copy.at_ms)
-            copy = replace(record.copy, freeze_ms=freeze_ms)
-            assert self.do(replace(record, copy=copy)) == Done()
-        return ages_ms
-
-    def problems(self) -> list[Finding]:
-        """Return the standby's findings just before the next round."""
-        now_ms = self.now_ms + self.gap_ms()
-        found = findings(self.state, now_ms, {}, SlotsOfJobs(), lambda *_: [])
-        shown = (finding for finding in found if not finding.is_hidden)
-        return [finding for finding in shown if isinstance(finding, MaxLossUnmet | StandbyBehind)]
-
-
-def too_busy() -> Paced:
-    cluster = Paced(project())
-    cluster.rounds([8_000] * 3)
-    return cluster
+from cube.volumes.core.standby_rounds import frozen_percent_max, unused_mounts
+from tests.support.failovers import database
+from tests.support.volumes.freeze_budget import ROUND_MS, Paced, project, too_busy
 
 
 @pytest.mark.parametrize("pattern", [[300], [900], [8_000], [0, 0, 0, 9_000], [100, 5_000]])

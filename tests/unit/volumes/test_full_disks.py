@@ -22,7 +22,7 @@ from cube.volumes.moves import MoveRunner
 from tests.support.failovers import MANUAL, PROTECTED, StandbyCluster, database
 from tests.support.virtual_time import VirtualClock
 from tests.support.volume_operations import advance
-from tests.unit.volumes.test_standby_use import running
+from tests.support.volumes.standby_use import running
 
 LITTLE, AMPLE = 50 << 20, 5 << 30
 

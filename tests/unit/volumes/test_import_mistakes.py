@@ -17,8 +17,8 @@ import pytest
 from cube.api.handlers.storage import archives
 from tests.support.command_line import ROOT, cube
 from tests.support.volume_operations import complete
+from tests.support.volumes.volume_commands import Shop, shop
 from tests.support.waiting import until
-from tests.unit.volumes.test_volume_commands import Shop, shop
 
 __all__ = ["shop"]
 

@@ -18,7 +18,7 @@ from cube.volumes.shutdown import OrderlyShutdown
 from tests.fakes.cluster import FakeCluster
 from tests.support.failovers import StandbyCluster
 from tests.support.volume_operations import node_context
-from tests.unit.volumes.test_move_loops import virtual
+from tests.support.volumes.move_loops import virtual
 
 
 class Host(StandbyCluster):

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import functools
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from typing import Any, cast
 from unittest.mock import AsyncMock
 
@@ -34,8 +33,9 @@ from cube.volumes.node_loops import VolumeLoops
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.scheduler_cluster import Cluster
 from tests.support.builders import GIB, facts, group, job
-from tests.support.virtual_time import VirtualClock, run_virtual
+from tests.support.virtual_time import VirtualClock
 from tests.support.volume_operations import node_context, request_of
+from tests.support.volumes.move_loops import virtual
 
 ID = "abc123"
 COPY = f"db.cube-{ID}"
@@ -141,14 +141,6 @@ class Moving:
         finally:
             await asyncio.sleep(1)
             self._called("tool ends")
-
-
-def virtual(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
-    @functools.wraps(test)
-    def run(**arguments: Any) -> None:
-        run_virtual(test(**arguments))
-
-    return run
 
 
 @pytest.mark.parametrize(

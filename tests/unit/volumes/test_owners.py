@@ -9,7 +9,7 @@ from cube.model.security.apps import App
 from cube.model.storage.operations import FailureCode
 from cube.volumes.core.owners import access_failure
 from tests.support.volume_operations import complete
-from tests.unit.volumes.test_backup_status import A, running, spec
+from tests.support.volumes.backup_status import A, running, spec
 
 OWNED = ("job=web", "volume=data")
 CLAIMED, ASSIGNED, RELEASED = App(OWNED, claimed=("volume=data",)), App(OWNED), App(("job=web",))

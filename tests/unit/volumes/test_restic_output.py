@@ -9,9 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cube.model.storage.operations import DETAIL_CHARS_MAX, FailureCode
-from cube.ports.volume_backups import StoredBackup
 from cube.volumes.core import restic_output as output
-from cube.volumes.core.restic_listing import Listing
+from tests.support.volumes.restic_output import parse_backups
 
 ADVICE = "\nIs there a repository at the following location?\ns3:http://quota.example/404"
 CONFIG = "Fatal: unable to open config file: Stat: "
@@ -73,15 +72,6 @@ def test_detail_is_short_and_hides_the_secret_anywhere(before: str, after: str) 
     detail = output.failure_of(f"{before}s3cr3t value{after}", ["s3cr3t value"]).detail
     assert "s3cr3t" not in detail
     assert len(detail) <= DETAIL_CHARS_MAX
-
-
-def parse_backups(listed: bytes, piece_bytes: int = 1, name: str = "") -> list[StoredBackup]:
-    found = output.BackupList(name, keeps_sizes=True)
-    listing = Listing(found.add)
-    for start in range(0, len(listed), piece_bytes):
-        listing.feed(listed[start : start + piece_bytes])
-    listing.finish()
-    return found.oldest_first()
 
 
 def test_listing_has_only_volume_backups_oldest_first() -> None:

@@ -16,9 +16,9 @@ from cube.ports.volume_backups import Retention, StagedCopy, StoredBackup
 from cube.ports.volumes import VolumeSnapshot
 from cube.volumes import backup_runners
 from cube.volumes.core.retention import expired, expired_backups
-from tests.unit.volumes.test_backup_schedule import operation
-from tests.unit.volumes.test_backup_status import A, running, spec
-from tests.unit.volumes.test_restic_output import parse_backups
+from tests.support.volumes.backup_schedule import operation
+from tests.support.volumes.backup_status import A, running, spec
+from tests.support.volumes.restic_output import parse_backups
 
 USUAL, SHORTEST = Retention(7, 4, 6), Retention(1, 0, 0)
 NEW_YEAR = datetime.datetime(2024, 1, 1, tzinfo=datetime.UTC)  # a Monday

@@ -12,8 +12,8 @@ from cube.model.storage.operations import FailureCode, VolumeFailure, VolumeSett
 from cube.volumes.core.backup_schedule import MINUTE_MS, next_backup
 from tests.fakes.scheduler_cluster import Cluster
 from tests.support.builders import Machine, job
+from tests.support.scheduler import volume_moves as drains
 from tests.support.volume_operations import start
-from tests.unit.scheduler import test_scheduler_volume_moves as drains
 
 SLOW = VolumeOptions(before=("sleep", "3500"))
 

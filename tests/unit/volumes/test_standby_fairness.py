@@ -23,7 +23,7 @@ from tests.fakes.standbys import FakeStandbyTransfer, FakeVolumeDisk
 from tests.support.builders import job
 from tests.support.failovers import PROTECTED, StandbyCluster, database
 from tests.support.volume_operations import node_context, start
-from tests.unit.volumes.test_move_loops import virtual
+from tests.support.volumes.move_loops import virtual
 
 
 def crowd(count: int) -> JobSpec:

@@ -32,7 +32,7 @@ from tests.fakes.scheduler_cluster import Cluster
 from tests.fakes.standbys import FakeStandbyTransfer, FakeVolumeDisk, Files
 from tests.support.builders import group, job
 from tests.support.volume_operations import node_context
-from tests.unit.volumes.test_move_loops import virtual
+from tests.support.volumes.move_loops import virtual
 
 ID = "abc123"
 FIRST, SECOND = {"table": b"first"}, {"table": b"second"}

@@ -30,12 +30,13 @@ from cube.volumes.backup_runners import back_up_standby
 from cube.volumes.cleanup_loop import finish_kept_copies
 from cube.volumes.core.backup_schedule import due_at_ms
 from cube.volumes.moves import MoveRunner
-from cube.volumes.operation_loop import OperationLoop, RunningOperation
+from cube.volumes.operation_loop import OperationLoop
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.standbys import FakeVolumeDisk
 from tests.support.failovers import MANUAL, PROTECTED, StandbyCluster, database
 from tests.support.virtual_time import VirtualClock
 from tests.support.volume_operations import advance, data_on, node_context, start
+from tests.support.volumes.standby_use import running
 from tests.support.waiting import until
 
 RECORD = BackupRecord(snapshot="abc", at_ms=1)
@@ -55,13 +56,6 @@ def start_backup(cluster: StandbyCluster) -> str:
 
 def worker(cluster: StandbyCluster) -> str:
     return cluster.state.storage.operations[-1].target_name
-
-
-def running(cluster: StandbyCluster) -> Any:
-    request = cluster.state.storage.operations[-1].request
-    return RunningOperation(
-        request, node_context(request.target, cluster, FakeCluster(cluster, "a").propose)
-    )
 
 
 def test_drain_prefers_the_standby_to_a_better_node_until_it_has_failed() -> None:

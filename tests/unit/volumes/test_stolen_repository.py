@@ -14,8 +14,8 @@ from cube.model.security.trust import GossipKey
 from cube.model.storage.operations import RecordNewRepository, VolumeSettings
 from cube.model.storage.repository import PASSWORD_SECRET
 from cube.volumes.core.cluster_backups import INTERVAL_MS
-from tests.unit.statemachine.test_ca_commands import BEGIN, HASH, OLD, secret
-from tests.unit.volumes.test_cluster_backups import Saver
+from tests.support.scheduler.ca_commands import BEGIN, HASH, OLD, secret
+from tests.support.volumes.cluster_backups import Saver
 
 THEFTS: dict[str, Callable[[Saver], c.Body]] = {
     "node rm": lambda saver: c.RemoveNode(saver.machine.state.node_names["b"], compromised=True),

@@ -44,7 +44,7 @@ from tests.fakes.driver import FakeDriver
 from tests.fakes.sessions import FakeSession
 from tests.support.builders import World, job_spec
 from tests.support.waiting import until
-from tests.unit.worker.test_worker_loop import make_driver
+from tests.support.worker.loop import make_driver
 
 ALICE = ExecCaller("token:0000000a", "operator", "alice", "10.0.0.9")
 ORDER = ExecOrder(argv=("mysql", "-pSECRET"), tty=True)

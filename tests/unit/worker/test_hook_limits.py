@@ -12,7 +12,7 @@ from cube.model.resources import Resources
 from cube.model.security.apps import AppAction, ChangeApp
 from tests.fakes.driver import FakeDriver
 from tests.fakes.worker_world import World
-from tests.unit.worker.test_worker_loop import in_world
+from tests.support.worker.loop import in_world
 
 HOOKS = DockerOptions(pre_stop=(Hook(("hang",)),))
 

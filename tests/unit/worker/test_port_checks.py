@@ -16,7 +16,7 @@ from cube.worker.port_checks import PortTests
 from tests.fakes.network import FakePorts
 from tests.fakes.scheduler_cluster import Cluster
 from tests.support.builders import job
-from tests.unit.scheduler.test_scheduler_pulls import app
+from tests.support.scheduler.pulls import app
 
 HTTP = LaunchPort("http", 8080, 80, Protocol.TCP, "10.0.0.1")
 DNS = LaunchPort("dns", 53, 53, Protocol.UDP, "10.0.0.1")

@@ -11,7 +11,7 @@ from cube.model.launch import ExecResult
 from cube.model.lifecycle import TaskState
 from tests.fakes.driver import FakeDriver
 from tests.fakes.worker_world import World
-from tests.unit.worker.test_worker_loop import in_world
+from tests.support.worker.loop import in_world
 
 HOOKS = DockerOptions(post_start=(Hook(("prepare",)),))
 

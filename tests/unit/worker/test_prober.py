@@ -6,17 +6,14 @@ The prober must contact only its target.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator
 
 import pytest
 from aiohttp.client_proto import ResponseHandler
 
 from cube.ports.prober import RESPONSE_BYTES_MAX, Redirect, Visit
 from cube.worker.adapters.prober import SocketProber
-
-HOST = "127.0.0.1"
-Answer = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
+from tests.support.worker.prober import HOST, Answer, server
 
 
 @pytest.fixture
@@ -24,23 +21,6 @@ async def prober() -> AsyncIterator[SocketProber]:
     prober = SocketProber()
     yield prober
     await prober.close()
-
-
-@asynccontextmanager
-async def server(answer: Answer) -> AsyncIterator[int]:
-    """Yield the port of a server that calls `answer` on each connection and then closes the connection."""
-
-    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        try:
-            await answer(reader, writer)
-        except (ConnectionError, asyncio.IncompleteReadError):
-            pass
-        finally:
-            writer.close()
-
-    listening = await asyncio.start_server(serve, HOST, 0)
-    async with listening:
-        yield listening.sockets[0].getsockname()[1]
 
 
 def responds_with(response: bytes, received: list[bytes] | None = None) -> Answer:

@@ -11,8 +11,8 @@ from cube.model.job import DriverName
 from cube.model.launch import DriverInfo
 from tests.fakes.log import FakeLogCluster
 from tests.fakes.scheduler_cluster import Cluster, web
+from tests.support.cluster.peers import Node
 from tests.support.virtual_time import run_virtual
-from tests.unit.agent.test_peers import Node
 
 
 def test_status_and_why_commands_report_tasks_on_an_unresponsive_engine() -> None:

@@ -19,8 +19,8 @@ from cube.ports.cluster import Proposed
 from cube.ports.volumes import AnonymousVolume, FoundVolume
 from cube.worker.volume_watch import POLL_S_MAX, VolumeWatch
 from tests.fakes.scheduler_cluster import Cluster
+from tests.support.scheduler.anonymous_volumes import deployed, mounted, shop, task_of
 from tests.support.virtual_time import VirtualClock, run_virtual
-from tests.unit.scheduler.test_scheduler_anonymous_volumes import deployed, mounted, shop, task_of
 
 KEPT = {"/data": 64 * "a"}
 

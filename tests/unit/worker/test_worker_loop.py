@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from typing import Any
 
 import msgspec
@@ -12,7 +12,7 @@ import pytest
 
 from cube.model import commands as c
 from cube.model.errors import DriverFailed
-from cube.model.ids import ClusterId, NodeId
+from cube.model.ids import NodeId
 from cube.model.job import CheckSpec, CheckType, MountSpec, MountType, PortSpec, SecretRef
 from cube.model.launch import PAUSED, DriverInfo, Launch, LogChunk, RunState
 from cube.model.lifecycle import TaskState
@@ -26,22 +26,15 @@ from cube.worker.core.inputs import ProbeResult
 from cube.worker.core.instructions import Probe
 from cube.worker.driver_facts import DriverFacts
 from cube.worker.local_tasks import DriverTasks
-from tests.fakes.driver import FakeDriver, FakeHost
+from tests.fakes.driver import FakeDriver
 from tests.fakes.worker_world import NODE, World
 from tests.support import builders
 from tests.support.virtual_time import VirtualClock, run_virtual
 from tests.support.volume_operations import advance, start, volumes
-from tests.unit.worker.core.test_worker_machine import make_task
+from tests.support.worker.loop import in_world, make_driver
+from tests.support.worker.machine import make_task
 
 S = TaskState
-
-
-def in_world(scenario: Callable[[World], Any]) -> None:
-    async def main() -> None:
-        async with World() as world:
-            await scenario(world)
-
-    run_virtual(main())
 
 
 def test_unexpected_driver_exception_crashes_the_worker_loop() -> None:
@@ -242,10 +235,6 @@ class Facts(FakeDriver):
 
     async def fingerprint(self) -> DriverInfo:
         return self.info
-
-
-def make_driver(cls: type[FakeDriver] = FakeDriver) -> FakeDriver:
-    return cls(ClusterId("c"), NodeId("n"), FakeHost(), VirtualClock())
 
 
 def test_driver_status_is_reported_initially_and_then_only_on_change() -> None:

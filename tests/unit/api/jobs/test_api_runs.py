@@ -5,29 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 from cube.model import commands as c
-from cube.model.job import Overlap, PortSpec, ReschedulePolicy
-from tests.fakes.cron_cluster import HOUR_MS, MINUTE_MS, Crontab, nightly
+from cube.model.job import Overlap, PortSpec
+from tests.fakes.cron_cluster import MINUTE_MS, Crontab, nightly
 from tests.fakes.served import read, served
+from tests.support.api.runs import two_runs
 from tests.support.builders import job_spec
 
 Json = Any
-
-
-def two_runs() -> Crontab:
-    """Return a cluster with a cron job. The first run has failed and the second is in progress."""
-    cluster = Crontab("n1", "n2")
-    cluster.submit(nightly("0 * * * *", reschedule=ReschedulePolicy(attempts=1, delay_ms=100)))
-    cluster.after(HOUR_MS)
-    cluster.settle()
-    cluster.fail(cluster.state.tasks_under(cluster.job)[-1], exit_code=3)
-    cluster.now_ms += 1_000
-    cluster.settle()
-    task = cluster.state.tasks_under(cluster.job)[-1]
-    cluster.fail(task, exit_code=3)
-    cluster.plan()
-    cluster.after(HOUR_MS)
-    cluster.settle()
-    return cluster
 
 
 async def test_cron_runs_are_listed_newest_first() -> None:

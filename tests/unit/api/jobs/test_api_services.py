@@ -9,7 +9,7 @@ from cube.model.views.services import SiteView
 from tests.fakes.served import served
 from tests.support.builders import START_MS as NOW
 from tests.support.builders import group, job_spec
-from tests.unit.sites.test_certificate_orders import DAY, SHOP, WWW, cert, state
+from tests.support.sites.certificate_orders import DAY, SHOP, WWW, cert, state
 
 Json = Any
 

@@ -18,10 +18,10 @@ from cube.model.security.trust import TokenRole
 from cube.model.views.volumes import ComposeVolume
 from tests.fakes.local_volumes import FakeLocalVolumes
 from tests.fakes.served import Served, read, served
+from tests.support.api.auth import IDS, bearer
 from tests.support.builders import TERM, World, node_facts
 from tests.support.command_line import cube
 from tests.unit.api.passing import create_token, forwarding_access
-from tests.unit.api.security.test_api_auth import IDS, bearer
 
 SHOP = """
 name: shop

@@ -13,10 +13,10 @@ from cube.model import commands as c
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.security.trust import TokenRole, secret_hash
 from tests.fakes.served import served, token_issuer
+from tests.support.api.auth import SECRET, bearer
+from tests.support.api.token_revocation_ends_streams import TIMEOUT_S, guarded, rest_of
 from tests.support.builders import job_spec
 from tests.support.waiting import until
-from tests.unit.api.security.test_api_auth import SECRET, bearer
-from tests.unit.api.security.test_token_revocation_ends_streams import TIMEOUT_S, guarded, rest_of
 
 CLOSED_TO_APPS = """GET /v1/nodes/{node}/compose-volumes, GET /v1/nodes/{node}/absent,
     GET /v1/rebalance, GET /v1/nodes/{node}/stats, POST /v1/nodes/{node}/plan,

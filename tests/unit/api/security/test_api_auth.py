@@ -6,7 +6,6 @@ import re
 from collections.abc import AsyncIterator
 
 import pytest
-from aiohttp import web
 from multidict import CIMultiDict
 
 from cube.api.call import Kind
@@ -15,29 +14,18 @@ from cube.api.routes import ROUTES
 from cube.api.security.auth import FORWARDED, Access, CallerKind, Role
 from cube.api.security.browsers import check_browser, is_own_host
 from cube.model import commands as c
-from cube.model.errors import BadPacket
-from cube.model.ids import ClusterId, NodeId
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done
 from cube.model.security.trust import (
-    ApiToken,
-    CertificateIdentity,
-    NodeRole,
     TokenRole,
-    format_api_token,
     secret_hash,
 )
 from tests.fakes.served import Served, served
+from tests.support.api.auth import IDS, NODE_HEADER, SECRET, bearer, node_of
 from tests.support.builders import TERM, job_spec
 
-SECRET = b"s" * 32
-# simulates a connection authenticated with the certificate of the named node
-NODE_HEADER = "X-Test-Node"
 REMOVED = "removed-node"
 
-# The headers that each identity sends, and the roles whose routes the identity may use.
-IDS = {"viewer": "0000000a", "deployer": "0000000b", "operator": "0000000c", "expired": "0000000d"}
-IDS["metrics"] = "00000009"
 READS = {Role.OPEN, Role.METRICS, Role.VIEWER}
 ALLOWED_ROLES = {
     "nobody": {Role.OPEN},
@@ -68,10 +56,6 @@ FORBIDDEN = {
 }  # fmt: skip
 
 
-def bearer(id_: str, secret: bytes = SECRET) -> dict[str, str]:
-    return {"Authorization": f"Bearer {format_api_token(ApiToken(id_, secret))}"}
-
-
 HEADERS_BY_IDENTITY = {
     "nobody": {},
     **{name: bearer(id_) for name, id_ in IDS.items()},
@@ -88,15 +72,6 @@ HEADERS_BY_IDENTITY = {
     "node for nobody": {NODE_HEADER: "n", FORWARDED: "n", **bearer("0000000e")},
     "operator who says that a node sent it": {FORWARDED: "n", **bearer(IDS["operator"])},
 }
-
-
-def node_of(request: web.BaseRequest) -> CertificateIdentity | None:
-    name = request.headers.get(NODE_HEADER)
-    if name == "?":
-        raise BadPacket("a certificate of another cluster")
-    if name is None:
-        return None
-    return CertificateIdentity(ClusterId("cluster-1"), NodeRole.NODE, NodeId(name))
 
 
 @pytest.fixture

@@ -10,20 +10,13 @@ import pytest
 from cube.api.security.auth import Access
 from cube.data.explain.backups import is_repository_exposed
 from cube.model import commands as c
-from cube.model.ids import ClusterId
 from cube.model.security.rotation import ca_id
 from cube.model.security.trust import TokenRole
 from cube.model.storage.stored_values import StoredKind
-from cube.trust.adapters.authority import X509Certificates
-from cube.trust.adapters.envelope import seal_envelope
-from cube.trust.joining.certificates import CA_KEY_PURPOSE
-from cube.trust.joining.keyring import first_gossip_key
-from tests.fakes.keys import NODE_KEYS
 from tests.fakes.served import Served, served
+from tests.support.api.auth import IDS, bearer
+from tests.support.api.ca import OPERATOR, VIEWER, init_ca
 from tests.unit.api.passing import create_token
-from tests.unit.api.security.test_api_auth import IDS, bearer
-
-OPERATOR, VIEWER = bearer(IDS["operator"]), bearer(IDS["viewer"])
 
 
 @pytest.fixture
@@ -33,19 +26,6 @@ async def api() -> AsyncIterator[Served]:
         for role in (TokenRole.OPERATOR, TokenRole.VIEWER):
             found.world.do(create_token(role))
         yield found
-
-
-def init_ca(api: Served) -> None:
-    ca = X509Certificates()
-    key = ca.make_key()
-    api.world.do(
-        c.InitTrust(
-            ca.make_ca(ClusterId("cluster-1"), key, api.clock.now_ms()),
-            seal_envelope(NODE_KEYS.cluster_key, CA_KEY_PURPOSE, key.encode()),
-            b"h" * 32,
-            first_gossip_key(NODE_KEYS, seal_envelope),
-        )
-    )
 
 
 async def call(api: Served, method: str, path: str, status: int, body: Any = None) -> Any:

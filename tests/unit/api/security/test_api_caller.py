@@ -14,9 +14,9 @@ from cube.model import commands as c
 from cube.model.ids import JobId
 from cube.model.security.trust import TokenRole, secret_hash
 from tests.fakes.served import served
+from tests.support.api.auth import IDS, NODE_HEADER, SECRET, bearer, node_of
+from tests.support.api.streams import past_events
 from tests.support.builders import job_spec
-from tests.unit.api.security.test_api_auth import IDS, NODE_HEADER, SECRET, bearer, node_of
-from tests.unit.api.test_api_streams import past_events
 
 Json = Any
 

@@ -23,8 +23,8 @@ from cube.model import commands as c
 from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
 from tests.fakes.served import Served, served
+from tests.support.api.auth import node_of
 from tests.support.builders import TERM, World, node_facts
-from tests.unit.api.security.test_api_auth import node_of
 
 GUARDED = Access(tokens=True, node_of=node_of)
 PREFLIGHT = {

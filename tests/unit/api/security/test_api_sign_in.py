@@ -10,8 +10,8 @@ from cube.api.security.sign_in_codes import CODE_LIFETIME_MS, CODES_MAX, SignInC
 from cube.model import commands as c
 from cube.model.security.trust import TokenRole
 from tests.fakes.served import Served, served
+from tests.support.api.auth import IDS, bearer
 from tests.unit.api.passing import create_token, forwarding_access
-from tests.unit.api.security.test_api_auth import IDS, bearer
 
 VIEWER = bearer(IDS["viewer"])
 

@@ -24,11 +24,11 @@ from cube.model.paths import CA_FILE, NODE_RECORD_FILE, OPERATOR_TOKEN_FILE
 from cube.model.security.trust import TOKENS_MAX, NodeToken, TokenRole, parse_api_token
 from cube.ports.cluster import Proposed
 from tests.fakes.served import Served, served
+from tests.support.api.auth import IDS
+from tests.support.api.ca import OPERATOR, init_ca
 from tests.support.builders import TERM, facts, job_spec
 from tests.support.command_line import cube, cube_alone
 from tests.unit.api.passing import create_token
-from tests.unit.api.security.test_api_auth import IDS
-from tests.unit.api.security.test_api_ca import OPERATOR, init_ca
 
 pytestmark = pytest.mark.promise("P6")
 

@@ -45,11 +45,11 @@ from tests.fakes import worker_world
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.driver import FakeDriver
 from tests.fakes.served import Served, served
+from tests.support.api.auth import IDS, bearer
 from tests.support.builders import Machine, World, job_spec
 from tests.support.command_line import cube
 from tests.support.virtual_time import VirtualClock
 from tests.unit.api.passing import create_token, forwarding_access
-from tests.unit.api.security.test_api_auth import IDS, bearer
 
 pytestmark = pytest.mark.promise("P4")
 

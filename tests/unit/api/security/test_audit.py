@@ -23,9 +23,9 @@ from cube.model.security.trust import TokenRole
 from cube.ports.cluster import Proposed
 from cube.statemachine.apply import apply
 from tests.fakes.served import Served, served
+from tests.support.api.auth import IDS, bearer
 from tests.support.builders import Machine, World, job_spec
 from tests.unit.api.passing import create_token, forwarding_access
-from tests.unit.api.security.test_api_auth import IDS, bearer
 
 DEPLOYER, VIEWER = bearer(IDS["deployer"]), bearer(IDS["viewer"])
 

@@ -11,9 +11,9 @@ import pytest
 from cube.api.limits.shares import Lane, Shares
 from cube.model.security.trust import TokenRole
 from tests.fakes.served import SETTINGS, Served, served
+from tests.support.api.auth import IDS, bearer
 from tests.support.builders import World, job_spec
 from tests.unit.api.passing import create_token, forwarding_access
-from tests.unit.api.security.test_api_auth import IDS, bearer
 
 # Maximum number of concurrent streams. One token may use 8 of them, and the last free stream is
 # reserved for operators.

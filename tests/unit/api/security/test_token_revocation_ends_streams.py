@@ -6,25 +6,23 @@ These include log streams, event streams, snapshot downloads and blocking querie
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
 import pytest
-from aiohttp import ClientPayloadError, ClientResponse
 
 from cube.api.handlers.cluster import raft_snapshot
 from cube.model import commands as c
 from cube.model.launch import LogChunk
 from cube.model.security.trust import TokenRole
 from tests.fakes.served import SETTINGS, Served, served
-from tests.support.builders import START_MS, Machine, job_spec
+from tests.support.api.auth import IDS, SECRET, bearer
+from tests.support.api.token_revocation_ends_streams import TIMEOUT_S, guarded, rest_of
+from tests.support.builders import START_MS, job_spec
 from tests.support.waiting import until
-from tests.unit.api.passing import create_token, forwarding_access
-from tests.unit.api.security.test_api_auth import IDS, SECRET, bearer
+from tests.unit.api.passing import create_token
 
-TIMEOUT_S = 10
 End = Callable[[Served], None]
 
 
@@ -43,28 +41,6 @@ def demote(api: Served) -> None:
     """
     remove(api)
     api.world.do(create_token(TokenRole.VIEWER, SECRET, IDS["operator"]))
-
-
-@contextlib.asynccontextmanager
-async def guarded(node: str = "n1", world: Machine | None = None) -> AsyncIterator[Served]:
-    async with served(world, node, access=forwarding_access()) as api:
-        if IDS["operator"] not in api.world.state.trust.tokens:
-            command = create_token(TokenRole.OPERATOR)
-            api.world.do(msgspec.structs.replace(command, lifetime_ms=5_000_000))
-        api.clock.wall_ms = api.world.state.now_ms
-        yield api
-
-
-async def rest_of(response: ClientResponse) -> tuple[bytes, bool]:
-    """Return the rest of the body, and whether the response ended cleanly."""
-    body = b""
-    async with asyncio.timeout(TIMEOUT_S):
-        try:
-            async for piece in response.content.iter_any():
-                body += piece
-        except ClientPayloadError:
-            return body, False
-    return body, True
 
 
 @pytest.mark.parametrize("end", [remove, expire])

@@ -18,9 +18,9 @@ from cube.model.security.trust import TokenRole
 from cube.ports.volumes import VolumeSnapshot
 from tests.fakes.local_volumes import FakeLocalVolumes
 from tests.fakes.served import Served, served
+from tests.support.api.auth import IDS, bearer
 from tests.support.builders import World
 from tests.unit.api.passing import create_token, forwarding_access
-from tests.unit.api.security.test_api_auth import IDS, bearer
 from tests.unit.api.story import with_backups
 
 DEADLINE_S = 5.0  # shorter than the timeouts after which the viewer's requests free their slots

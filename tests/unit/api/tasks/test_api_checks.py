@@ -11,8 +11,8 @@ from cube.model import commands as c
 from cube.model.lifecycle import Health, NodeStatus, TaskState
 from cube.ports.cluster import CheckAnswer
 from tests.fakes.served import served
+from tests.support.api.streams import two_nodes
 from tests.support.builders import START_MS, TERM, job_spec, node_facts
-from tests.unit.api.test_api_streams import two_nodes
 
 Json = Any
 CHECKS: dict[str, object] = {

@@ -3,47 +3,25 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
-from collections.abc import AsyncIterator
-from typing import Any
 
 import msgspec
 import pytest
-from aiohttp import ClientWebSocketResponse, WSMsgType, WSServerHandshakeError
+from aiohttp import WSMsgType, WSServerHandshakeError
 
 from cube.api.errors import decode_problem_header
 from cube.model import commands as c
 from cube.model.errors import DriverFailed
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.security.trust import TokenRole
-from tests.fakes.served import SETTINGS, Served, served
+from tests.fakes.served import SETTINGS, served
 from tests.fakes.sessions import PIECE_BYTES, WAITING_MAX
+from tests.support.api.auth import IDS, bearer
+from tests.support.api.exec import command, receive_all
+from tests.support.api.streams import two_nodes
 from tests.support.builders import TERM, World, job_spec
 from tests.support.waiting import until
 from tests.unit.api.passing import create_token, forwarding_access
-from tests.unit.api.security.test_api_auth import IDS, bearer
-from tests.unit.api.test_api_streams import two_nodes
-
-TIMEOUT_S = 10
-
-
-@contextlib.asynccontextmanager
-async def command(
-    api: Served, task: str, *argv: str, headers: dict[str, str] | None = None, **order: object
-) -> AsyncIterator[ClientWebSocketResponse]:
-    async with api.client.ws_connect(f"/v1/tasks/{task}/exec", headers=headers) as socket:
-        await socket.send_str(json.dumps({"argv": argv, **order}))
-        async with asyncio.timeout(TIMEOUT_S):
-            yield socket
-
-
-async def receive_all(socket: ClientWebSocketResponse) -> list[Any]:
-    """Return all messages until the socket closes, with text messages decoded as JSON."""
-    return [
-        message.data if message.type is WSMsgType.BINARY else json.loads(message.data)
-        async for message in socket
-    ]
 
 
 async def test_exec_returns_output_and_exit_code_through_any_node() -> None:

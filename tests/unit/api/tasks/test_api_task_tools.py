@@ -24,12 +24,12 @@ from cube.model.security.trust import TokenRole
 from cube.model.sessions import ExecOrder
 from cube.ports.cluster import PastStats
 from tests.fakes.served import served
+from tests.support.api.auth import IDS, bearer
+from tests.support.api.streams import two_nodes
 from tests.support.builders import World, job_spec
+from tests.support.cli.conversation import terminal
 from tests.support.command_line import cube
 from tests.unit.api.passing import create_token, forwarding_access
-from tests.unit.api.security.test_api_auth import IDS, bearer
-from tests.unit.api.test_api_streams import two_nodes
-from tests.unit.client.test_conversation import terminal
 
 
 async def test_signalling_the_ingress_proxy_requires_the_operator_role() -> None:

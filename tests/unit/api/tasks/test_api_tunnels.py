@@ -30,11 +30,11 @@ from cube.model.security.trust import TokenRole, secret_hash
 from cube.model.task import TaskPort
 from cube.model.tunnels import listening_port, preferred_task
 from tests.fakes.served import Served, token_issuer
+from tests.support.api.auth import SECRET, bearer
+from tests.support.api.streams import two_nodes
+from tests.support.api.token_revocation_ends_streams import guarded
 from tests.support.builders import World, job_spec
 from tests.support.waiting import until
-from tests.unit.api.security.test_api_auth import SECRET, bearer
-from tests.unit.api.security.test_token_revocation_ends_streams import guarded
-from tests.unit.api.test_api_streams import two_nodes
 
 TIMEOUT_S = 20
 

@@ -10,9 +10,9 @@ from aiohttp import web
 
 from cube.model.sessions import ExecOutput
 from tests.fakes.sessions import FakeSession
+from tests.support.api.exec import command, receive_all
+from tests.support.api.streams import two_nodes
 from tests.support.builders import job_spec
-from tests.unit.api.tasks.test_api_exec import command, receive_all
-from tests.unit.api.test_api_streams import two_nodes
 
 MESSAGES = 200
 

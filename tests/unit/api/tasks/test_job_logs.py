@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator
 from typing import Any
 
 import msgspec
 import pytest
-from aiohttp import ClientResponse, web
+from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from cube.api.limits.shares import Lane
@@ -18,66 +18,21 @@ from cube.api.logs.merge import MergedLines
 from cube.api.logs.task_logs import Batch, LogQuery
 from cube.model import commands as c
 from cube.model.errors import DriverFailed
-from cube.model.launch import LogChunk
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.task import Task
 from cube.model.views.tasks import LogLine
 from tests.fakes.served import SETTINGS, Served, served
-from tests.support.builders import START_MS, TERM, World, job_spec, node_facts
+from tests.support.api.auth import IDS, bearer
+from tests.support.api.job_logs import PATH, chunk, fetch_logs, following
+from tests.support.api.streams import two_nodes
+from tests.support.api.token_revocation_ends_streams import guarded, rest_of
+from tests.support.builders import TERM, World, job_spec, node_facts
 from tests.support.waiting import until
-from tests.unit.api.security.test_api_auth import IDS, bearer
-from tests.unit.api.security.test_token_revocation_ends_streams import guarded, rest_of
-from tests.unit.api.test_api_streams import two_nodes
-
-PATH = "/v1/jobs/shop/logs"
 
 
 @pytest.fixture(autouse=True)
 def _soon(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(merge, "RETRY_S", 0.01)
-
-
-def chunk(number: int, text: str, stream: str = "stdout") -> LogChunk:
-    return LogChunk(stream, text.encode(), START_MS + number)
-
-
-class LogStream:
-    """The client side of a log stream. `beats` counts the empty lines received as heartbeats."""
-
-    def __init__(self, response: ClientResponse) -> None:
-        self._response = response
-        self.beats = 0
-
-    async def next(self) -> LogLine | None:
-        """Return the next log line, or None at the end of the stream."""
-        async with asyncio.timeout(10):
-            while data := await self._response.content.readline():
-                if data != b"\n":
-                    return msgspec.json.decode(data, type=LogLine)
-                self.beats += 1
-        return None
-
-    async def texts(self, count: int) -> list[str]:
-        found = [await self.next() for _ in range(count)]
-        return [line.text for line in found if line is not None]
-
-
-@contextlib.asynccontextmanager
-async def following(
-    api: Served, query: str = "?follow=1", path: str = PATH
-) -> AsyncIterator[LogStream]:
-    async with api.client.get(path + query) as response:
-        assert response.status == 200, await response.text()
-        assert response.content_type == "application/x-ndjson"
-        yield LogStream(response)
-
-
-async def fetch_logs(api: Served, query: str = "", path: str = PATH) -> list[LogLine]:
-    found = []
-    async with following(api, query, path) as stream:
-        while (line := await stream.next()) is not None:
-            found.append(line)
-    return found
 
 
 async def spread_tasks(first: Served, second: Served) -> tuple[Task, Task, Task]:

@@ -11,9 +11,9 @@ from cube.model import commands as c
 from cube.model.lifecycle import NodeStatus
 from tests.fakes.failures import failure
 from tests.fakes.served import Served, served
+from tests.support.api.job_logs import PATH, chunk, fetch_logs
+from tests.support.api.streams import two_nodes
 from tests.support.builders import START_MS, TERM, job_spec
-from tests.unit.api.tasks.test_job_logs import PATH, chunk, fetch_logs
-from tests.unit.api.test_api_streams import two_nodes
 
 ENDING = "attempt 1 of v1 failed: exited with code 3"
 

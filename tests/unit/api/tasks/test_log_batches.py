@@ -15,9 +15,9 @@ from cube.model.errors import DriverFailed
 from cube.model.launch import LogChunk
 from cube.model.views.tasks import LogLine
 from tests.fakes.served import served
+from tests.support.api.job_logs import fetch_logs
+from tests.support.api.log_memory import run_tasks
 from tests.support.builders import START_MS
-from tests.unit.api.tasks.test_job_logs import fetch_logs
-from tests.unit.api.tasks.test_log_memory import run_tasks
 
 LINE = LogChunk("stdout", b"line\n")
 

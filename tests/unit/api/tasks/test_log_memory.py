@@ -16,24 +16,15 @@ from cube.api.logs import job_logs, task_logs
 from cube.api.logs.lines import HELD_BYTES_MAX, LINE_BYTES_MAX, Newest
 from cube.api.logs.merge import MergedLines
 from cube.api.logs.task_logs import Batch, LogQuery
-from cube.model.launch import LogChunk
-from cube.model.lifecycle import TaskState
 from cube.model.views.tasks import LogLine
-from tests.fakes.served import SETTINGS, Served, served
-from tests.support.builders import START_MS, job_spec
+from tests.fakes.served import SETTINGS, served
+from tests.support.api.job_logs import fetch_logs, following
+from tests.support.api.log_memory import run_tasks
 from tests.support.waiting import until
-from tests.unit.api.tasks.test_job_logs import fetch_logs, following
 
 JOB, TASK = "/v1/jobs/shop/logs", "/v1/tasks/shop.web.0/logs"
 # this line is six times as large when encoded as JSON
 LONG_LINE = b"\x01" * (LINE_BYTES_MAX - 1) + b"\n"
-
-
-def run_tasks(api: Served, count: int, output: list[bytes]) -> None:
-    api.world.submit(job_spec(web={"count": count}))
-    for task in api.world.assign("shop", "web", list(range(count))):
-        api.world.report(task, TaskState.RUNNING)
-    api.local_tasks.chunks = [LogChunk("stdout", data, START_MS) for data in output]
 
 
 @pytest.mark.parametrize(

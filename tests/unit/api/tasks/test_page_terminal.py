@@ -15,10 +15,10 @@ from aiohttp import WSServerHandshakeError
 
 from cube.model.security.trust import TokenRole
 from tests.fakes.served import Served, served
+from tests.support.api.auth import IDS, bearer
+from tests.support.api.exec import receive_all
 from tests.support.builders import World, job_spec
 from tests.unit.api.passing import create_token, forwarding_access
-from tests.unit.api.security.test_api_auth import IDS, bearer
-from tests.unit.api.tasks.test_api_exec import receive_all
 
 Json = Any
 

@@ -15,11 +15,11 @@ from cube.model.lifecycle import NodeStatus
 from cube.sites.adapters import request_files
 from tests.fakes.served import Served
 from tests.support import command_line
+from tests.support.api.job_logs import fetch_logs, following
+from tests.support.api.metrics import sample_key, scrape
+from tests.support.api.streams import two_nodes
 from tests.support.builders import START_MS, TERM, job_spec
 from tests.support.site_traffic import NodeTraffic, access_line, attach_traffic
-from tests.unit.api.tasks.test_job_logs import fetch_logs, following
-from tests.unit.api.test_api_streams import two_nodes
-from tests.unit.api.test_metrics import sample_key, scrape
 
 PATH = "/v1/jobs/shop/requests"
 

@@ -18,17 +18,11 @@ from cube.model.storage.stored_values import StoredKind
 from tests.fakes.blobs import FakeBlobs
 from tests.fakes.served import Served, served
 from tests.support.builders import job_spec
-from tests.support.command_line import Done, cube
-from tests.unit.cli.images.test_cli_image_archive import older
-from tests.unit.statemachine.test_apps import push
+from tests.support.cli.apps import JOB, TOKEN, as_operator, as_shop
+from tests.support.cli.image_archive import older
+from tests.support.command_line import cube
+from tests.support.scheduler.apps import push
 
-TOKEN = ApiToken("0000000a", b"s" * 32)
-JOB = """
-name = "shop"
-type = "service"
-[groups.web]
-image = "shop/web:1"
-"""
 COMPOSE = """
 name: shop
 services:
@@ -58,10 +52,6 @@ async def api() -> AsyncIterator[Served]:
         world.do(c.StoreVersion(StoredKind.CONFIG, "bank.conf", b"canary", 6))
         world.do(push("bank/web"))
         yield api
-
-
-async def as_shop(api: Served, line: str, stdin: str | bytes = b"") -> Done:
-    return await cube(api, line, stdin=stdin, CUBE_TOKEN=format_api_token(TOKEN))
 
 
 async def succeed(api: Served, line: str, stdin: str | bytes = b"") -> str:
@@ -225,12 +215,6 @@ async def test_events_tail_option_counts_only_events_visible_to_the_token(api: S
     await succeed(api, "config set shop.conf -", "x")
     api.world.do(c.StoreVersion(StoredKind.CONFIG, "bank.conf", b"newer", 5))
     assert "shop.conf" in await succeed(api, "events --tail 1")
-
-
-async def as_operator(api: Served, line: str) -> Done:
-    token = ApiToken("0000000b", b"o" * 32)
-    api.world.do(c.CreateToken(token.id, secret_hash(token.secret), TokenRole.OPERATOR))
-    return await cube(api, line, CUBE_TOKEN=format_api_token(token))
 
 
 async def test_creating_a_token_prints_its_application_and_explains_the_default_role(

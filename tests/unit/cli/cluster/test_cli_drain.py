@@ -29,8 +29,8 @@ from tests.fakes.client import FakeClient
 from tests.fakes.clock import FakeTime
 from tests.fakes.served import served
 from tests.support.builders import World, job_spec
+from tests.support.cli.deployments import JOB
 from tests.support.command_line import cube
-from tests.unit.cli.jobs.test_cli_deployments import JOB
 
 MOVING = DrainView(draining=True, done=False, moving=("j.g.0",))
 

@@ -28,7 +28,7 @@ from cube.trust.joining.record import NodeRecord
 from tests.support.builders import START_MS
 from tests.support.command_line import Done, cube_alone
 from tests.support.data_dirs import CLUSTER, KEYS, LAST, TERM, make_data_dir
-from tests.unit.raft.test_raft_offline import files
+from tests.support.raft.offline import files
 
 ROOT = Path(__file__).resolve().parents[4]
 

@@ -13,7 +13,6 @@ import msgspec
 import pytest
 
 from cube.agent.offline import restore as restoring
-from cube.agent.offline.recovery import replayed
 from cube.agent.offline.restore import newest_saved, read_keys, read_saved
 from cube.api.handlers.cluster.raft_snapshot import encoded
 from cube.cli.install.systemd import start_command
@@ -21,7 +20,7 @@ from cube.data.volume_claims import all_volumes
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.dns import DnsSettings
-from cube.model.encoding.saved_state import encode_head, signed
+from cube.model.encoding.saved_state import signed
 from cube.model.errors import TooOld
 from cube.model.ids import ClusterId, JobId
 from cube.model.levels import LEVEL
@@ -31,58 +30,22 @@ from cube.model.storage.operations import VolumeSettings
 from cube.model.storage.stored_values import StoredKind
 from cube.raft.offline import read_contents
 from cube.statemachine.snapshot import digest
-from cube.trust.adapters.authority import X509Certificates
-from cube.trust.adapters.envelope import open_envelope, seal_envelope
-from cube.trust.joining.certificates import CA_KEY_PURPOSE
-from cube.trust.joining.keyring import first_gossip_key
+from cube.trust.adapters.envelope import open_envelope
 from cube.trust.joining.record import NodeRecord
 from tests.fakes.keys import stored_values
 from tests.support.builders import START_MS, World, job_spec
+from tests.support.cli.restore import CERTIFICATES, a_world, restored_state, save
 from tests.support.command_line import cube_alone
 from tests.support.data_dirs import KEYS, make_data_dir
 from tests.support.ports import free_ports
-from tests.unit.raft.test_raft_offline import files
+from tests.support.raft.offline import files
 
 ROOT = Path(__file__).resolve().parents[4]
-CERTIFICATES = X509Certificates()
-
-
-def a_world(keys: NodeKeys = KEYS, *, has_ca: bool = False) -> World:
-    """Return a cluster with two nodes, three tasks, an encrypted gossip key and optionally a CA."""
-    world = World()
-    gossip_key = first_gossip_key(keys, seal_envelope)
-    if has_ca:
-        ca_key = CERTIFICATES.make_key()
-        world.do(
-            c.InitTrust(
-                ca_certificate_pem=CERTIFICATES.make_ca(ClusterId("cluster-1"), ca_key, START_MS),
-                ca_key_sealed=seal_envelope(keys.cluster_key, CA_KEY_PURPOSE, ca_key.encode()),
-                join_token_hash=b"h" * 32,
-                gossip_key=gossip_key,
-            )
-        )
-    else:
-        world.do(c.InstallGossipKey(gossip_key))
-    world.running(job_spec("shop", web={"count": 3}))
-    return world
-
-
-def save(path: Path, state: ClusterState, key: bytes | None = KEYS.cluster_key) -> Path:
-    header, pieces = encoded(state, START_MS, "0.1.0", pause=lambda _: None)
-    path.write_bytes(encode_head(signed(header, key) if key else header) + b"".join(pieces))
-    return path
 
 
 def keys_file(path: Path, keys: NodeKeys = KEYS) -> Path:
     path.write_bytes(msgspec.json.encode(keys))
     return path
-
-
-def restored_state(directory: Path) -> tuple[ClusterState, ClusterState]:
-    """Return the restored state before and after the initial log entries are applied."""
-    contents = read_contents(directory / "raft")
-    before = replayed(msgspec.structs.replace(contents, entries=()))
-    return before, replayed(contents)
 
 
 def test_restore_creates_a_single_node_cluster_without_the_old_nodes(tmp_path: Path) -> None:

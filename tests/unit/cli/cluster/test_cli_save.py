@@ -14,8 +14,8 @@ from click.testing import CliRunner
 
 from cube.cli.context import Settings
 from cube.cli.root import make_root
+from tests.support.cli.restore import a_world, save
 from tests.support.command_line import Done, cube_alone
-from tests.unit.cli.cluster.test_cli_restore import a_world, save
 
 
 @contextlib.contextmanager

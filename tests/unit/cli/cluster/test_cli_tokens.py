@@ -36,10 +36,10 @@ from cube.ports.volumes import VolumeSnapshot
 from cube.statemachine.handlers import trust
 from tests.fakes.local_volumes import FakeLocalVolumes
 from tests.fakes.served import Served, served
+from tests.support.api.auth import SECRET, bearer
+from tests.support.api.ca import init_ca
 from tests.support.builders import TERM, Machine, job_spec
 from tests.support.command_line import Done, cube
-from tests.unit.api.security.test_api_auth import SECRET, bearer
-from tests.unit.api.security.test_api_ca import init_ca
 
 OPERATOR, SHOP, TWIN = "0000000c", "0000000a", "0000000b"
 HOUR_MS = 3_600_000

@@ -31,11 +31,11 @@ from cube.model.storage.operations import data_key
 from cube.model.storage.volumes import RelocateVolume
 from cube.model.views.dns import DnsNameView, DnsStatus
 from cube.volumes.core.cluster_backups import essentials
+from tests.support.cli.host_planning import host
 from tests.support.command_line import cube, cube_alone
 from tests.support.failovers import report_leases
 from tests.support.volume_operations import assign_standby, record_round
-from tests.unit.cli.hosts.test_host_planning import host
-from tests.unit.volumes.test_project_backups import DB, FILES, NEVER, Shop
+from tests.support.volumes.project_backups import DB, FILES, NEVER, Shop
 
 ORIGINAL = Original(cluster_id="id1", cluster_name="cube", saved_at_ms=0)
 

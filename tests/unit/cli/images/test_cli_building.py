@@ -18,26 +18,10 @@ from cube.cli.exits import CommandError
 from cube.cli.files.job_files import JobFiles
 from cube.cli.images.build import ensure_images
 from cube.compose.preparation import Build
+from tests.support.cli.building import DOCKER, directory
 from tests.unit.compose.composing import around, composed
 
-DOCKER = """#!/bin/sh
-[ "$1" = build ] || exit 0
-printf '%s\\n' "$@" > words
-env > environment
-"""
-
-
-@pytest.fixture
-def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Return the project directory, where a fake `docker` records its arguments and environment."""
-    (tmp_path / "bin").mkdir()
-    docker = tmp_path / "bin" / "docker"
-    docker.write_text(DOCKER)
-    docker.chmod(0o755)
-    monkeypatch.setenv("PATH", f"{docker.parent}:{os.environ['PATH']}")
-    monkeypatch.setattr("cube.cli.images.build.check_rights", lambda *_: None)
-    monkeypatch.setattr("cube.cli.images.build.send", lambda *_, **__: {})
-    return tmp_path
+__all__ = ["directory"]  # fixtures
 
 
 def build(

@@ -14,7 +14,7 @@ from cube.cli.files.job_files import JobFiles
 from cube.cli.images.build import ensure_images
 from cube.cli.images.copied_files import copied_private_files
 from cube.compose.preparation import Build
-from tests.unit.cli.images.test_cli_building import directory as directory
+from tests.support.cli.building import directory as directory
 from tests.unit.compose.composing import around, composed
 
 ALL = [".env", "keys/db.txt"]

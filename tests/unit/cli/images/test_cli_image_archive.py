@@ -6,7 +6,6 @@ The tests cover archives written by container engines and by skopeo, as well as 
 from __future__ import annotations
 
 import gzip
-import io
 import json
 import os
 import tarfile
@@ -20,11 +19,9 @@ from cube.cli.context import Settings
 from cube.cli.exits import CommandError
 from cube.cli.images.archive import send_saved
 from tests.fakes.image_registry import ImageRegistry, digest_of, image_registry
+from tests.support.cli.image_archive import CONFIG, LAYERS, archive, older
 from tests.support.command_line import cube_alone
 
-# the layers can contain any bytes, because only the container engine parses them
-LAYERS = (b"one" * 1000, b"two" * 1000)
-CONFIG = b'{"os": "linux"}'
 OCI = "application/vnd.oci.image."
 
 
@@ -47,32 +44,6 @@ def push(registry: ImageRegistry, data: bytes, *arguments: str) -> tuple[int, st
         CUBE_TOKEN="canary",
     )
     return done.code, done.err
-
-
-def archive(files: dict[str, bytes], links: dict[str, str] | None = None) -> bytes:
-    out = io.BytesIO()
-    with tarfile.open(fileobj=out, mode="w") as tar:
-        for name, data in files.items():
-            member = tarfile.TarInfo(name)
-            member.size = len(data)
-            tar.addfile(member, io.BytesIO(data))
-        for name, target in (links or {}).items():
-            member = tarfile.TarInfo(name)
-            member.type, member.linkname = tarfile.SYMTYPE, target
-            tar.addfile(member)
-    return out.getvalue()
-
-
-def older(*tags: str) -> bytes:
-    """Return a legacy `docker save` archive with a symlinked layer, as skopeo writes it."""
-    manifest = [
-        {"Config": "c.json", "RepoTags": list(tags), "Layers": ["1/layer.tar", "2/layer.tar"]}
-    ]
-    return archive(
-        {"1/layer.tar": LAYERS[0], "x.tar": LAYERS[1], "c.json": CONFIG,
-         "manifest.json": json.dumps(manifest).encode()},
-        {"2/layer.tar": "../x.tar"},
-    )  # fmt: skip
 
 
 class Layout:

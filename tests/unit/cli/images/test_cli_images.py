@@ -6,27 +6,17 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from cube.model import commands as c
-from cube.model.images.repository import Blob, PushedImage
 from tests.fakes.served import Served, served
-from tests.support.builders import Machine, World, job_spec
+from tests.support.builders import World, job_spec
+from tests.support.cli.images import ONE, TWO, push
 from tests.support.command_line import cube
 
-ONE, TWO = (f"sha256:{digit * 64}" for digit in "12")
 JOB = """
 name = "shop"
 type = "service"
 [groups.web]
 image = "shop/web:1"
 """
-
-
-def push(world: Machine, digest: str, *tags: str) -> None:
-    image = PushedImage(
-        digest=digest, media_type="m", platforms=("linux/amd64",), blobs=(Blob(digest, 48 << 20),)
-    )
-    for tag in tags:
-        world.do(c.PushImage("shop/web", tag, image, 10), actor="node:3fa9")
 
 
 @pytest.fixture

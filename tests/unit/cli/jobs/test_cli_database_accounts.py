@@ -15,11 +15,11 @@ from cube.model.job import JobSpec
 from cube.model.security.trust import TokenRole
 from cube.model.storage.operations import Contents
 from tests.fakes.served import Served, served
+from tests.support.api.auth import IDS, bearer
 from tests.support.builders import Machine, World
 from tests.support.command_line import Done, cube
 from tests.support.compose_cluster import Tree
 from tests.unit.api.passing import create_token, forwarding_access
-from tests.unit.api.security.test_api_auth import IDS, bearer
 from tests.unit.compose.composing import composed
 
 PG, MY, MONGO = "/var/lib/postgresql/data", "/var/lib/mysql", "/data/db"

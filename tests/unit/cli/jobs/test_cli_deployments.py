@@ -18,17 +18,8 @@ from cube.cli.waiting.rollout import Watch
 from cube.model.views.jobs import DeploymentGroupView, DeploymentView, GroupCounts, JobView
 from cube.model.views.tasks import TaskView
 from tests.fakes.clock import FakeTime
+from tests.support.cli.deployments import JOB
 
-JOB = JobView(
-    name="j",
-    type="service",
-    version=2,
-    status="running",
-    spec={},
-    created_at=None,
-    groups={"g": GroupCounts(0)},
-    modified_index=1,
-)
 SERVING_JOB = msgspec.structs.replace(
     JOB, groups={"g": GroupCounts(1)}, spec={"groups": {"g": {"update": {"min_healthy": 10.0}}}}
 )

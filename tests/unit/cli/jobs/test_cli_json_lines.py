@@ -21,8 +21,8 @@ from cube.model import commands as c
 from cube.model.views.tasks import TaskView
 from tests.fakes.served import served
 from tests.support.builders import job_spec
+from tests.support.cli.progress_output import task
 from tests.support.command_line import cube
-from tests.unit.cli.jobs.test_cli_progress_output import task
 
 ROOT = Path(__file__).resolve().parents[4]
 FIELDS = {name: set(shape.__struct_fields__) | {"event"} for name, shape in (

@@ -6,9 +6,9 @@ import json
 from pathlib import Path
 
 from cube.model import commands as c
-from tests.fakes.served import Served, served
-from tests.support import command_line
+from tests.fakes.served import served
 from tests.support.builders import World, job_spec
+from tests.support.cli.plan import cube
 
 SHOP = """
 name = "shop"
@@ -27,17 +27,6 @@ def shop(tmp_path: Path, count: int = 2, command: str = "true", memory: str = "6
     file = tmp_path / "shop.toml"
     file.write_text(SHOP.format(count=count, command=command, memory=memory))
     return str(file)
-
-
-async def cube(api: Served, *arguments: str, stdin: str = "") -> tuple[int, list[str], str]:
-    """Run `cube` and return its exit code, stdout lines and stderr.
-
-    Assert that every command except `run` leaves the state unchanged.
-    """
-    before = api.world.state
-    done = await command_line.cube(api, *arguments, stdin=stdin)
-    assert api.world.state is before or arguments[0] == "run"
-    return done.code, done.out.splitlines(), done.err
 
 
 async def test_plan_of_a_new_job_shows_settings_and_placements(tmp_path: Path) -> None:

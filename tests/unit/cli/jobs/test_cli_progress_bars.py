@@ -26,8 +26,8 @@ from cube.cli.waiting.watching import display
 from tests.e2e.harness import WAIT_S
 from tests.fakes.served import served
 from tests.support.builders import job_spec
+from tests.support.cli.progress_output import task
 from tests.support.terminal import Terminal
-from tests.unit.cli.jobs.test_cli_progress_output import task
 
 ROOT = Path(__file__).resolve().parents[4]
 

@@ -14,7 +14,7 @@ from cube.model.ids import TaskId
 from cube.model.job import DockerOptions
 from cube.model.launch import Launch, LaunchNetwork
 from cube.model.network.egress import BRIDGE_MAC_PREFIX
-from tests.unit.drivers.docker.test_docker_parts import LAUNCH
+from tests.support.drivers.docker_parts import LAUNCH
 
 
 def launch_of(task: str, hostname: str = "") -> Launch:

@@ -22,24 +22,14 @@ from cube.drivers.docker.mesh import Endpoint
 from cube.drivers.docker.networks import routes, subnets
 from cube.drivers.docker.request import check_allowed, container_config, with_mac_address
 from cube.model.errors import DriverFailed
-from cube.model.ids import ClusterId, NodeId, TaskId
+from cube.model.ids import ClusterId, NodeId
 from cube.model.job import DockerOptions, MountSpec, MountType, Protocol
-from cube.model.launch import Launch, LaunchNetwork, LaunchPort, Observation, RunState
+from cube.model.launch import LaunchNetwork, LaunchPort, Observation, RunState
 from cube.model.lifecycle import Health
 from cube.model.security.privileges import ALLOW_WORDS, required_privileges
+from tests.support.drivers.docker_parts import LAUNCH, TASK
 
 MARKS = NodeLabels(ClusterId("c"), NodeId("n"), "boot-1")
-TASK = TaskId("00ff")
-LAUNCH = Launch(
-    cluster_id=ClusterId("c"),
-    node_id=NodeId("n"),
-    task_id=TASK,
-    task_name="job.group.0",
-    job="job",
-    group="group",
-    attempt=2,
-    image="image",
-)
 
 
 def config_of(log_driver: str = "json-file", **changes: Any) -> dict[str, Any]:

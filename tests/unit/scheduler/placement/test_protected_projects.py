@@ -17,8 +17,8 @@ from cube.model.storage.operations import Contents, DataDirectory, FailureCode, 
 from cube.model.storage.streams import Database, RecordStream, StreamStep
 from cube.scheduler import gathering, project_plans
 from tests.fakes.scheduler_cluster import Cluster
+from tests.support.scheduler.anonymous_volumes import write
 from tests.support.volume_operations import assign_standby, complete, data_on, record_round
-from tests.unit.scheduler.test_scheduler_anonymous_volumes import write
 
 LINE = "x-cube: {max_loss: 1m}"
 WEB = "web: {image: web, volumes: ['files:/files']}"

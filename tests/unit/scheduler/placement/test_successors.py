@@ -32,7 +32,7 @@ from cube.scheduler.move_targets import move_obstacles
 from cube.scheduler.one_offs import node_for
 from tests.fakes.scheduler_cluster import Cluster
 from tests.support.builders import GIB, job
-from tests.unit.scheduler.test_scheduler_pulls import (
+from tests.support.scheduler.pulls import (
     DEADLINE_MS,
     answer,
     app,

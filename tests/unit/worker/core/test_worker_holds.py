@@ -14,7 +14,7 @@ from cube.model.task import Task
 from cube.worker.core import inputs as i
 from cube.worker.core import instructions as do
 from tests.support.volume_operations import volumes
-from tests.unit.worker.core.test_worker_machine import Bench, make_task, seen
+from tests.support.worker.machine import Bench, make_task, seen
 
 RUNNING = make_task(TaskState.RUNNING, handle="h1")
 STOPPED = seen(RunState.EXITED, exit_code=0)

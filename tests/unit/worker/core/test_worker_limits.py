@@ -10,7 +10,7 @@ from cube.model.launch import Observation, RunState
 from cube.model.resources import Resources
 from cube.worker.core.endings import cause_of
 from cube.worker.core.local_task import Cause
-from tests.unit.worker.core.test_worker_parts import launch_of
+from tests.support.worker.parts import launch_of
 
 
 def test_ulimits_from_group_and_docker_options_reach_the_drivers() -> None:

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from cube.model.ids import ClusterId, NodeId, TaskId
+from cube.model.ids import TaskId
 from cube.model.job import (
     CheckSpec,
     CheckType,
@@ -30,24 +30,11 @@ from cube.worker.core.health import (
     fresh_checks,
     overall,
 )
-from cube.worker.core.launch import LaunchRefused, LocalNode, build_launch
+from cube.worker.core.launch import LaunchRefused, build_launch
 from cube.worker.core.restart import Final, RestartAfter, after_end, restart_times, spread_ms
 from tests.support import builders
-from tests.unit.worker.core.test_worker_machine import make_task
-
-NODE = LocalNode(ClusterId("c"), NodeId("a"), "node-a", "10.0.0.1")
-PORTS = (TaskPort("my-http", 20_001, 80, Protocol.TCP), TaskPort("dns", 20_002, 0, Protocol.UDP))
-
-
-def launch_of(driver: str, node: LocalNode = NODE, **group: Any) -> Launch:
-    launch = build_launch(
-        make_task(driver=driver, ports=PORTS, slot=2, version=7, fence=41),
-        builders.group(**group),
-        3,
-        node,
-    )
-    assert isinstance(launch, Launch)
-    return launch
+from tests.support.worker.machine import make_task
+from tests.support.worker.parts import NODE, launch_of
 
 
 def test_task_environment_has_the_documented_cube_variables() -> None:

@@ -1,0 +1,9 @@
+"""Helpers for unit/api/test_api_forecast.py, which other tests use too."""
+
+from __future__ import annotations
+
+from tests.support.builders import World, node_facts
+
+
+def three() -> World:
+    return World(*(node_facts(f"n{number}", number) for number in (1, 2, 3)))

@@ -1,0 +1,9 @@
+"""Helpers for unit/cluster/test_gossip_loop.py, which other tests use too."""
+
+from __future__ import annotations
+
+from cube.gossip.settings import GossipSettings
+
+FAST = GossipSettings(
+    probe_ms=150, probe_timeout_ms=60, gossip_ms=20, tick_ms=10, sync_ms=500, reconnect_ms=200
+).check()
