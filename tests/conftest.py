@@ -131,4 +131,4 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 @pytest.fixture
 def unowned_volumes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let any job mount any volume, to build the states that Cube 0.6 may have left behind."""
-    monkeypatch.setattr("cube.data.volume_owners._foreign_volumes", lambda *_: ())
+    monkeypatch.setattr("cube.data.volumes.owners._foreign_volumes", lambda *_: ())

@@ -18,8 +18,8 @@ from cube.cluster.silent_voters import without_quorum
 from cube.cluster.state_feed import StateFeed
 from cube.data.explain.backups import backup_warnings
 from cube.data.explain.missing_data import emptied_warnings, missing_data_warnings
-from cube.data.leases import leaderless_warning
-from cube.data.volume_claims import lost_volume_warnings
+from cube.data.protection.leases import leaderless_warning
+from cube.data.volumes.claims import lost_volume_warnings
 from cube.images.core.blob_placement import disk_full_warning
 from cube.manager.dry_run import Foreseeable, dry_run
 from cube.manager.forecast import forecast, forecast_job

@@ -30,7 +30,7 @@ from cube.cluster.readiness import Readiness
 from cube.cluster.silent_voters import without_quorum
 from cube.cluster.task_probes import TaskProbes
 from cube.config import Config
-from cube.data.leases import projects_stopped_ms
+from cube.data.protection.leases import projects_stopped_ms
 from cube.gossip.swim import Swim
 from cube.manager.autoscale_loop import AutoscaleLoop
 from cube.manager.leader_loop import LeaderLoop

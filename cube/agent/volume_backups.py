@@ -123,7 +123,7 @@ class NodeBackups:
                     operation, repository, staging, execute, base_backup, extend
                 )
             if self.standbys is None:
-                raise VolumeFailed(FailureCode.NO_DATA, request.names[0])
+                raise VolumeFailed(FailureCode.NO_DATA, request.volume)
             return await backup_runners.back_up_standby(
                 operation, repository, staging, self.standbys
             )

@@ -14,8 +14,8 @@ from cube.agent.node import Loops, Node
 from cube.agent.volume_backups import NodeBackups
 from cube.cluster.state_feed import until
 from cube.config import Switch
-from cube.data.volume_options import backup_options
-from cube.data.volume_sets import set_or_alone, tasks_of_set
+from cube.data.recovery.volume_options import backup_options
+from cube.data.volumes.sets import set_or_alone, tasks_of_set
 from cube.drivers.docker.engine.settings import DockerSettings
 from cube.drivers.docker.labels import LABEL_APP, LABEL_CLUSTER
 from cube.model.cluster import ClusterState

@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from cube.api.recoveries import failover_at_ms, has_failed, is_short_of_hosts, job_down
 from cube.api.shortfalls import Gap, JobGaps, shortfall, trimmed
 from cube.api.slots import JobStatus, SlotsOfJobs, count_everywhere
-from cube.data.abandoned_copies import AbandonedCopy, abandoned_copies
 from cube.data.explain.backups import (
     BackupStatus,
     describe_backup_failure,
@@ -34,9 +33,10 @@ from cube.data.explain.standbys import (
     remaining_names,
     watched_sets,
 )
-from cube.data.failovers import is_gone
-from cube.data.project_files import FILE_VOLUME_SUFFIX, main_volume
-from cube.data.volume_claims import records_named, volume_reference
+from cube.data.protection.failovers import is_gone
+from cube.data.recovery.abandoned_copies import AbandonedCopy, abandoned_copies
+from cube.data.specs.project_files import FILE_VOLUME_SUFFIX, main_volume
+from cube.data.volumes.claims import records_named, volume_reference
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.cluster_warnings import Topic, WarningText
 from cube.model.cron_runs import CronState, RunStatus

@@ -10,9 +10,9 @@ from cube.api.render import rfc3339
 from cube.api.slots import JobStatus, JobSummary
 from cube.data.explain.backups import BackupStatus, watched_volumes
 from cube.data.explain.standbys import StandbyStatus, WatchedSet, watched_members
-from cube.data.failovers import is_stranded
-from cube.data.volume_options import is_wal_archived
-from cube.data.volume_sets import VolumeSet, data_sets
+from cube.data.protection.failovers import is_stranded
+from cube.data.recovery.volume_options import is_wal_archived
+from cube.data.volumes.sets import VolumeSet, data_sets
 from cube.model.cluster import ClusterState, Job
 from cube.model.deployment import DeploymentStatus
 from cube.model.diagnostics.site_names import misled_jobs

@@ -6,13 +6,13 @@ import math
 from collections.abc import Collection, Sequence
 
 from cube.api.shortfalls import RECOVERY_MS, Gap
-from cube.data.data_names import data_names
-from cube.data.failovers import is_gone, usable_copy
-from cube.data.leases import stopped_within_ms
-from cube.data.project_files import main_volume
-from cube.data.protection import FAILOVER_NODES_MIN
-from cube.data.volume_claims import volume_reference
-from cube.data.volume_sets import VolumeSet, data_sets
+from cube.data.protection.failovers import is_gone, usable_copy
+from cube.data.protection.leases import stopped_within_ms
+from cube.data.protection.set_plans import FAILOVER_NODES_MIN
+from cube.data.specs.project_files import main_volume
+from cube.data.volumes.claims import volume_reference
+from cube.data.volumes.data_names import data_names
+from cube.data.volumes.sets import VolumeSet, data_sets
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.diagnostics.site_names import visitors_back_at_ms
 from cube.model.findings import EngineDown, JobDown, NodeDown, TasksUnplaced

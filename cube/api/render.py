@@ -14,8 +14,8 @@ import msgspec
 
 from cube.api.slots import JobSummary
 from cube.cluster.core.voter_selection import LAG_ENTRIES_MAX
-from cube.data.database_accounts import account_changes
-from cube.data.image_choice import revived_builds
+from cube.data.deploys.database_accounts import account_changes
+from cube.data.deploys.image_choice import revived_builds
 from cube.jobfile.render import render as render_spec
 from cube.model import exposure
 from cube.model.autoscaling import describe, describe_policy

@@ -7,8 +7,6 @@ from collections.abc import Iterable, Iterator, Sequence
 import msgspec
 
 from cube.api.render import rfc3339
-from cube.data.abandoned_copies import as_abandoned
-from cube.data.data_names import data_label
 from cube.data.explain.failures import cannot, describe_failure, describe_missing_set_aside
 from cube.data.explain.standbys import (
     WatchedSet,
@@ -20,8 +18,10 @@ from cube.data.explain.standbys import (
     stream_cause,
     was_lossless,
 )
-from cube.data.project_files import main_volume
-from cube.data.standby_tasks import is_checked, is_leaving
+from cube.data.protection.standby_tasks import is_checked, is_leaving
+from cube.data.recovery.abandoned_copies import as_abandoned
+from cube.data.specs.project_files import main_volume
+from cube.data.volumes.data_names import data_label
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.model.storage.operations import (
@@ -121,7 +121,7 @@ def _backup_warnings(state: ClusterState, parts: Sequence[VolumeOperation]) -> I
     names = {record.name for record in state.volumes.get(job.id, {}).values()}
     for name in sorted(names.difference(*(part.request.names for part in parts))):
         yield f"{name} is not included, because it is not backed up as a volume of this project"
-    frozen = [part.request.names[0] for part in parts if part.backup is None]
+    frozen = [part.request.volume for part in parts if part.backup is None]
     if len(frozen) > 1 and not job.stopped:
         text = f"{', '.join(frozen)} were not copied at one instant, and may disagree"
         advice = "; to change that, set max_loss for the whole project (docs/guides/protect.md)"
@@ -136,8 +136,8 @@ def _missing_data_hint(state: ClusterState, operation: VolumeOperation) -> str:
     if not is_missing or request.kind is OperationKind.RESTORE:
         return ""
     if request.kind is OperationKind.FAILOVER:
-        return describe_lost_copy(state, state.storage.standby_of(request.source, request.names[0]))
-    return describe_rescue(state, request.source, request.names[0])
+        return describe_lost_copy(state, state.storage.standby_of(*request.key))
+    return describe_rescue(state, *request.key)
 
 
 def last_backup_view(data: VolumeData) -> BackupView | None:

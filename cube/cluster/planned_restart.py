@@ -7,7 +7,7 @@ import logging
 from collections.abc import Callable
 
 from cube.asyncutil.timeouts import within
-from cube.data.leases import wait_ms
+from cube.data.protection.leases import wait_ms
 from cube.model.cluster import ClusterState
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId

@@ -2,7 +2,7 @@
 
 Such paths do not exist on the nodes. If any service may write to the path, the mount becomes a
 volume named after the path, regardless of its contents. The files are copied into that volume
-(cube.data.project_files). If all services mount the path read-only, each file is shipped with the
+(cube.data.specs.project_files). If all services mount the path read-only, each file is shipped with the
 job and mounted individually. Peers do not share the volume (see own_copies.py).
 
 A mounted path below another one has a volume of its own, which is also mounted at its place in the
@@ -29,7 +29,7 @@ from cube.compose.preparation import BundleToSend, ValueToStore
 from cube.compose.section import Reading, storage_name
 from cube.compose.stored_values import add_value
 from cube.compose.surroundings import LocalFile, LocalFiles
-from cube.data.project_files import FILE_VOLUME_SUFFIX
+from cube.data.specs.project_files import FILE_VOLUME_SUFFIX
 from cube.model.parsing.tree_reader import shown
 from cube.model.storage.bundles import NO_OWNER, KeptOwner, repository_of
 from cube.model.storage.stored_values import NAME, StoredKind, StoredRef

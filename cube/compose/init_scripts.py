@@ -10,9 +10,9 @@ import posixpath
 from cube.compose.hostpaths import is_nested, path_name
 from cube.compose.mounts import listed_mounts
 from cube.compose.section import Reading
-from cube.data.anonymous_volumes import clean_path, is_within
-from cube.data.databases import HOME
-from cube.data.project_files import FILE_VOLUME_SUFFIX
+from cube.data.specs.anonymous_volumes import clean_path, is_within
+from cube.data.specs.databases import HOME
+from cube.data.specs.project_files import FILE_VOLUME_SUFFIX
 
 SCRIPTS = "/docker-entrypoint-initdb.d"
 

@@ -2,7 +2,7 @@
 
 A shared volume would put the members on one node. Sharing is kept wherever one service may write
 for another: an empty path, a service that prepares it, or the web and the worker of an application.
-cube.data.peers says who the peers are. This module decides only whether a path is safe to split.
+cube.data.specs.peers says who the peers are. This module decides only whether a path is safe to split.
 """
 
 from __future__ import annotations
@@ -15,8 +15,9 @@ from cube.compose.mounts import listed_mounts
 from cube.compose.notes import NAMES_MAX
 from cube.compose.section import Reading
 from cube.compose.service import group_name
-from cube.data.peers import QUORUM_MIN, Candidate, Family, families, numbered_alike, unnumbered
-from cube.data.project_files import FILE_VOLUME_SUFFIX
+from cube.data.specs.peers import Candidate, Family, families
+from cube.data.specs.project_files import FILE_VOLUME_SUFFIX
+from cube.data.specs.quorums import QUORUM_MIN, numbered_alike, unnumbered
 from cube.model.parsing.tree_reader import shown
 from cube.model.storage.volumes import plain_path
 from cube.model.units import listed

@@ -30,7 +30,7 @@ from cube.compose.service import ProjectDefinitions, group_name, read_service
 from cube.compose.stored_values import read_values, stored_names
 from cube.compose.surroundings import ProjectInputs
 from cube.compose.volume_drivers import driver_mount
-from cube.data.written_names import written_name
+from cube.data.specs.written_names import written_name
 from cube.jobfile.keys import GROUP, NAME, NAME_ACCEPTED
 from cube.jobfile.read import parse_tree
 from cube.jobfile.volumes import VOLUME

@@ -12,7 +12,7 @@ from functools import partial
 
 import msgspec
 
-from cube.data.volume_sets import set_or_alone, tasks_of_set
+from cube.data.volumes.sets import set_or_alone, tasks_of_set
 from cube.images.core.image_gc import (
     NEVER_PERCENT,
     ImageMemory,
@@ -289,7 +289,7 @@ def wanted_images(state: ClusterState, node_id: NodeId) -> frozenset[str]:
     tasks = [task for local_node in local_nodes for task in state.tasks_of_node(local_node)]
     for standby in state.storage.standbys:
         if any(holder in local_nodes for holder, _, _ in standby.docker_volumes()):
-            tasks += tasks_of_set(state, set_or_alone(state, standby.source, standby.names[0]))
+            tasks += tasks_of_set(state, set_or_alone(state, *standby.key))
     for task in tasks:
         group = state.group_of(task)
         if group is None or not group.image:

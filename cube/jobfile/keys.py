@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 
-from cube.data.plan import MAX_LOSS_MS_MIN
+from cube.data.specs.plan import MAX_LOSS_MS_MIN
 from cube.jobfile.autoscale import AUTOSCALE
 from cube.jobfile.command_keys import ABSOLUTE_PATH, ARGV, POST_START, PRE_STOP, USER
 from cube.jobfile.docker_keys import DOCKER, ULIMITS

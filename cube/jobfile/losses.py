@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Mapping
 
-from cube.data.anonymous_volumes import abandoned_data
-from cube.data.mount_changes import storage_changes
+from cube.data.deploys.mount_changes import storage_changes
+from cube.data.specs.anonymous_volumes import abandoned_data
 from cube.jobfile.update import reverted_edits
 from cube.model.job import JobSpec
 from cube.model.origin import describe_origin, origins_differ

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from cube.data.project_files import is_file_volume
+from cube.data.specs.project_files import is_file_volume
 from cube.model.job import MountSpec, MountType
 from cube.model.parsing.tree_reader import Table, shown
 from cube.model.storage import filesystems

@@ -8,7 +8,12 @@ from dataclasses import replace
 
 import msgspec
 
-from cube.data.project_files import FILE_VOLUME_SUFFIX, is_copy_name, is_file_volume, volume_at
+from cube.data.specs.project_files import (
+    FILE_VOLUME_SUFFIX,
+    is_copy_name,
+    is_file_volume,
+    volume_at,
+)
 from cube.jobfile.command_keys import ABSOLUTE_PATH
 from cube.jobfile.group_keys import (
     AFFINITY,

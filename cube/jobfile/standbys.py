@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from cube.data.plan import MAX_LOSS_MS_MAX, Exemption, own_max_loss_ms, parts_of
+from cube.data.specs.plan import MAX_LOSS_MS_MAX, Exemption, own_max_loss_ms, parts_of
 from cube.model.job import (
     TIME_ZONE_PATH,
     FailoverMode,

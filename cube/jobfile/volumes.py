@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from cube.data.plan import MAX_LOSS_MS_MAX, MAX_LOSS_MS_MIN
+from cube.data.specs.plan import MAX_LOSS_MS_MAX, MAX_LOSS_MS_MIN
 from cube.jobfile.section import Key, Section
 from cube.jobfile.values import Boolean, Custom, Duration, Integer, Schema, Texts, nullable
 from cube.model.job import ARGV_BYTES_MAX, ARGV_MAX, GroupSpec, MountType, VolumeOptions
@@ -69,6 +69,9 @@ VOLUME = Section(
         "backup",
         field="backup_ms",
         type=_Interval(BACKUP_MS_MIN),
+        is_unset=lambda options: not options.has_backup_interval,
+        example='"24h"',
+        default_note="a day, or an hour for files that have a standby",
         help="The time between backups, once the cluster has a `volume_repository`.",
     ),
     Key(
@@ -92,6 +95,9 @@ VOLUME = Section(
         "pause_max",
         field="pause_max_ms",
         type=Duration(1),
+        is_unset=lambda options: not options.has_pause_max,
+        example='"30s"',
+        default_note="30 seconds",
         help="The longest time that a backup or standby copy may freeze the tasks. If it needs "
         f"longer, it fails. At most {format_duration(PAUSE_MS_MAX)}.",
     ),
@@ -160,7 +166,16 @@ def _options(table: Table) -> VolumeOptions:
         f"keep_{name}": type_.read(keep, name, defaults[name]) for name, type_ in _KEEP.items()
     }
     keep.close()
-    options = VolumeOptions(**VOLUME.read_all(table, keep=0) | counts)
+    fields = VOLUME.read_all(table, keep=0) | counts
+
+    def repeats_default(key: str) -> bool:
+        return table.raw(key) is not None and fields[VOLUME.keys[key].field] == VOLUME.default(key)
+
+    options = VolumeOptions(
+        **fields,
+        is_backup_explicit=repeats_default("backup"),
+        is_pause_max_explicit=repeats_default("pause_max"),
+    )
     for key, limit_ms in _LIMITS_MS.items():
         if (VOLUME.keys[key].value_in(options) or 0) > limit_ms:
             table.error(key, f"must be at most {format_duration(limit_ms)}")

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from cube.data.project_files import copied_volumes
-from cube.data.written_names import written_name
+from cube.data.specs.project_files import copied_volumes
+from cube.data.specs.written_names import written_name
 from cube.model.autoscaling import TOLERANCE_PERCENT
 from cube.model.job import DriverName, GroupSpec, JobSpec, SecretRef, UpdateOrder
 from cube.model.parsing.addresses import is_loopback, is_node_loopback

@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
 
-from cube.data.failovers import is_gone
+from cube.data.protection.failovers import is_gone
 from cube.manager import forecast_causes as causes
 from cube.manager.dry_run import NEW_JOB, effects
 from cube.manager.host_loss import HostLoss

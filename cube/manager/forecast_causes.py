@@ -10,14 +10,14 @@ from __future__ import annotations
 
 import msgspec
 
-from cube.data.data_names import data_names
 from cube.data.explain.standbys import stream_cause
-from cube.data.failovers import usable_copy
-from cube.data.leases import lost_after_ms
-from cube.data.protection import protection_of
-from cube.data.volume_claims import NAMES_SHOWN_MAX, volume_reference
-from cube.data.volume_sets import VolumeSet, set_or_alone, standby_limit
-from cube.data.written_names import is_project_path
+from cube.data.protection.failovers import usable_copy
+from cube.data.protection.leases import lost_after_ms
+from cube.data.protection.set_plans import protection_of
+from cube.data.specs.written_names import is_project_path
+from cube.data.volumes.claims import NAMES_SHOWN_MAX, volume_reference
+from cube.data.volumes.data_names import data_names
+from cube.data.volumes.sets import VolumeSet, set_or_alone, standby_limit
 from cube.manager.host_loss import HostLoss, Lack, MissingPath
 from cube.model.cluster import Job
 from cube.model.diagnostics.explain import Obstacle
@@ -76,7 +76,7 @@ def _protection_fix(after: HostLoss, job: Job, group_name: str, volume: Volume) 
     if group_name in advice.groups:
         return advice.fix
     spelling = job.spelling
-    is_named = not (volume.target or is_project_path(spelling, volume.name))
+    is_named = not (volume.is_anonymous or is_project_path(spelling, volume.name))
     if not is_named or peers_of(after.state, job, group_name):
         return ""
     # The project's max_loss does not cover the group, but a volume's own options do.

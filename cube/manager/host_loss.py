@@ -6,10 +6,10 @@ from collections.abc import Mapping
 
 import msgspec
 
-from cube.data.failovers import is_gone
-from cube.data.project_leases import needing_project_lease
-from cube.data.volume_claims import records_named
-from cube.data.volume_sets import (
+from cube.data.protection.failovers import is_gone
+from cube.data.protection.project_leases import needing_project_lease
+from cube.data.volumes.claims import records_named
+from cube.data.volumes.sets import (
     VolumeSet,
     copies_in,
     set_of,
@@ -293,7 +293,7 @@ class HostLoss(Simulation):
             request = operation.request
             if request.kind is not OperationKind.FAILOVER or is_gone(state, request.target):
                 continue
-            volume_set = set_of(state, request.source, request.names[0])
+            volume_set = set_of(state, *request.key)
             if volume_set is not None and self._lacks_image(volume_set, request.target):
                 failure = VolumeFailure(FailureCode.IMAGE)
                 self.do(AdvanceVolumeOperation(request.id, OperationStep.FAILED, failure))
@@ -306,7 +306,7 @@ class HostLoss(Simulation):
 
     def _lacks_image(self, volume_set: VolumeSet, target: NodeId) -> bool:
         standbys = self.real.storage.standbys_of(volume_set.node_id, volume_set.names)
-        standby = standbys[-1] if standbys else None  # rounds report a missing image
+        standby = next(reversed(standbys.copiers or standbys.streams), None)  # rounds report images
         if standby is None or not (standby.copy or standby.missing_image):
             return False  # its copy is only planned, and the images will come with it
         reported = standby.missing_image if standby.target == target else ""

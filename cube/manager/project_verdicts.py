@@ -11,17 +11,17 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from cube.data.data_names import data_names
+from cube.data.deploys.replica_volumes import with_sharing
 from cube.data.explain.standbys import describe_long_freezes, watched_members
-from cube.data.failovers import is_gone, usable_copy
-from cube.data.memory_stores import describe_unsaved, unsaved_groups
-from cube.data.plan import parts_of
-from cube.data.protection import has_spare_node, protection_of
-from cube.data.replica_volumes import with_sharing
-from cube.data.standby_backups import backup_interval_ms
-from cube.data.volume_claims import NAMES_SHOWN_MAX
-from cube.data.volume_options import WAL_UPLOAD_MS, archives_wal
-from cube.data.volume_sets import VolumeSet, data_sets
+from cube.data.protection.failovers import is_gone, usable_copy
+from cube.data.protection.set_plans import has_spare_node, protection_of
+from cube.data.recovery.standby_backups import backup_interval_ms
+from cube.data.recovery.volume_options import WAL_UPLOAD_MS, archives_wal
+from cube.data.specs.memory_stores import describe_unsaved, unsaved_groups
+from cube.data.specs.plan import parts_of
+from cube.data.volumes.claims import NAMES_SHOWN_MAX
+from cube.data.volumes.data_names import data_names
+from cube.data.volumes.sets import VolumeSet, data_sets
 from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render
 from cube.model.cluster import ClusterState, Job
@@ -160,7 +160,7 @@ def verdict(
                 service = job.spelling.service(group.group)
                 text = f" now: if {node} dies, {service} stays down: {group.reason}"
                 return unprotected(text, group.fix)
-    if stuck := [one for one in automatic if (one.node_id, one.names[0]) not in failovers]:
+    if stuck := [one for one in automatic if one.key not in failovers]:
         text = f" now: {_names(state, job, stuck)} would not fail over"
         return unprotected(text, f"cube status {job.name}")
     is_ready = all(_has_copy(real, state, one) for one in automatic)

@@ -212,7 +212,7 @@ class MountSpec(msgspec.Struct, frozen=True):
     - `target`: for a process, just the file's name.
     - `shared`: all of the job's tasks that use the mount run on the node that stores its data.
     - `create`: create the bind directory if it is missing, and keep the slot on that node.
-    - `copy_to`: for a secret, a config or a bundle of files; see cube.data.project_files.
+    - `copy_to`: for a secret, a config or a bundle of files; see cube.data.specs.project_files.
     - `options`: comma-separated mount options; for a bind mount, its propagation.
     - `options_secret`: a secret with more options of a file system, such as its password.
     """
@@ -489,7 +489,8 @@ class GroupSpec(msgspec.Struct, frozen=True):
     endpoint_mode: EndpointMode = EndpointMode.AUTO
     ingress_h2c: bool = False  # sites connect to the tasks over HTTP/2 without TLS
     ingress_sticky_cookie: str = ""  # the name of the cookie that keeps a visitor on one task
-    shares_volumes: bool = False  # all mounts count as `shared`; see cube.data.replica_volumes
+    # All mounts count as `shared`; see cube.data.deploys.replica_volumes.
+    shares_volumes: bool = False
     cron: CronSpec | None = None  # if set, `count` is 0, and the group runs as one-offs
     # The names in `ingress` if the group itself opens port 80 or 443. See cube.model.own_proxies.
     own_sites: tuple[str, ...] = ()
@@ -572,18 +573,34 @@ class GroupSpec(msgspec.Struct, frozen=True):
         return self.on_partition is OnPartition.STOP or self.at_most_one
 
 
+DEFAULT_BACKUP_MS = 24 * 3_600_000
+DEFAULT_PAUSE_MAX_MS = 30_000
+
+
 class VolumeOptions(msgspec.Struct, frozen=True, kw_only=True):
     """The backup, move and standby options for one of a job's named volumes."""
 
-    backup_ms: int = 24 * 3_600_000  # interval between backups; 0 turns them off
+    backup_ms: int = DEFAULT_BACKUP_MS  # interval between backups; 0 turns them off
     keep_daily: int = 7
     keep_weekly: int = 4
     keep_monthly: int = 6
-    pause_max_ms: int = 30_000  # a backup that would freeze the tasks for longer is abandoned
+    # A backup that would freeze the tasks for longer is abandoned.
+    pause_max_ms: int = DEFAULT_PAUSE_MAX_MS
     before: tuple[str, ...] = ()  # a command that runs in the task before each backup
     move: bool = True  # if False, a drain leaves the volume on its node
     external: bool = False  # if True, another job may own the volume, and a purge keeps it
     max_loss_ms: int | None = None  # 0 means no standby, and None the job's own value
+    # The file gives the default value explicitly, which counts like any other that it gives.
+    is_backup_explicit: bool = False
+    is_pause_max_explicit: bool = False
+
+    @property
+    def has_backup_interval(self) -> bool:
+        return self.is_backup_explicit or self.backup_ms != DEFAULT_BACKUP_MS
+
+    @property
+    def has_pause_max(self) -> bool:
+        return self.is_pause_max_explicit or self.pause_max_ms != DEFAULT_PAUSE_MAX_MS
 
 
 class FailoverMode(enum.StrEnum):
@@ -606,7 +623,7 @@ class JobSpec(msgspec.Struct, frozen=True, weakref=True):
     volumes: dict[str, VolumeOptions] = {}  # by volume name; other volumes have the defaults
     external: tuple[str, ...] = ()  # the secrets and configs that a purge keeps, as KIND/NAME
     confidential: tuple[str, ...] = ()  # see cube.model.security.variables
-    max_loss_ms: int = 0  # protects all of the job's data; see cube.data.plan
+    max_loss_ms: int = 0  # protects all of the job's data; see cube.data.specs.plan
     failover: FailoverMode = FailoverMode.AUTOMATIC
 
     @property

@@ -89,7 +89,7 @@ class LaunchFile(msgspec.Struct, frozen=True, kw_only=True):
     `target` is a path for a container, or a file name for a process. If `uid` or `gid` is None, the
     task's uid or gid is used, but a file that all users can read needs no owner. `data` is filled
     in just before the launch. With `copy_to`, the file is written to a volume instead (see
-    cube.data.project_files).
+    cube.data.specs.project_files).
     """
 
     value: LaunchValue

@@ -50,7 +50,11 @@ SINCE: dict[str, int] = {
     "Storage.clock_jumps": 8,
     "StoredVersion.expires_at_ms": 8,
     "SubmitJob.builds": 8,
+    "VolumeOptions.is_backup_explicit": 8,
+    "VolumeOptions.is_pause_max_explicit": 8,
 }
+# Files that earlier releases accept set these fields, so a lower level drops them instead of refusing.
+_DROPPED = {"VolumeOptions.is_backup_explicit", "VolumeOptions.is_pause_max_explicit"}
 LEVEL_0_7 = 8  # the state machine applies the rules that are new in Cube 0.7 from this level on
 
 NO_UPGRADE = f"the cluster was created before Cube {OLDEST_RELEASE}, and cannot be upgraded"
@@ -132,8 +136,8 @@ def usable(
     is_first = isinstance(body, c.InitCluster)  # a new cluster has no older release to downgrade to
     if not above or is_first:
         return body
-    if isinstance(body, AUTOMATIC_COMMANDS):
-        body = _without(body, above)
+    is_automatic = isinstance(body, AUTOMATIC_COMMANDS)
+    body = _without(body, above if is_automatic else _DROPPED.intersection(above))
     wanted = max((above[name] for name in features_used(body, above)), default=0)
     return _level_refusal(state, wanted) if wanted else body
 
@@ -142,6 +146,8 @@ def _without(value: Any, above: Container[str]) -> Any:
     """Return the value with the fields named in `above` reset to their defaults."""
     if isinstance(value, tuple):
         return tuple(_without(inner, above) for inner in value)
+    if isinstance(value, dict):
+        return {key: _without(inner, above) for key, inner in value.items()}
     if not isinstance(value, msgspec.Struct):
         return value
     changed = {}

@@ -51,7 +51,8 @@ class JobAccepted(msgspec.Struct, frozen=True, tag="job"):
     version: int
     changed: bool
     created: bool
-    operation_id: str = ""  # the check that the new version waits for (see data.major_upgrades)
+    # The check that the new version waits for (see data.deploys.major_upgrades).
+    operation_id: str = ""
 
 
 class RunStarted(msgspec.Struct, frozen=True, tag="run"):

@@ -143,8 +143,9 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     closed_port: ClosedPort | None = None  # set while the proxy cannot connect to the attempt
     # Why the last attempt ended, if `message` also says what follows, such as a restart.
     cause: Prose = ""
-    is_upgrade: bool = False  # set with `is_standby` for the tasks of cube.data.major_upgrades
-    has_project_lease: bool = False  # see cube.data.project_leases
+    # Set with `is_standby` for the tasks of cube.data.deploys.major_upgrades.
+    is_upgrade: bool = False
+    has_project_lease: bool = False  # see cube.data.protection.project_leases
     lease_index: int = 0  # the log entry that gave the task its project lease, or 0
 
     @property

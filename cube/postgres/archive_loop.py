@@ -12,8 +12,8 @@ from typing import Protocol
 
 from cube.asyncutil.loop_supervisor import LoopSupervisor
 from cube.asyncutil.timeouts import within
-from cube.data.volume_options import WAL_UPLOAD_MS, archives_wal
-from cube.data.volume_sets import set_of
+from cube.data.recovery.volume_options import WAL_UPLOAD_MS, archives_wal
+from cube.data.volumes.sets import set_of
 from cube.model.cluster import ClusterState
 from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import BackupRecord, FailureCode, VolumeFailure

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from cube.asyncutil.loop_supervisor import LoopSupervisor
-from cube.data.standby_tasks import database_task, mount_point
+from cube.data.protection.standby_tasks import database_task, mount_point
 from cube.model.cluster import ClusterState, Job
 from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId, TaskId, TaskIds
@@ -109,7 +109,7 @@ class NodeDatabases:
         return PsqlPrimary(self.shell(task), mounted_at)
 
     def _replica(self, standby: Standby, database: Database, task: Task) -> ShellReplica:
-        mounted_at = mount_point(self.node.state, task, standby.names[0])
+        mounted_at = mount_point(self.node.state, task, standby.volume)
         return ShellReplica(
             self.shell(task),
             database,

@@ -9,7 +9,7 @@ from collections.abc import AsyncGenerator, Callable
 from dataclasses import dataclass, field
 
 from cube.asyncutil.loop_supervisor import LoopSupervisor
-from cube.data.standby_tasks import database_task
+from cube.data.protection.standby_tasks import database_task
 from cube.model.cluster import ClusterState
 from cube.model.storage.streams import RecordStream, ServerFault, StreamStep
 from cube.model.task import Task
@@ -92,11 +92,11 @@ class HealthLoop:
         while standby := self.node.state.storage.standby(id_):
             state = self.node.state
             task = expected_task(state, standby)
-            if task is None or not self._is_running(task, standby.names[0]):
+            if task is None or not self._is_running(task, standby.volume):
                 yield task, reading_of_task(state, task, self.node.clock.now_ms()) if task else None
                 continue
             async with contextlib.aclosing(self.probe(task)) as probe:
-                while self._is_running(task, standby.names[0]):
+                while self._is_running(task, standby.volume):
                     yield task, await self._examine(probe, self._sessions[id_])
 
     def _is_running(self, task: Task, name: str) -> bool:
@@ -115,8 +115,8 @@ class HealthLoop:
         standby = storage.standby(id_)
         if standby is None or standby.fault is fault:
             return
-        if storage.promotion_of(self.node.id, standby.names[0]):
+        if storage.promotion_of(self.node.id, standby.volume):
             return
         body = RecordStream(id=id_, step=StreamStep.PROBED, fault=fault, number=age_ms)
         if await self.node.is_accepted(body):
-            _log.warning("database_fault volume=%s fault=%s", standby.names[0], fault or "none")
+            _log.warning("database_fault volume=%s fault=%s", standby.volume, fault or "none")

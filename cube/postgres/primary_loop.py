@@ -12,9 +12,9 @@ from collections.abc import Awaitable, Callable, Container
 from dataclasses import dataclass, field
 
 from cube.asyncutil.loop_supervisor import LoopSupervisor
-from cube.data.failovers import is_gone
-from cube.data.plan import asks_for_stream, streamed_volume
-from cube.data.standby_tasks import database_task, mount_point, standby_task
+from cube.data.protection.failovers import is_gone
+from cube.data.protection.standby_tasks import database_task, mount_point, standby_task
+from cube.data.specs.plan import asks_for_stream, streamed_volume
 from cube.model.cluster import ClusterState
 from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from cube.asyncutil.loop_supervisor import LoopSupervisor
 from cube.asyncutil.timeouts import within
 from cube.cluster.state_feed import until
-from cube.data.failovers import is_gone
-from cube.data.standby_tasks import database_task, standby_task
+from cube.data.protection.failovers import is_gone
+from cube.data.protection.standby_tasks import database_task, standby_task
 from cube.model.backoff import doubling_ms
 from cube.model.cluster import ClusterState
 from cube.model.errors import DriverFailed, VolumeFailed
@@ -73,7 +73,7 @@ class TargetLoop:
             one.id: one.stream.copy_id
             for one in state.storage.standbys
             if one.target == self.node.id and one.stream and one.stream.database
-            if not state.storage.promotion_of(one.source, one.names[0])
+            if not state.storage.promotion_of(*one.key)
         }
 
     async def _keep_following(self, id_: str) -> None:
@@ -116,7 +116,7 @@ class TargetLoop:
         state = self.node.state
         if is_gone(state, standby.source) or standby.stream is None or standby.stream.refusal:
             return None
-        return None if standby.fault else database_task(state, standby.source, standby.names[0])
+        return None if standby.fault else database_task(state, *standby.key)
 
     async def _follow(self, standby: Standby, *, is_stuck: bool) -> bool:
         """Take the standby's next step. Return False if its copy does not follow, but should."""
@@ -186,7 +186,7 @@ class TargetLoop:
             except DriverFailed as error:
                 raise VolumeFailed(FailureCode.IMAGE, error.message) from error
         if not standby.has_own_copy:
-            await self.create(volume, standby.names[0], database.owner)
+            await self.create(volume, standby.volume, database.owner)
         body = StartStandbyTask(id=standby.id, task_id=self.new_task_id(), previous=previous)
         await self.node.is_accepted(body)
         return body.task_id
@@ -266,8 +266,8 @@ class TargetLoop:
         if standby.stream is not None and standby.has_own_copy:
             await (await self._started(standby)).promote()
         else:  # the copy of an earlier standby, whose task is gone
-            await self.detach(engine_name(standby.names[0], standby.copy.copy_id))
+            await self.detach(engine_name(standby.volume, standby.copy.copy_id))
 
 
 def _volume_of(standby: Standby) -> str:
-    return engine_name(standby.names[0], standby.copy_id)
+    return engine_name(standby.volume, standby.copy_id)

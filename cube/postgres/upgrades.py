@@ -1,4 +1,4 @@
-"""Compare a database with its next image, and upgrade it. See cube.data.major_upgrades."""
+"""Compare a database with its next image, and upgrade it. See cube.data.deploys.major_upgrades."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from cube.asyncutil.timeouts import within
-from cube.data.database_guests import has_had_guests
-from cube.data.databases import HOME
-from cube.data.major_upgrades import upgrade_tasks
-from cube.data.standby_tasks import database_task
-from cube.data.volume_claims import records_named
+from cube.data.deploys.database_outsiders import has_had_outsiders
+from cube.data.deploys.major_upgrades import upgrade_tasks
+from cube.data.protection.standby_tasks import database_task
+from cube.data.specs.databases import HOME
+from cube.data.volumes.claims import records_named
 from cube.model.cluster import ClusterState
 from cube.model.errors import VolumeFailed
 from cube.model.ids import TaskId
@@ -56,7 +56,7 @@ class Upgrade:
 
     def __post_init__(self) -> None:
         request = self.operation.request
-        name = request.names[0]
+        name = request.volume
         self._tasks = upgrade_tasks(request.id)
         self._current = self.operation.state.storage.data_of(request.source, name).engine_name
         self._new_copy = engine_name(name, request.id)
@@ -77,7 +77,7 @@ class Upgrade:
             raise VolumeFailed(FailureCode.OLDER_IMAGE, majors)
         if image.path is None:
             raise VolumeFailed(FailureCode.MOUNT_POINT, new.shell.cause(image.mount_point))
-        if upgrades.is_dropped(image, new.wanted, self.operation.request.names[0], new.mounted_at):
+        if upgrades.is_dropped(image, new.wanted, self.operation.request.volume, new.mounted_at):
             raise VolumeFailed(FailureCode.MOUNT_POINT, HOME)
         await check_space(disk, size_bytes + data.tables_bytes + upgrades.WAL_BYTES)
         await self._check_running_server()
@@ -129,7 +129,7 @@ class Upgrade:
     async def _check_running_server(self) -> None:
         """Refuse untrusted roles before anything stops. The stopped data is checked in any case."""
         request = self.operation.request
-        if task := database_task(self.operation.state, request.source, request.names[0]):
+        if task := database_task(self.operation.state, *request.key):
             shell = self.databases.shell(task)
             query = f"{upgrades.OWNERS}\\quit\n"  # the input stays open
             output = ""
@@ -141,8 +141,8 @@ class Upgrade:
         request = self.operation.request
         state = self.operation.state
         roles = upgrades.untrusted_roles(output, request.trusted_roles, shell.cause)
-        records = records_named(state, request.names[0])
-        if roles and any(has_had_guests(state, record) for record in records):
+        records = records_named(state, request.volume)
+        if roles and any(has_had_outsiders(state, record) for record in records):
             raise VolumeFailed(FailureCode.UNTRUSTED_ROLES, roles)
 
     async def _hold(self) -> None:

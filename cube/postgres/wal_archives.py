@@ -8,8 +8,8 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from cube.data.plan import asks_for_stream
-from cube.data.volume_sets import jobs_of_set, set_or_alone
+from cube.data.specs.plan import asks_for_stream
+from cube.data.volumes.sets import jobs_of_set, set_or_alone
 from cube.model.cluster import ClusterState, Job
 from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId
@@ -108,7 +108,7 @@ class NodeArchives:
         request = operation.request
         databases = self.databases
         restic = self.repository()
-        name = request.names[0]
+        name = request.volume
         at_ms = request.until_ms
         is_uploaded = request.source != request.target or await self.loop.flush(name)
         owner_tag = _owner_tag(operation.state, request.source, name)
@@ -187,7 +187,7 @@ def _users(state: ClusterState, request: StartRestore, name: str) -> Iterator[tu
     """
     volume_set = set_or_alone(state, request.source, name)
     jobs = jobs_of_set(state, volume_set)
-    anonymous = {one.group for one in volume_set.records if one.target and one.name == name}
+    anonymous = {one.group for one in volume_set.records if one.is_anonymous and one.name == name}
     for job in sorted(jobs, key=lambda job: not asks_for_stream(job, name)):
         for entry in reversed(job.versions if request.as_name else job.versions[-1:]):
             for group, spec in entry.spec.groups.items():

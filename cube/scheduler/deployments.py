@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from cube.data.dropped_volumes import is_being_given_up
 from cube.data.explain.standbys import stream_cause
-from cube.data.plan import asks_for_stream
-from cube.data.standby_tasks import database_task, is_checked
-from cube.data.volume_sets import set_or_alone
+from cube.data.protection.standby_tasks import database_task, is_checked
+from cube.data.specs.plan import asks_for_stream
+from cube.data.volumes.replaced_volumes import is_being_given_up
+from cube.data.volumes.sets import set_or_alone
 from cube.model.cluster import ClusterState, Job
 from cube.model.deployment import Deployment, DeploymentStatus, DeploymentStep
 from cube.model.diagnostics.refusals import LOW_DISK, NODE_ERRORS
@@ -156,7 +156,7 @@ def _are_databases_accepted(
     for group_pass in (one for one in passes if one.phase.is_changed):
         for standby in state.storage.standbys:
             stream = standby.stream
-            name = standby.names[0]
+            name = standby.volume
             if stream is None or not asks_for_stream(draft.job, name):
                 continue
             if stream.database is None and not _has_converted_data(draft.job, deployment):

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 import msgspec
 
 from cube.data.explain.standbys import describe_manual, failovers_of
-from cube.data.failovers import (
+from cube.data.protection.failovers import (
     are_streams_in_sync,
     copy_age_ms,
     given_up_at_ms,
@@ -23,9 +23,9 @@ from cube.data.failovers import (
     unacknowledged_failovers,
     usable_copy,
 )
-from cube.data.protection import protection_of
-from cube.data.volume_options import backup_options
-from cube.data.volume_sets import VolumeSet, set_of, sets_on, slots_in_use, tasks_of_set
+from cube.data.protection.set_plans import protection_of
+from cube.data.recovery.volume_options import backup_options
+from cube.data.volumes.sets import VolumeSet, set_of, sets_on, slots_in_use, tasks_of_set
 from cube.model.backoff import doubling_ms
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
@@ -175,7 +175,7 @@ def _is_recurring(state: ClusterState, standby: Standby, since_ms: int) -> bool:
     recent = list(
         itertools.takewhile(
             lambda one: one.fault and one.is_automatic and since_ms - one.at_ms < RECURRENCE_MS,
-            reversed(failovers_of(state, standby.source, standby.names[0])),
+            reversed(failovers_of(state, *standby.key)),
         )
     )
     return len(recent) >= FAULT_FAILOVERS_MAX or any(one.source == standby.target for one in recent)
@@ -217,7 +217,7 @@ def _fences(
         request = operation.request
         if (request.kind, operation.step) == (OperationKind.FAILOVER, OperationStep.COPYING):
             # If the node is back or the set has changed, the fence makes the failover fail.
-            volume_set = set_of(state, request.source, request.names[0])
+            volume_set = set_of(state, *request.key)
             needed_ms = 0 if volume_set is None else leases_of_set(state, volume_set).wait_ms
             node_silent_ms = silent_ms.get(request.source, 0)
             if node_silent_ms >= needed_ms:
@@ -238,8 +238,7 @@ def _retry_at_ms(state: ClusterState, volume_set: VolumeSet, failures: int) -> i
     ended_ms = [
         operation.step_at_ms
         for operation in state.storage.operations
-        if operation.request.kind is OperationKind.FAILOVER
-        and operation.uses(volume_set.node_id, volume_set.names[0])
+        if operation.request.kind is OperationKind.FAILOVER and operation.uses(*volume_set.key)
     ]
     if not failures or not ended_ms:
         return 0

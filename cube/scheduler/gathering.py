@@ -12,9 +12,9 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from cube.data.data_names import data_names
-from cube.data.volume_claims import NAMES_SHOWN_MAX, node_name, volume_reference
-from cube.data.volume_sets import VolumeSet, set_or_alone, tasks_of_set
+from cube.data.volumes.claims import NAMES_SHOWN_MAX, node_name, volume_reference
+from cube.data.volumes.data_names import data_names
+from cube.data.volumes.sets import VolumeSet, set_or_alone, tasks_of_set
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.ids import NodeId
 from cube.model.job import JobSpec
@@ -107,7 +107,7 @@ def needed_moves(state: ClusterState, spec: JobSpec) -> tuple[NeededMove, ...]:
         NeededMove(
             reference=volume_reference(state, volume_set.node_id, volume_set.names[-1]),
             data=data_names(state, job, volume_set.named_volumes),
-            source=node_name(state, volume_set.node_id, volume_set.names[0]),
+            source=node_name(state, *volume_set.key),
             target=host.name,
             tasks=_live_tasks(state, volume_set),
         )
@@ -118,7 +118,7 @@ def needed_moves(state: ClusterState, spec: JobSpec) -> tuple[NeededMove, ...]:
 def as_if_gathered(state: ClusterState, spec: JobSpec) -> ClusterState:
     """Return the state as it would be after those of the needed moves that can start."""
     for volume_set, host in _destinations(state, spec).items():
-        id_ = id_from_seed(f"gathering/{state.index}/{volume_set.names[0]}")
+        id_ = id_from_seed(f"gathering/{state.index}/{volume_set.name}")
         move = StartMove(id=id_, names=volume_set.names, source=volume_set.node_id, target=host.id)
         draft = _draft(state)
         if volume_operations.start(draft, move) != Done():
@@ -170,7 +170,7 @@ def gathering_fix(state: ClusterState, spec: JobSpec) -> str:
     if _are_apart(joined_sets(state, job)):
         return f"make room for {listed(storing_groups(state, job), NAMES_SHOWN_MAX)} on one of them"
     apart = (
-        f"{volume_set.names[0]} on {node_name(state, volume_set.node_id, volume_set.names[0])}"
+        f"{volume_set.name} on {node_name(state, *volume_set.key)}"
         for neighbours in _scattered(state, job)
         for volume_set in neighbours.sets
     )

@@ -8,7 +8,7 @@ from typing import assert_never
 
 import msgspec
 
-from cube.data.volume_contents import anonymous_volumes, anonymous_volumes_of
+from cube.data.volumes.task_volumes import anonymous_volumes, anonymous_volumes_of
 from cube.model.cluster import ClusterState, Job
 from cube.model.diagnostics.explain import Reason
 from cube.model.ids import NodeId, TaskId

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from cube.data.one_offs import blocking_operation
+from cube.data.volumes.one_offs import blocking_operation
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.commands import RunEnd, RunPlacement
 from cube.model.cron_runs import RunStatus

@@ -14,10 +14,10 @@ from collections.abc import Mapping
 
 import msgspec
 
-from cube.data.database_servers import rival_tasks, server_of, servers_in
+from cube.data.specs.database_servers import rival_tasks, server_of, servers_in
 from cube.model.cluster import ClusterState
 from cube.model.ids import JobId, NodeId
-from cube.model.storage.volumes import retired_id, written_by
+from cube.model.storage.volumes import is_host_directory, retired_id, written_by
 from cube.model.task import Task
 from cube.scheduler import singleton
 from cube.scheduler.placement.preempt import HELD_UNTIL_MS
@@ -32,7 +32,7 @@ class Writer(msgspec.Struct, frozen=True):
 
     @property
     def describe(self) -> str:
-        kind = "directory" if self.source.startswith("/") else "volume"
+        kind = "directory" if is_host_directory(self.source) else "volume"
         if self.task.live:
             return f"{self.task.name} already runs a database server in {kind} {self.source}"
         return f"{kind} {self.source} is in use until {self.task.name} ({self.task.id}) has stopped"
@@ -98,7 +98,7 @@ class Writers:
             (record.node_id, record.group): record.name
             for id_ in ids
             for record in sorted(state.volumes[id_].values(), key=lambda one: one.key)
-            if record.target
+            if record.is_anonymous
             and (record.group == request.group or record.name in written_by(request.spec))
         }
         return {

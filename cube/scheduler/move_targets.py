@@ -13,10 +13,10 @@ from collections.abc import Container, Iterator, Sequence
 import immutables
 import msgspec
 
-from cube.data.failovers import usable_copy
-from cube.data.protection import is_disposable_set
-from cube.data.volume_claims import records_named
-from cube.data.volume_sets import VolumeSet, jobs_of_set, set_of, slots_in_use, tasks_of_set
+from cube.data.protection.failovers import usable_copy
+from cube.data.protection.set_plans import is_disposable_set
+from cube.data.volumes.claims import records_named
+from cube.data.volumes.sets import VolumeSet, jobs_of_set, set_of, slots_in_use, tasks_of_set
 from cube.model.attributes import affinities_of, satisfies
 from cube.model.cluster import ClusterState, Job, Node, without_ports
 from cube.model.diagnostics.explain import Obstacle, Reason
@@ -168,7 +168,7 @@ def _reserved(state: ClusterState, volume_set: VolumeSet, node_id: NodeId) -> Re
         request = operation.request
         is_arriving = request.kind in (OperationKind.MOVE, OperationKind.FAILOVER)
         if is_arriving and request.target == node_id:
-            other = set_of(state, request.source, request.names[0])
+            other = set_of(state, *request.key)
             if other is not None and other != volume_set and not is_disposable_set(state, other):
                 reserved += needed_by(state, other)
     return reserved

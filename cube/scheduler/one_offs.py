@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from cube.data.one_offs import tool_volumes
-from cube.data.plan import stores_joined_data
+from cube.data.specs.plan import stores_joined_data
+from cube.data.volumes.one_offs import tool_volumes
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.ids import NodeId
 from cube.model.images.platforms import mismatch

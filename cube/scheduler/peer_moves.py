@@ -10,8 +10,8 @@ from collections.abc import Iterator
 
 import msgspec
 
-from cube.data.peers import evident_quorums, members_of
-from cube.data.volume_sets import VolumeSet, set_or_alone, tasks_of_set
+from cube.data.specs.quorums import evident_quorums, members_of
+from cube.data.volumes.sets import VolumeSet, set_or_alone, tasks_of_set
 from cube.model.cluster import ClusterState, Job
 from cube.model.lifecycle import TaskState
 from cube.model.reasons import StopReason
@@ -85,7 +85,7 @@ def _moves_ahead(state: ClusterState, volume_set: VolumeSet) -> Iterator[VolumeO
         request = one.request
         if not isinstance(request, StartMove):
             continue
-        if set_or_alone(state, request.source, request.names[0]) == volume_set:
+        if set_or_alone(state, *request.key) == volume_set:
             is_earlier = False
         elif is_earlier or not request.for_drain or one.step is OperationStep.HOLDING:
             yield one

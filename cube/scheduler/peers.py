@@ -1,4 +1,4 @@
-"""Keep peers (see cube.data.peers) on different nodes, and replace them in turn.
+"""Keep peers (see cube.data.specs.peers) on different nodes, and replace them in turn.
 
 An image's VOLUME is known only once a task has written to it, and it then ties the task to its
 node. Groups with the same image are therefore spread even without data, but only where no affinity
@@ -12,8 +12,9 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 
 import msgspec
 
-from cube.data.peers import GroupFamily, families_of, members_of, quorums
-from cube.data.volume_sets import set_or_alone
+from cube.data.specs.peers import GroupFamily, families_of
+from cube.data.specs.quorums import members_of, quorums
+from cube.data.volumes.sets import set_or_alone
 from cube.model.cluster import ClusterState, Job
 from cube.model.derived import once_per_change
 from cube.model.ids import NodeId
@@ -43,7 +44,7 @@ def peers_of(state: ClusterState, job: Job, name: str) -> list[str]:
     keeping = family.declared | {
         one.group
         for one in records
-        if one.target or ((one.group, one.name) in family.seeded and _is_changed(state, one))
+        if one.is_anonymous or ((one.group, one.name) in family.seeded and _is_changed(state, one))
     }
     names = [one for one in family.names if one in keeping]
     return names if name in names and len(members_of(job.spec, names)) > 1 else []
@@ -84,7 +85,7 @@ def homes_of(state: ClusterState, job: Job, names: Collection[str]) -> dict[Memb
 def moved_by(state: ClusterState, job: Job, operations: Iterable[VolumeOperation]) -> set[Member]:
     """Return the job's members whose volumes these operations move."""
     moves = (one.request for one in operations if one.request.kind is OperationKind.MOVE)
-    slots = (slot for one in moves for slot in set_or_alone(state, one.source, one.names[0]).slots)
+    slots = (slot for one in moves for slot in set_or_alone(state, *one.key).slots)
     return {(name, slot) for job_id, name, slot in slots if job_id == job.id}
 
 

@@ -1,4 +1,4 @@
-"""Say what a job's `max_loss` needs, and what it leaves out. See cube.data.plan."""
+"""Say what a job's `max_loss` needs, and what it leaves out. See cube.data.specs.plan."""
 
 from __future__ import annotations
 
@@ -8,10 +8,18 @@ from collections.abc import Iterator
 import immutables
 from msgspec.structs import replace
 
-from cube.data.databases import stream_obstacle
-from cube.data.leases import stopped_within_ms, with_project_lease
-from cube.data.memory_stores import describe_unsaved, unsaved_groups
-from cube.data.plan import (
+from cube.data.protection.leases import stopped_within_ms, with_project_lease
+from cube.data.protection.set_plans import (
+    FAILOVER_NODES_MIN,
+    borrowed_volumes,
+    has_spare_node,
+    has_two_hosts,
+    protecting_jobs,
+    replanned,
+)
+from cube.data.specs.databases import stream_obstacle
+from cube.data.specs.memory_stores import describe_unsaved, unsaved_groups
+from cube.data.specs.plan import (
     Exemption,
     Part,
     database_of,
@@ -21,18 +29,10 @@ from cube.data.plan import (
     plan,
     streamed_volume,
 )
-from cube.data.project_files import copied_volumes
-from cube.data.protection import (
-    FAILOVER_NODES_MIN,
-    borrowed_volumes,
-    has_spare_node,
-    has_two_hosts,
-    protecting_jobs,
-    replanned,
-)
-from cube.data.volume_claims import NAMES_SHOWN_MAX, records_named
-from cube.data.volume_sets import jobs_of_set, set_or_alone
-from cube.data.written_names import is_project_path, written_name
+from cube.data.specs.project_files import copied_volumes
+from cube.data.specs.written_names import is_project_path, written_name
+from cube.data.volumes.claims import NAMES_SHOWN_MAX, records_named
+from cube.data.volumes.sets import jobs_of_set, set_or_alone
 from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.ids import JobId
 from cube.model.job import FailoverMode, JobSpec
@@ -218,7 +218,7 @@ def _about_peers(state: ClusterState, job: Job, part: Part, spelling: Spelling) 
     spec = job.spec
     copied = {name for group in part.groups for name in copied_volumes(spec.groups[group])}
     has_data = bool(set(part.volumes) - copied) or any(
-        record.target and record.group in part.groups
+        record.is_anonymous and record.group in part.groups
         for record in state.volumes.get(job.id, {}).values()
     )
     if has_data:

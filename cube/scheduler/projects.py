@@ -1,4 +1,4 @@
-"""Keep the data of a project with `max_loss` on one host. See cube.data.plan.
+"""Keep the data of a project with `max_loss` on one host. See cube.data.specs.plan.
 
 Services without a volume start there too, unless they have replicas, because their images may turn
 out to keep data. All of this is a preference: a task that does not fit runs elsewhere, and its data
@@ -12,10 +12,10 @@ from collections.abc import Collection, Sequence
 
 from msgspec.structs import replace
 
-from cube.data.failovers import is_gone, usable_copy
-from cube.data.plan import is_joined, is_joined_volume, parts_of, stores_joined_data
-from cube.data.volume_claims import unassigned_copies
-from cube.data.volume_sets import VolumeSet, set_or_alone
+from cube.data.protection.failovers import is_gone, usable_copy
+from cube.data.specs.plan import is_joined, is_joined_volume, parts_of, stores_joined_data
+from cube.data.volumes.claims import unassigned_copies
+from cube.data.volumes.sets import VolumeSet, set_or_alone
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.resources import NOTHING
 from cube.model.storage.volumes import retired_id, volumes_of

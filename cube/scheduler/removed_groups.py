@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Sequence
 
-from cube.data.volume_contents import anonymous_volumes, anonymous_volumes_of, mounted_by
+from cube.data.volumes.task_volumes import anonymous_volumes, anonymous_volumes_of, mounted_by
 from cube.model.cluster import ClusterState, Job, Node, port_key
 from cube.model.deployment import DeploymentStatus
 from cube.model.diagnostics.explain import Obstacle

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
-from cube.data.migrations import is_later_migration
+from cube.data.recovery.migrations import is_later_migration
 from cube.model.backoff import doubling_ms
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.diagnostics.refusals import PORT_TAKEN, TRANSIENT

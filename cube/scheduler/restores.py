@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from cube.data.leases import wait_ms
-from cube.data.migrations import dependents_of
-from cube.data.volume_contents import mounted_by
+from cube.data.protection.leases import wait_ms
+from cube.data.recovery.migrations import dependents_of
+from cube.data.volumes.task_volumes import mounted_by
 from cube.model.job import JobSpec
 from cube.model.lifecycle import TaskState
 from cube.model.reasons import StopReason

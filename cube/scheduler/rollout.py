@@ -17,7 +17,7 @@ from collections.abc import Container, Mapping, Sequence
 
 import msgspec
 
-from cube.data.database_servers import server_of, updates_side_by_side
+from cube.data.specs.database_servers import server_of, updates_side_by_side
 from cube.model.cluster import Job, Node
 from cube.model.deployment import DeploymentStatus
 from cube.model.ids import NodeId, TaskId

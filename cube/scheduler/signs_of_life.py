@@ -11,7 +11,7 @@ import struct
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from cube.data.standby_tasks import database_task
+from cube.data.protection.standby_tasks import database_task
 from cube.model.cluster import ClusterState, Node, in_mesh
 from cube.model.ids import NodeId, TaskId
 from cube.model.job import JobType, Protocol
@@ -111,7 +111,7 @@ def _database_ports(state: ClusterState, node_id: NodeId) -> Iterator[tuple[Task
     for standby in state.storage.standbys:
         database = standby.stream and standby.stream.database
         is_protected = standby.source == node_id and standby.in_sync
-        if database and is_protected and (task := database_task(state, node_id, standby.names[0])):
+        if database and is_protected and (task := database_task(state, node_id, standby.volume)):
             yield task.id, database.port
 
 

@@ -1,6 +1,6 @@
 """Decide when a slot may be refilled even though its old task's exit was never confirmed.
 
-This module does no I/O. A leased task (see cube.data.leases) runs while a leader
+This module does no I/O. A leased task (see cube.data.protection.leases) runs while a leader
 acknowledges its node's heartbeats, and for `lost_after` beyond that. The node measures this time on
 its own clock, starting when it *sent* the last acknowledged heartbeat. It then stops the task
 regardless of connectivity, and sends SIGKILL after `stop_timeout`. The leader therefore needs no
@@ -26,9 +26,9 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
-from cube.data.leases import silence_ms, wait_ms
-from cube.data.volume_claims import records_named
-from cube.data.volume_sets import set_of
+from cube.data.protection.leases import silence_ms, wait_ms
+from cube.data.volumes.claims import records_named
+from cube.data.volumes.sets import set_of
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec

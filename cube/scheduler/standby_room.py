@@ -13,9 +13,9 @@ from collections.abc import Iterable, Iterator, Mapping
 import immutables
 import msgspec
 
-from cube.data.failovers import is_gone, usable_copy
-from cube.data.protection import protection_of
-from cube.data.volume_sets import VolumeSet, jobs_of_set, set_of, tasks_of_set
+from cube.data.protection.failovers import is_gone, usable_copy
+from cube.data.protection.set_plans import protection_of
+from cube.data.volumes.sets import VolumeSet, jobs_of_set, set_of, tasks_of_set
 from cube.model.cluster import ClusterState, Job
 from cube.model.derived import once_per_change
 from cube.model.ids import JobId, NodeId
@@ -103,7 +103,7 @@ def _claims(
     claims = [
         Claim(volume_set, one.target, need)
         for one in standbys
-        if (volume_set := set_of(state, one.source, one.names[0])) is not None
+        if (volume_set := set_of(state, *one.key)) is not None
         and not (need := needed_by(state, volume_set)).fits_in(NOTHING)
     ]
     return list(dict.fromkeys(claims))  # a set may have several standbys

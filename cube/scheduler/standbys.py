@@ -10,13 +10,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 
-from cube.data.dropped_volumes import is_being_given_up
-from cube.data.failovers import is_gone
-from cube.data.protection import protection_of
-from cube.data.standby_tasks import reusable_copies
-from cube.data.volume_claims import everywhere_claims
-from cube.data.volume_options import has_options
-from cube.data.volume_sets import VolumeSet, sets_on, slots_in_use, standby_limit, tasks_of_set
+from cube.data.protection.failovers import is_gone
+from cube.data.protection.set_plans import protection_of
+from cube.data.protection.standby_tasks import reusable_copies
+from cube.data.recovery.volume_options import has_options
+from cube.data.volumes.claims import everywhere_claims
+from cube.data.volumes.replaced_volumes import is_being_given_up
+from cube.data.volumes.sets import VolumeSet, sets_on, slots_in_use, standby_limit, tasks_of_set
 from cube.model.cluster import ClusterState, Node
 from cube.model.diagnostics.explain import Obstacle, Reason
 from cube.model.ids import NodeId
@@ -107,7 +107,7 @@ def standby_target(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> N
     A poor target is kept if there is no better one.
     """
     standbys = state.storage.standbys_of(volume_set.node_id, volume_set.names)
-    standby = standbys[0] if standbys else None  # the others follow it
+    standby = standbys.leader
     present = None if standby is None else state.nodes.get(standby.target)
     if old_primary := _rewindable(state, volume_set, standby, now_ms):
         return old_primary
@@ -160,7 +160,7 @@ def _rewindable(
     """Return an earlier primary whose copy can be rewound, unless the standby is further along."""
     if not protection_of(state, volume_set).is_lone_database:
         return None
-    data = state.storage.data_of(volume_set.node_id, volume_set.names[0])
+    data = state.storage.data_of(*volume_set.key)
     copies = reusable_copies(state.storage, data)
     if standby is not None and (stream := standby.stream) is not None:
         will_reuse = stream.database is None and standby.target in copies

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
-from cube.data.volume_claims import node_name, records_named, volume_reference
+from cube.data.volumes.claims import node_name, records_named, volume_reference
 from cube.model.cluster import ClusterState, Job, Node, without_ports
 from cube.model.diagnostics.explain import NodeExplanation, Obstacle, Reason
 from cube.model.ids import NodeId

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from cube.data.volume_sets import (
+from cube.data.volumes.sets import (
     VolumeSet,
     jobs_of_set,
     owners_of_set,
@@ -56,7 +56,7 @@ def next_move(state: ClusterState, node_id: NodeId, now_ms: int, seed: str) -> S
     ]
     if len(running) >= MOVES_MAX or any(now_ms < one.started_at_ms + TURN_MS for one in running):
         return None
-    moving = (set_or_alone(state, node_id, one.request.names[0]) for one in running)
+    moving = (set_or_alone(state, node_id, one.request.volume) for one in running)
     busy_owners = {owner for one in moving for owner in owners_of_set(state, one)}
     for volume_set, request in possible_moves(state, node_id, now_ms, seed):
         if not busy_owners.isdisjoint(owners_of_set(state, volume_set)):

@@ -23,7 +23,7 @@ import functools
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from cube.data.volume_contents import anonymous_volumes_of
+from cube.data.volumes.task_volumes import anonymous_volumes_of
 from cube.model.cluster import ClusterState, Job
 from cube.model.deployment import Deployment, DeploymentStatus, start_watch_ms
 from cube.model.job import GroupSpec, MountType

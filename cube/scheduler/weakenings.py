@@ -12,12 +12,14 @@ from typing import NamedTuple
 import immutables
 from msgspec.structs import replace
 
-from cube.data.anonymous_volumes import keeps_volume_at
-from cube.data.data_names import data_names
-from cube.data.databases import servers_of, stream_obstacle
 from cube.data.explain.standbys import describe_data
-from cube.data.memory_stores import describe_unsaved, unsaved_groups
-from cube.data.plan import (
+from cube.data.protection.set_plans import has_spare_node, has_two_hosts, protection_of, replanned
+from cube.data.recovery.standby_backups import has_hourly_backups
+from cube.data.recovery.volume_options import DEFAULT_OPTIONS, archives_wal, backup_options
+from cube.data.specs.anonymous_volumes import keeps_volume_at
+from cube.data.specs.databases import servers_of, stream_obstacle
+from cube.data.specs.memory_stores import describe_unsaved, unsaved_groups
+from cube.data.specs.plan import (
     Exemption,
     Part,
     asks_for_stream,
@@ -26,11 +28,9 @@ from cube.data.plan import (
     parts_of,
     plan,
 )
-from cube.data.protection import has_spare_node, has_two_hosts, protection_of, replanned
-from cube.data.standby_backups import has_hourly_backups
-from cube.data.volume_claims import NAMES_SHOWN_MAX, records_named
-from cube.data.volume_options import DEFAULT_OPTIONS, archives_wal, backup_options
-from cube.data.volume_sets import VolumeSet, jobs_of_set, set_or_alone
+from cube.data.volumes.claims import NAMES_SHOWN_MAX, records_named
+from cube.data.volumes.data_names import data_names
+from cube.data.volumes.sets import VolumeSet, jobs_of_set, set_or_alone
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.ids import JobId, NodeId
 from cube.model.job import FailoverMode, GroupSpec, JobSpec
@@ -39,7 +39,7 @@ from cube.model.spelling import Spelling
 from cube.model.storage.protected_sets import ProtectedSet
 from cube.model.storage.standbys import Standby
 from cube.model.storage.streams import STREAM_REPLACE_AFTER_MS
-from cube.model.storage.volumes import Volume, volumes_of
+from cube.model.storage.volumes import Volume, is_host_directory, volumes_of
 from cube.model.units import exact_duration, listed
 from cube.scheduler.filters import is_suitable_for
 from cube.scheduler.move_targets import best_target, move_obstacles
@@ -120,7 +120,7 @@ def _of_volumes(
 
 def _user(spec: JobSpec, record: Volume) -> str:
     """Return a group that mounts the volume, or ""."""
-    if record.target:
+    if record.is_anonymous:
         group = spec.groups.get(record.group)
         return record.group if group and keeps_volume_at(group, record.target) else ""
     users = (name for name, group in spec.groups.items() if record.name in volumes_of(group))
@@ -137,7 +137,7 @@ def _as_deployed(state: ClusterState, spec: JobSpec) -> ClusterState:
         places = {
             (record.slot, record.node_id)
             for record in records.values()
-            if record.group == group_name and (record.target or record.name in names)
+            if record.group == group_name and (record.is_anonymous or record.name in names)
         }
         elsewhere = [(0, found.node_id) for name in names for found in records_named(state, name)]
         for (slot, node_id), name in itertools.product(places or elsewhere[:1], names):
@@ -302,7 +302,7 @@ def _hindrance(state: ClusterState, spec: JobSpec, part: Part, volume_set: Volum
             for record in records_named(state, name)
             if record.job_id in state.jobs
         )
-        if name.startswith("/") or has_unprotected_owner:
+        if is_host_directory(name) or has_unprotected_owner:
             return f"{guest} would tie it to {name}; mount the two in different services"
     groups = [spec.groups[name] for name in part.groups]
     if any(map(spec.is_everywhere, groups)):
@@ -349,14 +349,14 @@ def of_removal(state: ClusterState, node: Node) -> Iterator[str]:
             yield f"{data} would have no standby; {_ADD_HOST}"
             continue
         old, new = protection_of(state, volume_set), protection_of(after, volume_set)
-        if effect := _effect_on_failover(standby.names[0], old, new):
+        if effect := _effect_on_failover(standby.volume, old, new):
             yield f"{data} {effect}; {_ADD_HOST}"
 
 
 def of_settings(state: ClusterState) -> dict[str, str]:
     """Map each setting that protects data now to what would be lost if it were turned off."""
     sets = [volume_set for _, volume_set in _protected_sets(state)]
-    streamed = [standby.names[0] for standby in state.storage.standbys if standby.stream]
+    streamed = [standby.volume for standby in state.storage.standbys if standby.stream]
     backed_up = [
         name for found in sets if backup_options(state, found).backup_ms for name in found.names
     ]
@@ -373,8 +373,8 @@ def of_settings(state: ClusterState) -> dict[str, str]:
 def _protected_sets(state: ClusterState) -> Iterator[tuple[Standby, VolumeSet]]:
     """Yield each set that has a standby and still needs it, with its first standby."""
     for protected in state.storage.protected:
-        if standbys := state.storage.standbys_of(protected.primary, protected.members):
-            yield standbys[0], set_or_alone(state, protected.primary, protected.members[0])
+        if standby := state.storage.standbys_of(protected.primary, protected.members).leader:
+            yield standby, set_or_alone(state, protected.primary, protected.members[0])
 
 
 def _has_target(state: ClusterState, volume_set: VolumeSet, *excluded: NodeId) -> bool:

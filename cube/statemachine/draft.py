@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable
 
 import msgspec
 
-from cube.data.protection import replanned
+from cube.data.protection.set_plans import replanned
 from cube.model.cluster import ClusterState, Forgotten, Job, Node, port_key, published_keys
 from cube.model.events import DeploymentEvent, Event, JobEvent, NodeEvent, TaskEvent
 from cube.model.ids import JobId, NodeId, TaskId

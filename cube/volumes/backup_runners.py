@@ -9,10 +9,10 @@ from functools import partial
 
 import msgspec
 
-from cube.data.project_backups import are_all_copied, is_replayable, may_copy
-from cube.data.protection import protection_of
-from cube.data.volume_options import backup_options, before_commands
-from cube.data.volume_sets import VolumeSet, set_of, set_or_alone, tasks_of_set
+from cube.data.protection.set_plans import protection_of
+from cube.data.recovery.project_backups import are_all_copied, is_replayable, may_copy
+from cube.data.recovery.volume_options import backup_options, before_commands
+from cube.data.volumes.sets import VolumeSet, set_of, set_or_alone, tasks_of_set
 from cube.model.cluster import ClusterState
 from cube.model.errors import DriverFailed, VolumeFailed
 from cube.model.launch import ExecResult
@@ -91,7 +91,7 @@ async def back_up(
     if request.batch and is_base and extend is not None:
         await operation.announce_ready(record)
         await operation.wait_until(partial(are_all_copied, request))
-        await extend(request.names[0], record.snapshot)
+        await extend(request.volume, record.snapshot)
     return record
 
 
@@ -109,8 +109,8 @@ async def back_up_standby(
     await operation.wait_until(partial(may_copy, operation.request))
     state = operation.state
     volume_set = _set_of(operation)
-    missing = VolumeFailed(FailureCode.NO_DATA, volume_set.names[0])
-    standby = state.storage.standby_of(volume_set.node_id, volume_set.names[0])
+    missing = VolumeFailed(FailureCode.NO_DATA, volume_set.name)
+    standby = state.storage.standby_of(*volume_set.key)
     if standby is None or not await _refresh(standbys, standby.id):
         raise missing
     async with standbys.reading(standby.id) as good:
@@ -223,12 +223,12 @@ async def undo(
         if await disk.size_bytes(copy.engine_name) is None:
             raise VolumeFailed(FailureCode.NO_DATA, copy.engine_name)
     if request.source != request.target:
-        await pull_images(pull_image, state, set_or_alone(state, request.source, request.names[0]))
+        await pull_images(pull_image, state, set_or_alone(state, *request.key))
 
 
 def _set_of(operation: RunningOperation[StartBackup]) -> VolumeSet:
     request = operation.request
-    volume_set = set_of(operation.state, request.source, request.names[0])
+    volume_set = set_of(operation.state, *request.key)
     if volume_set is None or volume_set.named_volumes != request.names:
         raise VolumeFailed(FailureCode.JOB_CHANGED)
     return volume_set

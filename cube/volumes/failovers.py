@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from cube.data.failovers import copy_ids, usable_copy
+from cube.data.protection.failovers import copy_ids, usable_copy
 from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import FailureCode, engine_name
 from cube.model.storage.requests import StartFailover

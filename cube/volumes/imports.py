@@ -37,7 +37,7 @@ class ImportRunner:
 
     async def __call__(self, operation: RunningOperation[StartImport]) -> None:
         id_ = operation.request.id
-        name = operation.request.names[0]
+        name = operation.request.volume
         upload = self._waiting[id_] = _Upload()
         self._has_new.set()
         self._has_new.clear()

@@ -9,9 +9,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 from cube.asyncutil.timeouts import within
-from cube.data.failovers import can_switch_over, is_out_of_reach
-from cube.data.standby_tasks import database_task
-from cube.data.volume_sets import VolumeSet, have_stopped, set_of, tasks_of_set
+from cube.data.protection.failovers import can_switch_over, is_out_of_reach
+from cube.data.protection.standby_tasks import database_task
+from cube.data.volumes.sets import VolumeSet, have_stopped, set_of, tasks_of_set
 from cube.model.cluster import ClusterState
 from cube.model.diagnostics.refusals import PORT_TAKEN
 from cube.model.errors import DriverFailed, VolumeFailed
@@ -117,7 +117,8 @@ class MoveRunner:
                 await self._promoter().prepare_switchover(_current(operation.state, standby))
         _checked_set(operation.state, request)
         await operation.hold(is_switchover=True)
-        for standby in reversed(standbys):  # files first, because a promotion is hard to undo
+        # Files go first, because a promotion is hard to undo.
+        for standby in (*reversed(standbys.copiers), *reversed(standbys.streams)):
             await self._complete(operation, standby)
         return True
 
@@ -158,7 +159,7 @@ def _current(state: ClusterState, standby: Standby) -> Standby:
 def _is_joining(state: ClusterState, request: StartMove) -> bool:
     """Return True if a streaming standby on the move's target should soon be in sync."""
     return any(
-        database_task(state, request.source, standby.names[0])
+        database_task(state, request.source, standby.volume)
         for standby in state.storage.standbys_of(request.source, request.names)
         if standby.stream and standby.target == request.target
         if not (standby.in_sync or standby.stream.refusal)
@@ -207,7 +208,7 @@ async def pulling() -> AsyncIterator[None]:
 
 def find_set(state: ClusterState, request: StartVolumeOperation) -> VolumeSet:
     """Return the operation's volume set. Raise VolumeFailed if it or the target node is gone."""
-    volume_set = set_of(state, request.source, request.names[0])
+    volume_set = set_of(state, *request.key)
     if volume_set is None or request.target not in state.nodes:
         raise VolumeFailed(FailureCode.JOB_CHANGED)
     return volume_set

@@ -10,8 +10,8 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 
-from cube.data.abandoned_copies import AbandonedCopy, abandoned_copies, find_unsalvaged
-from cube.data.failovers import is_gone
+from cube.data.protection.failovers import is_gone
+from cube.data.recovery.abandoned_copies import AbandonedCopy, abandoned_copies, find_unsalvaged
 from cube.model.backoff import doubling_ms
 from cube.model.errors import OutcomeUnknown, Unavailable, VolumeFailed
 from cube.model.storage.operations import FailureCode, SetAsideCopy
@@ -108,7 +108,7 @@ class SalvageLoop:
     def _is_unsettled(self, copy: AbandonedCopy) -> bool:
         storage = self._node.state.storage
         data = storage.data_of(self._node.id, copy.old.name)
-        if data.missing_since_ms or data.copy_id != copy.current.copy_id:
+        if data.is_missing or data.copy_id != copy.current.copy_id:
             return True
         others = (one for one in storage.active() if one.request.kind is not OperationKind.BACKUP)
         return any(operation.uses(self._node.id, data.name) for operation in others)

@@ -16,7 +16,7 @@ from typing import Protocol
 
 from cube.asyncutil.timeouts import within
 from cube.cluster.state_feed import until
-from cube.data.failovers import is_gone, lacks_last_copy
+from cube.data.protection.failovers import is_gone, lacks_last_copy
 from cube.model.cluster import ClusterState
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import TaskId

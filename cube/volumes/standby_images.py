@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable
 
-from cube.data.volume_sets import set_or_alone, tasks_of_set
+from cube.data.volumes.sets import set_or_alone, tasks_of_set
 from cube.model.cluster import ClusterState
 from cube.model.errors import DriverFailed
 from cube.model.images.references import canonical, digest_in
@@ -62,6 +62,6 @@ def _is_known_to_differ(state: ClusterState, task: Task, image: str) -> bool:
     return any(
         one.image_differs
         and one.missing_image == image
-        and task in tasks_of_set(state, set_or_alone(state, one.source, one.names[0]))
+        and task in tasks_of_set(state, set_or_alone(state, *one.key))
         for one in state.storage.standbys
     )

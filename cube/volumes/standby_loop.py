@@ -17,7 +17,7 @@ import msgspec
 
 from cube.asyncutil.timeouts import within
 from cube.asyncutil.turns import Turns
-from cube.data.volume_sets import standby_owner, tasks_of_set
+from cube.data.volumes.sets import standby_owner, tasks_of_set
 from cube.model.cluster import ClusterState
 from cube.model.errors import DriverFailed, VolumeFailed
 from cube.model.images.references import REFERENCE_CHARS_MAX
@@ -230,7 +230,7 @@ class StandbyLoop:
         state = self._node.state
         if (volume_set := rounds.copied_set(state, standby)) is None:
             return None
-        if state.storage.promotion_of(standby.source, standby.names[0]) and not pace.requests:
+        if state.storage.promotion_of(*standby.key) and not pace.requests:
             return POLL_S  # tasks are about to start on the copy
         if pace.ended_ms is None or pace.requests:
             return 0
@@ -264,7 +264,7 @@ class StandbyLoop:
         number = standby.round + 1
         began_ms = self._node.clock.monotonic_ms()
         requests, pace.requests = pace.requests, []
-        move = self._node.state.storage.promotion_of(standby.source, standby.names[0])
+        move = self._node.state.storage.promotion_of(*standby.key)
         try:
             async with self._turns.take(standby_owner(self._node.state, standby)):
                 with failing_alone(standby.id):
@@ -330,7 +330,7 @@ class StandbyLoop:
         result = await transfer.fill(standby.round + 1, move_id, may_freeze=not is_early)
         if not result.size_bytes and rounds.must_have_files(self._node.state, standby):
             # The primary has lost its data.
-            raise VolumeFailed(FailureCode.NO_DATA, standby.names[0])
+            raise VolumeFailed(FailureCode.NO_DATA, standby.volume)
         copy = StandbyCopy(
             node_id=self._node.id,
             copy_id=standby.copy_id,

@@ -13,6 +13,7 @@ from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.job import CheckType
 from cube.model.launch import PAUSED
+from cube.model.quotations import AFTER_EXIT_CODE, with_output
 from cube.model.task import Task
 from cube.model.units import format_duration
 from cube.ports.clock import Clock
@@ -135,5 +136,4 @@ async def _execute(probe: Probe, driver: Driver) -> ProbeResult:
             probe.token, False, f"no response within {format_duration(check.timeout_ms)}"
         )
     output = result.output.decode(errors="replace").strip()[:MESSAGE_CHARS_MAX]
-    detail = f": {output}" if output else ""
-    return ProbeResult(probe.token, False, f"exit code {result.exit_code}{detail}")
+    return ProbeResult(probe.token, False, with_output(AFTER_EXIT_CODE, result.exit_code, output))

@@ -12,6 +12,7 @@ from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.job import Hook
 from cube.model.launch import Observation, RunState
+from cube.model.quotations import AFTER_HOOK, with_output
 from cube.model.units import format_duration
 from cube.ports.clock import Clock
 from cube.ports.driver import Driver
@@ -84,8 +85,7 @@ async def _run(
             return too_slow
         if result.exit_code:
             output = result.output.decode(errors="replace").strip()[:MESSAGE_CHARS_MAX]
-            detail = f": {output}" if output else ""
-            return f"hook {number} exited with code {result.exit_code}{detail}"
+            return f"hook {number} {with_output(AFTER_HOOK, result.exit_code, output)}"
     return ""
 
 

@@ -1,4 +1,4 @@
-"""Tell the cluster which of this node's volumes hold data. See cube.data.volume_contents."""
+"""Tell the cluster which of this node's volumes hold data. See cube.data.volumes.contents."""
 
 from __future__ import annotations
 
@@ -12,20 +12,17 @@ import msgspec
 from cube.asyncutil.timeouts import within
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States
-from cube.data.anonymous_volumes import is_scratch
-from cube.data.dropped_volumes import after_mounting
-from cube.data.volume_contents import (
-    Ending,
-    after_seeing,
+from cube.data.specs.anonymous_volumes import is_scratch
+from cube.data.volumes.contents import Ending, after_seeing, may_be_emptying, may_have_emptied
+from cube.data.volumes.dropped_volumes import after_mounting
+from cube.data.volumes.sets import copies_in, sets_on
+from cube.data.volumes.task_volumes import (
     anonymous_volumes_of,
-    may_be_emptying,
-    may_have_emptied,
     may_keep_data,
     mounted_by,
     offered_volumes,
     unrecorded_volumes,
 )
-from cube.data.volume_sets import copies_in, sets_on
 from cube.model.cluster import ClusterState
 from cube.model.commands import TaskReport
 from cube.model.commands.storage import MountedVolumes, ReportVolumes, SeenVolume, WrittenVolume
@@ -113,7 +110,7 @@ class VolumeWatch:
                 seen = self._as_seen(state, data, found[data.engine_name], ())
                 data = after_seeing(state, data, seen, self._clock.now_ms())
                 copies[name] = msgspec.structs.replace(copy, expected=data.contents)
-                is_complete = is_complete and not data.missing_since_ms
+                is_complete = is_complete and not data.is_missing
         if is_start and is_complete:
             self._started.add(launch.task_id)
         return msgspec.structs.replace(launch, volume_copies=copies)

@@ -14,9 +14,10 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from cube.cluster.state_feed import States
-from cube.data.plan import streamed_volume
-from cube.data.volume_contents import launch_copies, preceded_by, resumed_by
-from cube.data.volume_sets import has_rounds, may_freeze
+from cube.data.specs.plan import streamed_volume
+from cube.data.volumes.contents import launch_copies
+from cube.data.volumes.sets import has_rounds, may_freeze
+from cube.data.volumes.task_volumes import preceded_by, resumed_by
 from cube.model.cluster import ClusterState
 from cube.model.commands import ReportTasks, TaskReport
 from cube.model.derived import are_same

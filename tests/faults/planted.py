@@ -11,7 +11,7 @@ from tests.e2e.harness import ROOT
 BUGS = {
     # The leader fails over as soon as its usual wait has passed.
     "leader-does-not-wait": (
-        "cube/data/failovers.py",
+        "cube/data/protection/failovers.py",
         "max((needed_ms or 0 for _, needed_ms in waits), default=0)",
         "0",
     ),

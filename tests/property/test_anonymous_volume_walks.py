@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cube.data.volume_contents import launch_copies
+from cube.data.volumes.contents import launch_copies
 from cube.model import commands as c
 from cube.model.deployment import DeploymentAction
 from cube.model.job import JobSpec, UpdatePolicy

@@ -18,7 +18,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from cube.data.leases import CLOCK_DRIFT_PER_MILLE
+from cube.data.protection.leases import CLOCK_DRIFT_PER_MILLE
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.ids import ClusterId, NodeId, TaskId

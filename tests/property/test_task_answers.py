@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from cube.api.logs.lines import Lines
 from cube.asyncutil.loop_supervisor import LoopSupervisor
-from cube.data.project_files import encode_manifest, parse_manifest
+from cube.data.specs.project_files import encode_manifest, parse_manifest
 from cube.drivers.docker.storage.files import owner_of
 from cube.drivers.docker.storage.scratch import read_entry
 from cube.model import commands as c
@@ -52,7 +52,8 @@ from tests.support.postgres import health, server
 from tests.support.virtual_time import VirtualClock, run_virtual
 from tests.support.volume_operations import node_context
 from tests.support.volumes.streams import Streaming
-from tests.support.worker.prober import HOST, server
+from tests.support.worker.prober import HOST
+from tests.support.worker.prober import server as raw_server
 
 pytestmark = pytest.mark.promise("P2")
 
@@ -332,7 +333,7 @@ def test_any_response_to_a_check_fits_into_the_log(response: bytes) -> None:
             await asyncio.sleep(0.001)  # so that the parts usually arrive separately
 
     async def check() -> None:
-        async with server(answer) as port:
+        async with raw_server(answer) as port:
             prober = SocketProber()
             probed = await prober.http(HOST, port, "/", 100)
             await prober.close()

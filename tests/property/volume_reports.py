@@ -7,7 +7,7 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from cube.data.volume_sets import sets_on
+from cube.data.volumes.sets import sets_on
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.commands.storage import ReportVolumes, SeenVolume, WrittenVolume

@@ -7,8 +7,8 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from cube.data.project_backups import backups_of, project_sets
-from cube.data.volume_sets import sets_on
+from cube.data.recovery.project_backups import backups_of, project_sets
+from cube.data.volumes.sets import sets_on
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId

@@ -15,9 +15,9 @@ import pytest
 from cube.api.handlers import nodes as node_handlers
 from cube.cluster import log_follower, proposer
 from cube.cluster.core.clocks import Clocks
-from cube.data import failovers, leases, project_leases
-from cube.data.leases import LATENESS_MS, wait_ms
-from cube.data.protection import protection_of
+from cube.data.protection import failovers, leases, project_leases
+from cube.data.protection.leases import LATENESS_MS, wait_ms
+from cube.data.protection.set_plans import protection_of
 from cube.drivers.process.lease import LeaseWatch
 from cube.manager.host_loss import HostLoss
 from cube.model.commands import ApplyPlan, Command

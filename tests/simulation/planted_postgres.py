@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from cube.data import failovers
-from cube.data.failovers import usable_copy
+from cube.data.protection import failovers
+from cube.data.protection.failovers import usable_copy
 from cube.model.errors import VolumeFailed
 from cube.model.storage.requests import OperationKind
 from cube.model.storage.state import Storage

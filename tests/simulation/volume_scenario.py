@@ -13,8 +13,8 @@ from collections.abc import Iterator
 
 import msgspec
 
-from cube.data.volume_claims import all_volumes
-from cube.data.volume_sets import sets_on
+from cube.data.volumes.claims import all_volumes
+from cube.data.volumes.sets import sets_on
 from cube.model.commands import Body
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.job import DriverName, JobSpec, MountSpec, MountType, UpdateOrder, UpdatePolicy

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from cube.cluster.state_feed import StateFeed
-from cube.data.volume_sets import set_of, tasks_of_set
+from cube.data.volumes.sets import set_of, tasks_of_set
 from cube.model.cluster import ClusterState, Job
 from cube.model.commands import ApplyPlan, Body, CorrectTime, Entry, ReportTasks, SetNodeStatus
 from cube.model.ids import JobId, NodeId, TaskId

@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from cube.data.replica_volumes import with_sharing
+from cube.data.deploys.replica_volumes import with_sharing
 from cube.manager.forecast import forecast, forecast_job
 from cube.manager.host_loss import HostLoss
 from cube.model import commands as c

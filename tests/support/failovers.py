@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from cube.data.project_leases import needing_project_lease
-from cube.data.volume_sets import VolumeSet, set_of
+from cube.data.protection.project_leases import needing_project_lease
+from cube.data.volumes.sets import VolumeSet, set_of
 from cube.model import commands as c
 from cube.model.job import DriverName, FailoverMode, JobSpec, OnPartition, VolumeOptions
 from cube.model.outcome import Done, Outcome

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections import Counter
 
-from cube.data.protection import plan_set
-from cube.data.volume_sets import sets_on
+from cube.data.protection.set_plans import plan_set
+from cube.data.volumes.sets import sets_on
 from cube.model.cluster import OUTCOMES_MAX, ClusterState, port_key, published_keys
 from cube.model.cron_runs import RUNS_ACTIVE_MAX, RUNS_KEPT, RunStatus
 from cube.model.deployment import DEPLOYMENTS_MAX

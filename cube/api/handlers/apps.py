@@ -11,7 +11,7 @@ from cube.api.bodies import read_json
 from cube.api.call import Call, Reply
 from cube.api.errors import Problem, invalid, refused
 from cube.api.lookup import find_job
-from cube.data.handover import plan_handover, unsupported_mount
+from cube.data.deploys.handover import plan_handover, unsupported_mount
 from cube.model.cluster import ClusterState, Job
 from cube.model.diagnostics.forecast import is_pulled_from_cluster
 from cube.model.errors import DriverFailed

@@ -241,7 +241,7 @@ async def standby_views(
     checked = {host.node for host in found.hosts}
 
     def is_automatic(one: WatchedSet) -> bool:
-        key = one.volume_set.node_id, one.volume_set.names[0]
+        key = one.volume_set.key
         return one.volume_set in possible and (one.primary not in checked or key in found.failovers)
 
     return [

@@ -18,7 +18,7 @@ from cube.api.handlers.internal import check_own
 from cube.api.query import flag, integer
 from cube.api.security.auth import CallerKind
 from cube.api.streams import relay
-from cube.data.volume_sets import set_or_alone, tasks_of_set
+from cube.data.volumes.sets import set_or_alone, tasks_of_set
 from cube.model.ids import TaskId
 from cube.model.images.references import canonical
 from cube.model.images.repository import BLOB_DIGEST
@@ -92,7 +92,7 @@ async def send_task_image(call: Call) -> web.StreamResponse:
     group = None if task is None else state.group_of(task)
     is_node = call.identity.kind is CallerKind.NODE
     is_wanted = any(
-        task in tasks_of_set(state, set_or_alone(state, here, one.names[0]))
+        task in tasks_of_set(state, set_or_alone(state, here, one.volume))
         for one in state.storage.standbys
         if one.source == here and (not is_node or call.actor == f"node:{one.target}")
     )

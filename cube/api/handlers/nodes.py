@@ -22,7 +22,7 @@ from cube.api.handlers.cluster import theft
 from cube.api.handlers.cluster.keys import ca_view_after_theft
 from cube.api.handlers.services import TargetGroup
 from cube.api.lookup import find_node, shown
-from cube.data.leases import removal_blocker
+from cube.data.protection.leases import removal_blocker
 from cube.model import commands
 from cube.model.cluster import ClusterState, Node
 from cube.model.commands import Body

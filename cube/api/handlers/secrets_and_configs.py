@@ -15,7 +15,7 @@ from cube.api.call import JSON, Answer, Call, Reply, named
 from cube.api.errors import Problem, invalid
 from cube.api.handlers.jobs import logins
 from cube.api.render import rfc3339
-from cube.data.database_accounts import account_changes
+from cube.data.deploys.database_accounts import account_changes
 from cube.model.cluster import ClusterState
 from cube.model.commands import RemoveStored, StoreVersion
 from cube.model.errors import BadPacket

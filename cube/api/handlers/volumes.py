@@ -22,13 +22,13 @@ from cube.api.render import rfc3339
 from cube.api.render_volumes import failover_view, last_backup_view
 from cube.api.security.app_scope import may_delete_volume
 from cube.api.security.audit import PASSED_ON
-from cube.data.data_names import data_label
 from cube.data.explain.backups import BackupStatus, describe_backup_failure, watched_volumes
 from cube.data.explain.missing_data import missing_everywhere
 from cube.data.explain.standbys import failovers_of, watched_sets
-from cube.data.protection import is_disposable
-from cube.data.standby_backups import backup_interval_ms
-from cube.data.volume_claims import (
+from cube.data.protection.set_plans import is_disposable
+from cube.data.recovery.standby_backups import backup_interval_ms
+from cube.data.recovery.volume_options import is_wal_archived
+from cube.data.volumes.claims import (
     all_volumes,
     claims_of,
     is_set_aside,
@@ -37,9 +37,9 @@ from cube.data.volume_claims import (
     release_hint,
     resolve_reference,
 )
-from cube.data.volume_contents import mounted_by
-from cube.data.volume_options import is_wal_archived
-from cube.data.volume_sets import sets_on
+from cube.data.volumes.data_names import data_label
+from cube.data.volumes.sets import sets_on
+from cube.data.volumes.task_volumes import mounted_by
 from cube.model.cluster import ClusterState, Node
 from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId
@@ -161,7 +161,7 @@ def _view(
         standby=standby,
         failover=failover_view(state, unseen[-1]) if unseen else None,
         target=volume.target,
-        missing=bool(data.missing_since_ms),
+        missing=data.is_missing,
         unchanged=data.is_unchanged,
         disposable=is_disposable(state, volume.name),
         wal_archived=is_wal_archived(state, data),

@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import re
 
+from cube.model.quotations import quotation_pattern
 from cube.model.security.redaction import HIDDEN as HIDDEN
 
 # Spec keys whose string values are kept, because they hold only names, kinds and policies.
@@ -81,13 +82,8 @@ _PATTERNS = tuple(
         ),
     )
 )
-# Messages quote task output after a check name or an exit code. The quotation may be truncated when
-# one message is embedded in another, so everything from the start of the quotation onwards is
-# redacted.
-_QUOTE = (
-    r"(\bcheck [^\n]+?: |\b(?:exit code|exited with code) -?\d+: "
-    r"|(?:exited with code|killed by signal) \d+ (?=\())"
-)
+# A quotation may be truncated inside another message, so everything after its start is hidden.
+_QUOTE = quotation_pattern()
 _QUOTED_IN_MESSAGE, _QUOTED_IN_LOG = re.compile(_QUOTE + ".*", re.DOTALL), re.compile(_QUOTE + ".*")
 # Redacted values shorter than this are not removed from other text, because strings such as `sh`
 # and `-c` appear everywhere.

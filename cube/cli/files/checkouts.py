@@ -16,9 +16,9 @@ from cube.cli.output import note
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
 from cube.compose.project import Composed
-from cube.data import project_files
-from cube.data.checkout_changes import exact_roots, is_below
-from cube.data.surveys import parents_of, roots_of
+from cube.data.deploys.checkout_changes import exact_roots, is_below
+from cube.data.deploys.surveys import parents_of, roots_of
+from cube.data.specs import project_files
 from cube.jobfile.read import parse_tree
 from cube.model.checkouts import NAMES_SHOWN_MAX, ROOTS_MAX, Checkout, Roots
 from cube.model.errors import BadConfig

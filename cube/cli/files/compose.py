@@ -136,7 +136,7 @@ def _parse(
 def _nests_in_app(client: Client, spec: JobSpec) -> bool:
     """Return True if the job has a volume inside another, and an application has or gets the job."""
     from cube.client.errors import ApiProblem, NoAgent
-    from cube.data.mount_changes import nests_volumes
+    from cube.data.deploys.mount_changes import nests_volumes
     from cube.model.security.apps import NameKind
 
     if not any(map(nests_volumes, spec.groups.values())):

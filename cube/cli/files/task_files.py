@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
-from cube.data.surveys import Present, read_survey
+from cube.data.deploys.surveys import Present, read_survey
 from cube.model.sessions import ExecOrder, FileOrder
 from cube.model.storage import bundles
 

@@ -15,7 +15,8 @@ from cube.client.errors import ApiProblem, ClientError
 from cube.compose.hostpaths import TAG_CHARS_MAX, path_name
 from cube.compose.preparation import BundleToSend
 from cube.compose.surroundings import ProjectInputs
-from cube.data.project_files import (
+from cube.data.deploys.surveys import roots_of
+from cube.data.specs.project_files import (
     DIRECTORY_MARK,
     FILE_BYTES_MAX,
     MANIFEST,
@@ -31,7 +32,6 @@ from cube.data.project_files import (
     parse_manifest,
     volume_at,
 )
-from cube.data.surveys import roots_of
 from cube.model.job import JobSpec, MountSpec
 from cube.model.storage.bundles import BYTES_MAX, bundles_in, repository_of
 from cube.model.storage.stored_values import KIND_OF_MOUNT, StoredRef

@@ -18,7 +18,7 @@ from cube.cli.exits import clean
 from cube.cli.job_state import display_state, serves
 from cube.cli.output import Style, note, until
 from cube.cli.waiting.screen import Screen, terminal_size
-from cube.data.project_files import FILE_VOLUME_SUFFIX
+from cube.data.specs.project_files import FILE_VOLUME_SUFFIX
 from cube.model.closed_ports import PORT_CLOSED
 from cube.model.spelling import Spelling
 from cube.model.units import format_duration, format_size, listed

@@ -7,10 +7,10 @@ import enum
 import msgspec
 
 from cube.data.explain.failures import describe_failure
-from cube.data.protection import is_disposable
-from cube.data.volume_claims import NAMES_SHOWN_MAX, all_volumes
-from cube.data.volume_options import DEFAULT_OPTIONS, backup_options
-from cube.data.volume_sets import set_or_alone
+from cube.data.protection.set_plans import is_disposable
+from cube.data.recovery.volume_options import DEFAULT_OPTIONS, backup_options
+from cube.data.volumes.claims import NAMES_SHOWN_MAX, all_volumes
+from cube.data.volumes.sets import set_or_alone
 from cube.model.cluster import ClusterState
 from cube.model.cluster_warnings import WarningText
 from cube.model.ids import NodeId
@@ -18,6 +18,7 @@ from cube.model.storage.operations import CheckStage, FailureCode, VolumeData
 from cube.model.storage.repository import CREDENTIALS_SECRET, PASSWORD_SECRET
 from cube.model.storage.requests import OperationKind
 from cube.model.storage.stored_values import StoredKind, StoredRef
+from cube.model.storage.volumes import VolumeKind
 from cube.model.units import format_duration, listed
 from cube.model.views.volumes import FailureView
 
@@ -66,10 +67,15 @@ def watched_volumes(state: ClusterState, now_ms: int) -> list[WatchedVolume]:
     wanted: dict[tuple[str, NodeId], tuple[int, int]] = {}
     for record in all_volumes(state):
         job = state.jobs.get(record.job_id)
-        if job is None or job.deleted or record.lost_with or record.name.startswith("/"):
+        if (
+            job is None
+            or job.deleted
+            or record.lost_with
+            or record.kind is VolumeKind.HOST_DIRECTORY
+        ):
             continue
         options = job.spec.volumes.get(record.name, DEFAULT_OPTIONS)
-        if record.target:
+        if record.is_anonymous:
             options = backup_options(state, set_or_alone(state, record.node_id, record.name))
         if (interval_ms := options.backup_ms) and not is_disposable(state, record.name):
             key = (record.name, record.node_id)

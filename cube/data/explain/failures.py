@@ -170,8 +170,8 @@ _TEXTS = {
     FailureCode.OTHER_DATABASE: (
         "the server is running a new database (as happens with a new major version), but the "
         "standby still has the previous one",
-        "go back to the previous image or PGDATA; to discard the standby's copy, turn standby off "
-        "and on again",
+        "go back to the previous image or PGDATA; to discard the standby's copy, deploy once with "
+        'max_loss "off" for the volume',
     ),
     FailureCode.REPLICATION: ("PostgreSQL's replication failed: {detail}", "{again}"),
     FailureCode.STARTING: (
@@ -216,8 +216,8 @@ _ROUND_TEXTS = {
     ),
     FailureCode.FREEZE_TOO_LONG: (
         "the tasks would have been frozen for more than {detail}",
-        "raise the volume's pause_max (under x-cube in a compose file), choose a longer standby "
-        "interval, or keep Docker's volumes on a file system with reflinks "
+        "raise the volume's pause_max (under x-cube in a compose file), raise its max_loss, "
+        "or keep Docker's volumes on a file system with reflinks "
         "(docs/reference/volumes.md#large-volumes)",
     ),
     FailureCode.NO_SPACE: (

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from cube.data.failovers import usable_copy
-from cube.data.protection import is_disposable
-from cube.data.volume_claims import WARNINGS_MAX, records_named, volume_reference
-from cube.data.volume_contents import mounted_by, unrecorded_volumes
-from cube.data.volume_options import is_wal_archived
-from cube.data.volume_sets import set_of, set_or_alone
+from cube.data.protection.failovers import usable_copy
+from cube.data.protection.set_plans import is_disposable
+from cube.data.recovery.volume_options import is_wal_archived
+from cube.data.volumes.claims import WARNINGS_MAX, records_named, volume_reference
+from cube.data.volumes.sets import set_of, set_or_alone
+from cube.data.volumes.task_volumes import mounted_by, unrecorded_volumes
 from cube.model.cluster import ClusterState
 from cube.model.cluster_warnings import WarningText
 from cube.model.storage.operations import SetAsideCopy, SetAsideReason, VolumeData
@@ -67,7 +67,7 @@ def missing_everywhere(state: ClusterState) -> list[Volume]:
             created_at_ms=state.jobs[task.job_id].created_at_ms,
         )
         for data in state.storage.data.values()
-        if data.missing_since_ms and data.name in unrecorded_volumes(state, data.node_id)
+        if data.is_missing and data.name in unrecorded_volumes(state, data.node_id)
         for task in state.tasks_of_node(data.node_id)
         if data.name in mounted_by(state, task)
     }
@@ -80,7 +80,7 @@ def missing_data_warnings(state: ClusterState) -> list[WarningText]:
     warnings = {
         WarningText(describe_missing(state, data), f"see cube why {record.job}")
         for data in state.storage.data.values()
-        if data.missing_since_ms and data.node_id in state.nodes
+        if data.is_missing and data.node_id in state.nodes
         if not is_disposable(state, data.name)
         for record in (*records_named(state, data.name), *everywhere)
         if (record.node_id, record.name) == (data.node_id, data.name) and not record.is_retired

@@ -11,16 +11,22 @@ import math
 import msgspec
 from msgspec.structs import replace
 
-from cube.data.data_names import data_label
 from cube.data.explain.failures import describe_round_failure, volumes_named
-from cube.data.failovers import copy_age_ms, is_gone, is_out_of_reach, is_stranded, usable_copy
-from cube.data.freeze_budget import BUDGET_PERCENT, forced_age_ms
-from cube.data.plan import database_of
-from cube.data.project_files import main_volume
-from cube.data.protection import FAILOVER_NODES_MIN, has_spare_node, protection_of
-from cube.data.standby_tasks import database_task
-from cube.data.volume_claims import node_name, records_named, volume_reference
-from cube.data.volume_sets import (
+from cube.data.protection.failovers import (
+    copy_age_ms,
+    is_gone,
+    is_out_of_reach,
+    is_stranded,
+    usable_copy,
+)
+from cube.data.protection.freeze_budget import BUDGET_PERCENT, forced_age_ms
+from cube.data.protection.set_plans import FAILOVER_NODES_MIN, has_spare_node, protection_of
+from cube.data.protection.standby_tasks import database_task
+from cube.data.specs.plan import database_of
+from cube.data.specs.project_files import main_volume
+from cube.data.volumes.claims import node_name, records_named, volume_reference
+from cube.data.volumes.data_names import data_label
+from cube.data.volumes.sets import (
     VolumeSet,
     jobs_of_set,
     set_of,
@@ -71,7 +77,7 @@ class WatchedSet(msgspec.Struct, frozen=True, kw_only=True):
     primary: str
     is_primary_gone: bool  # see is_stranded
     is_used: bool  # False once its jobs have been removed
-    forced_age_ms: int  # see cube.data.freeze_budget
+    forced_age_ms: int  # see cube.data.protection.freeze_budget
 
     @property
     def is_troubled(self) -> bool:
@@ -218,7 +224,7 @@ def describe_fault(state: ClusterState, standby: Standby | None) -> str:
 def stream_cause(state: ClusterState, standby: Standby) -> tuple[str, str]:
     """Return why a streaming standby is not in sync, and what to do about it, if anything."""
     stream = standby.stream
-    name = standby.names[0]
+    name = standby.volume
     target = state.name_of_node(standby.target)
     assert stream is not None
     if fault := describe_fault(state, standby):
@@ -335,7 +341,7 @@ def describe_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> s
         cause, hint = stream_cause(state, standby)
         return "; ".join(filter(None, (describe_exposure(state, watched) or cause, hint)))
     target = state.name_of_node(standby.target)
-    name = standby.names[0]
+    name = standby.volume
     if absent := absent_part(state, standby.target, target):
         cause = f"{absent} is down"
         hint = f"see cube node show {target}"
@@ -405,7 +411,7 @@ def describe_lost_copy(state: ClusterState, standby: Standby | None) -> str:
     """Say that the standby's copy was deleted or does not start, or return ""."""
     if standby is not None and standby.failure is not None and standby.does_not_start:
         target = state.name_of_node(standby.target)
-        return describe_round_failure(standby.failure, standby.names[0], target)[0]
+        return describe_round_failure(standby.failure, standby.volume, target)[0]
     return "the standby's copy was deleted" if standby and standby.was_deleted else ""
 
 

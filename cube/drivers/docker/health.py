@@ -10,6 +10,7 @@ from typing import Any
 from cube.model.job import CheckSpec, CheckType, OnCheckFailure
 from cube.model.launch import Observation, RunState
 from cube.model.lifecycle import Health
+from cube.model.quotations import AFTER_EXIT_CODE, with_output
 from cube.model.reasons import IMAGE_CHECK
 
 # how much of the health check's command to show in a message; enough to recognize it
@@ -88,8 +89,5 @@ def health_of(inspected: Mapping[str, Any]) -> tuple[Health, str]:
     output = " ".join((last.get("Output") or "").split())[:OUTPUT_CHARS_MAX]
     # A negative code means that the engine could not run the check or timed out. The output then
     # holds the reason.
-    exit_text = f"exit code {code}" if code > 0 else ""
-    return (
-        health,
-        f"{' '.join(test)[:COMMAND_CHARS_MAX]} → {': '.join(filter(None, (exit_text, output)))}",
-    )
+    result = with_output(AFTER_EXIT_CODE, code, output) if code > 0 else output
+    return health, f"{' '.join(test)[:COMMAND_CHARS_MAX]} → {result}"

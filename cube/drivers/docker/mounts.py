@@ -12,8 +12,8 @@ import os
 
 import msgspec
 
-from cube.data.anonymous_volumes import clean_path
-from cube.data.project_files import has_own_owner
+from cube.data.specs.anonymous_volumes import clean_path
+from cube.data.specs.project_files import has_own_owner
 from cube.drivers.docker.labels import NodeLabels, Raw
 from cube.model.errors import DriverFailed
 from cube.model.job import MountSpec, MountType

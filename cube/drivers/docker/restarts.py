@@ -13,7 +13,7 @@ from collections.abc import Callable
 import docker.errors
 import msgspec
 
-from cube.data.anonymous_volumes import clean_path
+from cube.data.specs.anonymous_volumes import clean_path
 from cube.drivers.docker import containers, networks
 from cube.drivers.docker.engine.engine import Client
 from cube.drivers.docker.engine.failures import refusal

@@ -119,7 +119,8 @@ class StartOneOff(msgspec.Struct, frozen=True, kw_only=True, tag="start_one_off"
     entrypoint: tuple[str, ...] = ()
     is_attached: bool = False
     time_limit_ms: int = 0  # 0 keeps the group's limit
-    tool: JobSpec | None = None  # defines `group` if the job lacks it; see cube.data.one_offs
+    # Defines `group` if the job lacks it; see cube.data.volumes.one_offs.
+    tool: JobSpec | None = None
 
 
 class DeleteJob(msgspec.Struct, frozen=True, tag="delete_job"):
@@ -129,7 +130,7 @@ class DeleteJob(msgspec.Struct, frozen=True, tag="delete_job"):
 class PurgeJob(msgspec.Struct, frozen=True, tag="purge_job"):
     """A command to delete a job and those of its secrets, configs and images that are in `keys`.
 
-    `expected_version` is 0 for a job that has been deleted. See cube.data.belongings.
+    `expected_version` is 0 for a job that has been deleted. See cube.data.deploys.belongings.
     """
 
     job: str

@@ -177,7 +177,7 @@ class ReportTasks(msgspec.Struct, frozen=True, tag="report"):
 
     A report is ignored if its task is unknown or belongs to another node, or if the state
     transition is invalid. `leases` says which tasks need a project lease in the state at
-    `seen_index`, and which no longer do; see cube.data.project_leases.
+    `seen_index`, and which no longer do; see cube.data.protection.project_leases.
     """
 
     node_id: NodeId

@@ -128,7 +128,7 @@ class WrittenVolume(msgspec.Struct, frozen=True):
 class SeenVolume(msgspec.Struct, frozen=True):
     """What a node found in the Docker volume that it took for the volume's current copy.
 
-    `is_left_by_task` means that a task may have emptied it (see cube.data.volume_contents).
+    `is_left_by_task` means that a task may have emptied it (see cube.data.volumes.contents).
     A copy that `is_unexamined` is reported in the same way.
     """
 

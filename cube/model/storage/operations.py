@@ -213,6 +213,24 @@ class Copy(msgspec.Struct, frozen=True, kw_only=True):
         return isinstance(self.copy_id, Adopted)
 
 
+class DataState(enum.Enum):
+    """What has become of a volume's data. cube.data.volumes.contents moves it along DATA_MOVES."""
+
+    PRESENT = enum.auto()  # the volume has never held more than it does now
+    SPOOL = enum.auto()  # its tasks empty it, and that is no cause for concern
+    WIPED = enum.auto()  # a task has emptied it for the first time, of data that was old
+    MISSING = enum.auto()  # it holds less than it must, so no task starts with it
+
+
+# The states that can follow when a node looks at the volume. An operation that fills it starts over.
+DATA_MOVES = {
+    DataState.PRESENT: {DataState.SPOOL, DataState.WIPED, DataState.MISSING},
+    DataState.SPOOL: {DataState.MISSING},
+    DataState.WIPED: {DataState.SPOOL, DataState.MISSING},
+    DataState.MISSING: {DataState.PRESENT, DataState.SPOOL, DataState.WIPED},
+}
+
+
 class VolumeData(Copy, frozen=True, kw_only=True):
     """The Docker volume that holds a named volume's data on a node, and the status of its backups.
 
@@ -229,7 +247,7 @@ class VolumeData(Copy, frozen=True, kw_only=True):
     - `may_be_empty`: True if a task has been seen to empty the volume, like a spool.
     - `emptied_at_ms`: when a task last did so other than as a routine, or 0.
     - `is_suspicious`: True if that was the first time, and the data was older than a spool's.
-    - `is_unchanged`: True if it holds only a project's files (see cube.data.unchanged_files).
+    - `is_unchanged`: True if it holds only a project's files (see cube.data.protection.unchanged_files).
     - `is_replicated`: True while its database may have Cube's settings for a streaming standby.
     - `timeline`: an id of the database's history, which changes when a restore, import or undo
       replaces the data. It is empty if the volume has never had a streaming standby.
@@ -257,9 +275,21 @@ class VolumeData(Copy, frozen=True, kw_only=True):
     databases: tuple[DataDirectory, ...] = ()
 
     @property
+    def state(self) -> DataState:
+        if self.missing_since_ms:
+            return DataState.MISSING
+        if not self.may_be_empty:
+            return DataState.PRESENT
+        return DataState.WIPED if self.is_suspicious else DataState.SPOOL
+
+    @property
+    def is_missing(self) -> bool:
+        return self.state is DataState.MISSING
+
+    @property
     def lost(self) -> Contents:
         """Return what the volume should hold if its data is missing, or else ABSENT."""
-        return max(self.contents, Contents.EMPTY) if self.missing_since_ms else Contents.ABSENT
+        return max(self.contents, Contents.EMPTY) if self.is_missing else Contents.ABSENT
 
 
 class SetAsideReason(enum.StrEnum):
@@ -303,7 +333,7 @@ class SetAsideCopy(Copy, frozen=True, kw_only=True):
     series: str = ""  # that of the volume whose data this was, if it is known
     lost: Contents = Contents.ABSENT  # what it should have held, if its data was missing
     is_purged: bool = False  # its job was purged while the node was away, so the node deletes it
-    is_unexamined: bool = False  # see cube.data.unchanged_files
+    is_unexamined: bool = False  # see cube.data.protection.unchanged_files
     is_reusable: bool = False
     job_id: JobId = JobId("")
     job_version: int = 0

@@ -1,4 +1,4 @@
-"""The replicated record of what Cube promises for a volume set. See cube.data.protection."""
+"""The replicated record of what Cube promises for a volume set. See cube.data.protection.set_plans."""
 
 from __future__ import annotations
 

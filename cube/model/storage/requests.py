@@ -8,6 +8,7 @@ from typing import ClassVar
 import msgspec
 
 from cube.model.ids import NodeId
+from cube.model.storage.volumes import VolumeKey
 
 
 class OperationKind(enum.StrEnum):
@@ -35,6 +36,15 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     target: NodeId
     project: str = ""
     batch: str = ""
+
+    @property
+    def volume(self) -> str:
+        """Return the first volume, after which a set is named. An import or upgrade has no other."""
+        return self.names[0]
+
+    @property
+    def key(self) -> VolumeKey:
+        return VolumeKey(self.source, self.volume)
 
 
 class StartMove(Request, frozen=True, kw_only=True, tag="volume_move"):
@@ -94,7 +104,7 @@ class StartUndo(Request, frozen=True, kw_only=True, tag="volume_undo"):
 
 
 class StartCheck(Request, frozen=True, kw_only=True, tag="volume_check"):
-    """A comparison of a database with its job's next image. See cube.data.major_upgrades."""
+    """A comparison of a database with its job's next image. See cube.data.deploys.major_upgrades."""
 
     kind = OperationKind.CHECK
     may_upgrade: bool = False  # the user has agreed that the check may become an upgrade

@@ -11,11 +11,14 @@ one Docker volume and no rounds. See cube.model.storage.streams.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import msgspec
 
 from cube.model.ids import NodeId
 from cube.model.storage.operations import Copy, CopyId, FailureCode, VolumeFailure
 from cube.model.storage.streams import ServerFault, Stream
+from cube.model.storage.volumes import VolumeKey
 
 STANDBYS_MAX = 1_000
 OWNER_STANDBYS_MAX = 200  # of one application, or of a job without one
@@ -63,7 +66,7 @@ class StandbyCopy(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Freezes(msgspec.Struct, frozen=True, kw_only=True):
-    """The cost of a standby's rounds to its tasks. See cube.data.freeze_budget."""
+    """The cost of a standby's rounds to its tasks. See cube.data.protection.freeze_budget."""
 
     recent_ms: tuple[int, ...] = ()  # oldest first, with 0 for a round without a freeze
     debt_ms: int = 0  # as of the good copy, and including its freeze
@@ -105,6 +108,15 @@ class Standby(msgspec.Struct, frozen=True, kw_only=True):
     lacks_watches: bool = False
     stream: Stream | None = None
     freezes: Freezes = Freezes()
+
+    @property
+    def volume(self) -> str:
+        """Return the first volume, after which a set is named. A stream has no other."""
+        return self.names[0]
+
+    @property
+    def key(self) -> VolumeKey:
+        return VolumeKey(self.source, self.volume)
 
     @property
     def copy_ids(self) -> tuple[str, ...]:
@@ -152,6 +164,29 @@ class Standby(msgspec.Struct, frozen=True, kw_only=True):
         if self.copy is not None and not self.has_own_copy:
             found += [(self.copy.node_id, name, self.copy.copy_id) for name in self.copy.names]
         return found
+
+
+class SetStandbys(msgspec.Struct, frozen=True):
+    """The standbys of a volume set: one for each streamed database, and one for all other volumes.
+
+    `copiers` has more than one only after sets have been joined, until their first joint round.
+    """
+
+    streams: tuple[Standby, ...]
+    copiers: tuple[Standby, ...]
+
+    def __iter__(self) -> Iterator[Standby]:
+        return iter(self.streams + self.copiers)
+
+    @property
+    def leader(self) -> Standby | None:
+        """Return the standby whose node the others follow."""
+        return next(iter(self), None)
+
+    @property
+    def copier(self) -> Standby | None:
+        """Return the standby whose rounds count. Those of any other are of another instant."""
+        return next(iter(self.copiers), None)
 
 
 class DiscardedCopy(Copy, frozen=True, kw_only=True):
@@ -209,6 +244,10 @@ class AssignStandby(msgspec.Struct, frozen=True, kw_only=True, tag="standby_assi
     source: NodeId
     target: NodeId
     names: tuple[str, ...]
+
+    @property
+    def key(self) -> VolumeKey:
+        return VolumeKey(self.source, self.names[0])
 
 
 class EndStandby(msgspec.Struct, frozen=True, tag="standby_end"):

@@ -27,7 +27,7 @@ from cube.model.storage.requests import (
     StartVolumeOperation,
     set_aside_source,
 )
-from cube.model.storage.standbys import DiscardedCopy, Failover, Standby
+from cube.model.storage.standbys import DiscardedCopy, Failover, SetStandbys, Standby
 from cube.model.storage.streams import ServerFault
 
 R = TypeVar("R", bound=StartVolumeOperation)
@@ -80,7 +80,7 @@ class Storage(msgspec.Struct, frozen=True, kw_only=True):
 
     def missing(self, node_id: NodeId, names: Iterable[str]) -> list[str]:
         """Return those of the volumes whose data has vanished from the node."""
-        return [name for name in names if self.data_of(node_id, name).missing_since_ms]
+        return [name for name in names if self.data_of(node_id, name).is_missing]
 
     def operation(self, id_: str) -> VolumeOperation | None:
         return next((operation for operation in self.operations if operation.id == id_), None)
@@ -97,11 +97,14 @@ class Storage(msgspec.Struct, frozen=True, kw_only=True):
         """Return the standby of the named volume on this node, if it has one."""
         return _standbys_by_volume(self.standbys).get((node_id, name))
 
-    def standbys_of(self, node_id: NodeId, names: Iterable[str]) -> list[Standby]:
-        """Return a set's standbys, streaming ones first. They may lack its newest volumes."""
+    def standbys_of(self, node_id: NodeId, names: Iterable[str]) -> SetStandbys:
+        """Return a set's standbys. They may lack its newest volumes."""
         found = filter(None, (self.standby_of(node_id, name) for name in names))
-        distinct = {standby.id: standby for standby in found}
-        return sorted(distinct.values(), key=lambda standby: standby.stream is None)
+        distinct = {standby.id: standby for standby in found}.values()
+        return SetStandbys(
+            streams=tuple(standby for standby in distinct if standby.stream),
+            copiers=tuple(standby for standby in distinct if not standby.stream),
+        )
 
     def standby_of_any(self, node_id: NodeId, names: Iterable[str]) -> Standby | None:
         """Return a standby of the set, preferably one whose server has a fault."""
@@ -152,7 +155,7 @@ class Storage(msgspec.Struct, frozen=True, kw_only=True):
 
     def arriving(self) -> list[tuple[NodeId, str]]:
         """Return the node and the name of each volume that is being imported."""
-        return [(request.target, request.names[0]) for request in self.running(StartImport)]
+        return [(request.target, request.volume) for request in self.running(StartImport)]
 
     def held_names(self, node_id: NodeId) -> frozenset[str]:
         """Return the node's volumes whose tasks must stay stopped for a move or a failover."""

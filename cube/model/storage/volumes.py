@@ -15,11 +15,39 @@ from __future__ import annotations
 
 import enum
 import re
+from typing import NamedTuple
 
 import msgspec
 
 from cube.model.ids import JobId, NodeId
 from cube.model.job import DriverName, GroupSpec, JobSpec, MountType
+
+
+class VolumeKind(enum.Enum):
+    """The way in which a job asks for a volume."""
+
+    NAMED = enum.auto()
+    ANONYMOUS = enum.auto()  # an image's VOLUME, or a mount without a name
+    PROJECT_PATH = enum.auto()  # a compose project's `./data`, whose volume is named JOB.data
+    HOST_DIRECTORY = enum.auto()  # the engine creates it, and its path is its name
+
+
+def is_host_directory(name: str) -> bool:
+    return name.startswith("/")
+
+
+def kind_of(name: str, job: str) -> VolumeKind:
+    """Return the kind of a volume that the job names. Only a record can tell an anonymous one."""
+    if is_host_directory(name):
+        return VolumeKind.HOST_DIRECTORY
+    return VolumeKind.PROJECT_PATH if name.startswith(f"{job}.") else VolumeKind.NAMED
+
+
+class VolumeKey(NamedTuple):
+    """The identity of a volume. A volume set has that of its first volume."""
+
+    node_id: NodeId
+    name: str
 
 
 class AccountKind(enum.StrEnum):
@@ -43,7 +71,7 @@ class Volume(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     The state machine writes it when it places the slot's first task that mounts the volume.
     `lost_with` is the node's name if that node has been removed. `target` is set for an anonymous
-    volume, which no spec names, and is the path at which the slot mounts it (see data.anonymous_volumes).
+    volume, which no spec names, and is the path at which the slot mounts it.
     `unmounted_in` is the job version whose task has no use for such a volume, or 0. Once that version
     is stable, the record is retired and `is_dropped`.
     """
@@ -62,8 +90,16 @@ class Volume(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     is_dropped: bool = False
     is_purged: bool = False  # it is about to be deleted, so no backup may start
     copied_from: tuple[str, ...] = ()  # the first and the last project from which it was restored
-    had_guests: bool = False  # see cube.data.database_guests
+    had_guests: bool = False  # see cube.data.deploys.database_outsiders
     accounts: tuple[Account, ...] = ()  # those of its database when its job was last removed
+
+    @property
+    def kind(self) -> VolumeKind:
+        return VolumeKind.ANONYMOUS if self.is_anonymous else kind_of(self.name, self.job)
+
+    @property
+    def is_anonymous(self) -> bool:
+        return bool(self.target)
 
     @property
     def is_retired(self) -> bool:

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from cube.data.standby_tasks import newest_task
-from cube.data.volume_sets import set_of
+from cube.data.protection.standby_tasks import newest_task
+from cube.data.volumes.sets import set_of
 from cube.model.cluster import ClusterState
 from cube.model.lifecycle import VOLUME_HELD, Desired, TaskState
 from cube.model.storage.standbys import Standby
@@ -40,10 +40,10 @@ def expected_task(state: ClusterState, standby: Standby) -> Task | None:
     That excludes a container in which no server has worked yet, because a failover cannot cure a
     bad update.
     """
-    volume_set = set_of(state, standby.source, standby.names[0])
+    volume_set = set_of(state, *standby.key)
     if volume_set is None or standby.stream is None or standby.stream.database is None:
         return None
-    if (task := newest_task(state, volume_set, standby.names[0])) is None:
+    if (task := newest_task(state, volume_set, standby.volume)) is None:
         return None
     job = state.jobs[task.job_id]
     group = job.spec.groups.get(task.group)

@@ -1,4 +1,4 @@
-"""The decisions and the shell scripts of a major upgrade. See cube.data.major_upgrades.
+"""The decisions and the shell scripts of a major upgrade. See cube.data.deploys.major_upgrades.
 
 The old server never runs on the volume itself, so the database can restart there at any moment. It
 gets a duplicate in the directory WORK of the new copy, where the new image's pg_dumpall reaches it
@@ -13,9 +13,9 @@ import shlex
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from cube.data.anonymous_volumes import clean_path, is_within
-from cube.data.databases import HOME, server_options
-from cube.data.project_files import MANIFEST
+from cube.data.specs.anonymous_volumes import clean_path, is_within
+from cube.data.specs.databases import HOME, server_options
+from cube.data.specs.project_files import MANIFEST
 from cube.model.job import GroupSpec
 from cube.model.storage.operations import DETAIL_CHARS_MAX
 from cube.model.storage.volumes import volumes_of

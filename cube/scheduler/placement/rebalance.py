@@ -19,7 +19,7 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from cube.data.anonymous_volumes import keeps_volume_at
+from cube.data.specs.anonymous_volumes import keeps_volume_at
 from cube.model.attributes import affinities_of, attribute, satisfies
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.ids import NodeId, TaskId
@@ -311,7 +311,9 @@ def _is_movable(job: Job, spec: GroupSpec, state: ClusterState) -> bool:
     spreads = policy in (PlacementPolicy.EPVM, PlacementPolicy.SPREAD)
     records = state.volumes[job.id].values() if job.id in state.volumes else ()
     keeps_data = any(
-        one.target and job.spec.groups.get(one.group) is spec and keeps_volume_at(spec, one.target)
+        one.is_anonymous
+        and job.spec.groups.get(one.group) is spec
+        and keeps_volume_at(spec, one.target)
         for one in records
     )
     return spreads and spec.count > 0 and not forbids_overlap(job, spec) and not keeps_data

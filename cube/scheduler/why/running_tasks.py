@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import assert_never
 
-from cube.data.volume_claims import records_named
-from cube.data.volume_sets import set_of
+from cube.data.volumes.claims import records_named
+from cube.data.volumes.sets import set_of
 from cube.model.cluster import ClusterState, Job
 from cube.model.deployment import DeploymentStatus, deployment_id
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason

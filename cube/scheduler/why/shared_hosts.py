@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
-from cube.data.peers import QUORUM_MIN, evident_quorums, members_of
-from cube.data.plan import parts_of
-from cube.data.volume_claims import NAMES_SHOWN_MAX, volume_reference
-from cube.data.volume_sets import set_of
+from cube.data.specs.plan import parts_of
+from cube.data.specs.quorums import QUORUM_MIN, evident_quorums, members_of
+from cube.data.volumes.claims import NAMES_SHOWN_MAX, volume_reference
+from cube.data.volumes.sets import set_of
 from cube.model.cluster import ClusterState, Job
 from cube.model.diagnostics.explain import Explanation, ExplanationKind
 from cube.model.ids import NodeId

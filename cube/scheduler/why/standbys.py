@@ -15,10 +15,10 @@ from cube.data.explain.standbys import (
     remaining_names,
     watched_sets,
 )
-from cube.data.failovers import is_gone, is_last_copy
-from cube.data.project_files import main_volume
-from cube.data.volume_claims import WARNINGS_MAX, volume_reference
-from cube.data.volume_sets import slots_in_use
+from cube.data.protection.failovers import is_gone, is_last_copy
+from cube.data.specs.project_files import main_volume
+from cube.data.volumes.claims import WARNINGS_MAX, volume_reference
+from cube.data.volumes.sets import slots_in_use
 from cube.model.cluster import ClusterState, Node
 from cube.model.storage.operations import OperationStep, VolumeOperation
 from cube.model.storage.requests import OperationKind, StartMove
@@ -149,7 +149,7 @@ def _describe_source(state: ClusterState, watched: WatchedSet) -> str:
         return ""
     if standby.is_source_full:
         cause = f"the disk of {primary} is full or read-only"
-        if any(standby.names[0] in move.names for move in state.storage.running(StartMove)):
+        if any(standby.volume in move.names for move in state.storage.running(StartMove)):
             return f"{cause}, and the data is being moved"
         return (
             f"{cause}, and Cube has not moved the data (it does so at most once a day); make room, "

@@ -6,17 +6,17 @@ from collections.abc import Iterator, Sequence
 
 from cube.data.explain.missing_data import describe_missing, remedies
 from cube.data.explain.standbys import describe_lost_copy, describe_return, watched_set
-from cube.data.volume_claims import volume_reference
-from cube.data.volume_contents import mounted_by
-from cube.data.volume_options import is_wal_archived
-from cube.data.volume_sets import set_of, tasks_of_set
+from cube.data.recovery.volume_options import is_wal_archived
+from cube.data.volumes.claims import volume_reference
+from cube.data.volumes.sets import set_of, tasks_of_set
+from cube.data.volumes.task_volumes import mounted_by
 from cube.model.cluster import ClusterState, Job
 from cube.model.diagnostics.explain import AWAITS_PEER, Explanation, ExplanationKind, Reason
 from cube.model.diagnostics.refusals import VOLUME_MISSING
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage.operations import OperationStep, VolumeData, VolumeOperation
 from cube.model.storage.requests import OperationKind, StartMove
-from cube.model.storage.volumes import Volume
+from cube.model.storage.volumes import Volume, is_host_directory
 from cube.model.task import Task
 from cube.model.units import format_duration
 from cube.scheduler.locality import local_volumes
@@ -39,7 +39,7 @@ def restore_hints(view: GroupView, slots: Sequence[int]) -> list[str]:
     hints: dict[str, None] = {}
     for slot in slots:
         found = local_volumes(state, view.job, view.name, view.group, slot)
-        volumes = [volume for volume in found if not volume.name.startswith("/")]
+        volumes = [volume for volume in found if not is_host_directory(volume.name)]
         if not volumes:
             continue  # a host directory has no backup
         node = state.nodes.get(volumes[0].node_id)
@@ -55,7 +55,7 @@ def missing(view: GroupView) -> Iterator[Explanation]:
     """Report the group's volumes whose data has vanished, and where else that data is."""
     state = view.state
     slots: dict[VolumeData, set[int]] = {}
-    if any(data.missing_since_ms for data in state.storage.data.values()):
+    if any(data.is_missing for data in state.storage.data.values()):
         for task in view.tasks:
             for name in state.storage.missing(task.node_id, mounted_by(state, task)):
                 slots.setdefault(state.storage.data_of(task.node_id, name), set()).add(task.slot)
@@ -122,7 +122,7 @@ def holding_move(view: GroupView, task: Task) -> VolumeOperation | None:
             request.kind is not OperationKind.FAILOVER and operation.step is OperationStep.HOLDING
         )
         if is_held and request.source == task.node_id:
-            volume_set = set_of(view.state, request.source, request.names[0])
+            volume_set = set_of(view.state, *request.key)
             if volume_set is not None and task in tasks_of_set(view.state, volume_set):
                 return operation
     return None
@@ -133,7 +133,7 @@ def awaiting_peers(state: ClusterState, job: Job, now_ms: int) -> Iterator[Expla
     for node_id in sorted(draining_nodes(state)):
         for volume_set, request in possible_moves(state, node_id, now_ms, seed=""):
             turn = awaited_turn(state, volume_set, now_ms)
-            name = request.names[0]
+            name = request.volume
             node = state.name_of_node(node_id)
             moves = [one.request for one in state.storage.active() if one.uses(node_id, name)]
             is_manual = any(isinstance(one, StartMove) and not one.for_drain for one in moves)
@@ -162,7 +162,7 @@ def held(view: GroupView) -> Iterator[Explanation]:
         if (operation := holding_move(view, task)) is not None:
             grouped.setdefault(operation, []).append(task.slot)
     for operation, slots in grouped.items():
-        name = operation.request.names[0]
+        name = operation.request.volume
         target = view.state.name_of_node(operation.request.target)
         detail = f"the last changes to volume {name} are being copied to {target}"
         purpose = "a move"

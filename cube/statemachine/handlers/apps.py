@@ -17,8 +17,8 @@ from collections.abc import Container, Iterable
 
 import msgspec
 
-from cube.data.volume_claims import records_named, unassigned_copies
-from cube.data.volume_sets import set_of
+from cube.data.volumes.claims import records_named, unassigned_copies
+from cube.data.volumes.sets import set_of
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.deployment import DeploymentAction

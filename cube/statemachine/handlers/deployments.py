@@ -13,9 +13,9 @@ from __future__ import annotations
 
 import msgspec
 
-from cube.data.database_guests import routes_of
-from cube.data.image_choice import rolled_back_after
-from cube.data.migrations import migration_ranks
+from cube.data.deploys.database_outsiders import routes_of
+from cube.data.deploys.image_choice import rolled_back_after
+from cube.data.recovery.migrations import migration_ranks
 from cube.model import commands as c
 from cube.model.cluster import Job, JobVersion
 from cube.model.deployment import (
@@ -54,7 +54,7 @@ def add_version(
     """
     job, wanted = _settle(draft, job), autoscaling.with_current_counts(job, wanted)
     if routes_of(job.spec) != routes_of(wanted.spec):
-        volumes.mark_guests(draft, job)
+        volumes.mark_outsiders(draft, job)
     if not may_go_back:
         unstable = (msgspec.structs.replace(item, stable=False) for item in job.versions)
         job = msgspec.structs.replace(job, versions=tuple(unstable))

@@ -6,7 +6,7 @@ from collections import Counter
 
 import msgspec
 
-from cube.data.project_files import FILE_VOLUME_SUFFIX
+from cube.data.specs.project_files import FILE_VOLUME_SUFFIX
 from cube.model.storage.operations import Abandonment, SetAsideCopy, VolumeData, VolumeOperation
 from cube.model.storage.requests import OperationKind
 from cube.model.storage.standbys import ACKNOWLEDGED_FAILOVERS_MAX, FAILOVERS_MAX, Failover

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from cube.data.abandoned_copies import abandoned_copies, find_unsalvaged
-from cube.data.failovers import (
+from cube.data.protection.failovers import (
     are_streams_in_sync,
     copy_age_ms,
     given_up_at_ms,
@@ -13,8 +12,9 @@ from cube.data.failovers import (
     leases_of_set,
     usable_copy,
 )
-from cube.data.protection import protection_of
-from cube.data.volume_sets import VolumeSet, set_of
+from cube.data.protection.set_plans import protection_of
+from cube.data.recovery.abandoned_copies import abandoned_copies, find_unsalvaged
+from cube.data.volumes.sets import VolumeSet, set_of
 from cube.model.cluster import ClusterState
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason, stale_term
 from cube.model.storage.operations import FailureCode, OperationStep, VolumeFailure
@@ -50,7 +50,7 @@ def _fence(draft: Draft, body: FenceFailover) -> Outcome:
     if failure := late_failure(state, request):
         fail(draft, operation, failure)
         return Done()
-    volume_set = set_of(state, request.source, request.names[0])
+    volume_set = set_of(state, *request.key)
     assert volume_set is not None, "checked by late_failure"
     leases = leases_of_set(state, volume_set)
     if body.silent_ms < leases.wait_ms:

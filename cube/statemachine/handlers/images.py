@@ -6,7 +6,7 @@ restart. Only a submission resolves the tag again, and not for groups whose task
 
 An image in the cluster's own registry is pinned when the job is submitted, before any node runs it.
 An external image is also pinned on submission if its registry was queried and returned a digest that
-differs from the running one. cube.data.image_choice chooses these digests.
+differs from the running one. cube.data.deploys.image_choice chooses these digests.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from collections.abc import Mapping
 
 import msgspec
 
-from cube.data.image_choice import commit_of, kept_digests, pins
+from cube.data.deploys.image_choice import commit_of, kept_digests, pins
 from cube.model.cluster import Job, JobVersion
 from cube.model.commands import SubmitJob
 from cube.model.ids import JobId

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from cube.data.previews import as_preview
-from cube.data.replica_volumes import with_sharing
+from cube.data.deploys.previews import as_preview
+from cube.data.deploys.replica_volumes import with_sharing
 from cube.model import commands as c
 from cube.model.cluster import JOBS_MAX, Job, JobVersion
 from cube.model.job import COUNT_MAX, JobSpec, JobType
@@ -37,7 +37,7 @@ from cube.statemachine.handlers.volumes import (
     foreign_data,
     keep_accounts,
     mark_external,
-    mark_guests,
+    mark_outsiders,
     retire,
 )
 
@@ -390,7 +390,7 @@ def delete(draft: Draft, body: c.DeleteJob) -> Outcome:
         return _missing(body.job)
     draft.put_job(msgspec.structs.replace(job, deleted=True, stopped=True), "deleted")
     mark_external(draft, job)
-    mark_guests(draft, job)
+    mark_outsiders(draft, job)
     keep_accounts(draft, job)
     stored.disown_external(draft, job)
     retire(draft, draft.volumes_under(job.id))

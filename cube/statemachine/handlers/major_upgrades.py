@@ -1,11 +1,10 @@
-"""Change a job's version and its database's copy in one step. See cube.data.major_upgrades."""
+"""Change a job's version and its database's copy in one step. See cube.data.deploys.major_upgrades."""
 
 from __future__ import annotations
 
 from msgspec.structs import replace
 
-from cube.data.databases import postgres_major
-from cube.data.major_upgrades import (
+from cube.data.deploys.major_upgrades import (
     database_volumes,
     image_changes,
     mounted_at,
@@ -15,7 +14,8 @@ from cube.data.major_upgrades import (
     version_for,
     working_version,
 )
-from cube.data.volume_sets import jobs_of_set, set_or_alone
+from cube.data.specs.databases import postgres_major
+from cube.data.volumes.sets import jobs_of_set, set_or_alone
 from cube.model import commands as c
 from cube.model.cluster import Job, JobVersion
 from cube.model.ids import JobId, TaskId
@@ -58,7 +58,7 @@ def supersede(draft: Draft, job: Job) -> Rejected | None:
     if operation.request.kind is OperationKind.CHECK:
         volume_operations.fail(draft, operation, VolumeFailure(FailureCode.CANCELLED))
         return None
-    name = operation.request.names[0]
+    name = operation.request.volume
     return Rejected(
         RejectReason.REFUSED,
         f"the database in volume {name} is being upgraded; wait, or have an operator run "
@@ -167,12 +167,12 @@ def _take_step(
         waiting = replace(waiting, uses=stored.uses_of(draft, waiting.spec))
     later = draft.storage.operations[draft.storage.operations.index(operation) :]
     for other in (one for one in later if one.request.kind is not OperationKind.BACKUP):
-        if other.step is OperationStep.DONE and other.uses(request.source, request.names[0]):
+        if other.step is OperationStep.DONE and other.uses(*request.key):
             return VolumeFailure(FailureCode.REFUSED, "the volume's data was replaced meanwhile")
     if failure := _refusal(draft, job, waiting):
         return failure
     if step is OperationStep.HOLDING:
-        record = draft.volume(job.id, task.group, task.slot, request.names[0])
+        record = draft.volume(job.id, task.group, task.slot, request.volume)
         if record is None or record.node_id != request.source or task.group not in job.spec.groups:
             return VolumeFailure(FailureCode.JOB_CHANGED)
         return _hold(draft, operation, job, record, waiting)
@@ -264,7 +264,7 @@ def _switch(
         return failure
     series = {name: draft.storage.data_of(request.source, name).series for name in request.names}
     # Until a new standby is filled, no other host has any of the data.
-    set_copy_aside(draft, request.source, request.names[0], request.kind)
+    set_copy_aside(draft, *request.key, request.kind)
     volume_operations.advance(draft, AdvanceVolumeOperation(request.id, OperationStep.DONE))
     copies = []
     for copy in draft.storage.set_aside:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from cube.data.leases import removal_blocker
-from cube.data.project_leases import may_hold_leases
+from cube.data.protection.leases import removal_blocker
+from cube.data.protection.project_leases import may_hold_leases
 from cube.model import commands as c
 from cube.model.cluster import Node, NodeFacts
 from cube.model.ids import NodeId

@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 import msgspec
 
-from cube.data.image_choice import pins
-from cube.data.one_offs import blocking_operation, one_off_spec, tool_volumes, with_tool
-from cube.data.project_leases import starts_with_project_lease
+from cube.data.deploys.image_choice import pins
+from cube.data.protection.project_leases import starts_with_project_lease
+from cube.data.volumes.one_offs import blocking_operation, one_off_spec, tool_volumes, with_tool
 from cube.model import commands as c
 from cube.model.cluster import Job, JobVersion, Node, OneOff
 from cube.model.ids import NodeId, TaskId

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import msgspec
 
-from cube.data.database_servers import Server, rival_tasks, server_of
-from cube.data.project_leases import starts_with_project_lease
-from cube.data.volume_contents import anonymous_volumes
+from cube.data.protection.project_leases import starts_with_project_lease
+from cube.data.specs.database_servers import Server, rival_tasks, server_of
+from cube.data.volumes.task_volumes import anonymous_volumes
 from cube.model import commands as c
 from cube.model.cluster import Job, Node, in_mesh, port_key
 from cube.model.exposure import loopback_ports, newest_group

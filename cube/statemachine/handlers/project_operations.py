@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from cube.data.database_guests import has_had_guests
-from cube.data.project_backups import project_records, written_originals
-from cube.data.volume_claims import records_named
+from cube.data.deploys.database_outsiders import has_had_outsiders
+from cube.data.recovery.project_backups import project_records, written_originals
+from cube.data.volumes.claims import records_named
 from cube.model.cluster import ClusterState
 from cube.model.job import JobSpec
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
@@ -176,6 +176,6 @@ def _hand_over(draft: Draft, request: StartVolumeOperation) -> None:
                 created_at_ms=draft.now_ms,
                 target=record.target,
                 copied_from=(*record.copied_from[:1], request.project),
-                had_guests=has_had_guests(draft.base, record),
+                had_guests=has_had_outsiders(draft.base, record),
             )
         )

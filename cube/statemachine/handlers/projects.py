@@ -1,12 +1,12 @@
-"""Act on what the nodes find in a project's volumes. See cube.data.plan."""
+"""Act on what the nodes find in a project's volumes. See cube.data.specs.plan."""
 
 from __future__ import annotations
 
 from msgspec.structs import replace
 
-from cube.data.databases import likely_databases, postgres_major
-from cube.data.plan import is_joined, parts_of, streamed_volume
-from cube.data.volume_sets import set_or_alone
+from cube.data.specs.databases import likely_databases, postgres_major
+from cube.data.specs.plan import is_joined, parts_of, streamed_volume
+from cube.data.volumes.sets import set_or_alone
 from cube.model.cluster import Job
 from cube.model.ids import JobId
 from cube.model.storage.operations import Contents, FailureCode, VolumeData, VolumeFailure
@@ -84,7 +84,7 @@ def note_verdict(draft: Draft, standby: Standby, stream: Stream) -> None:
         refusal = VolumeFailure(FailureCode.DATA_OUTSIDE, stream.database.beside)
     if refusal is not None and refusal.code not in _UNSUITABLE:
         return
-    for record in set_or_alone(draft.base, standby.source, standby.names[0]).records:
+    for record in set_or_alone(draft.base, *standby.key).records:
         job = draft.job(record.job_id)
         if job is None or record.name not in standby.names:
             continue

@@ -11,9 +11,9 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from cube.data.belongings import Kind, data_belongings, is_away, stored_belongings
-from cube.data.protection import is_disposable
-from cube.data.volume_claims import all_volumes, records_named
+from cube.data.deploys.belongings import Kind, data_belongings, is_away, stored_belongings
+from cube.data.protection.set_plans import is_disposable
+from cube.data.volumes.claims import all_volumes, records_named
 from cube.model import commands as c
 from cube.model.ids import NodeId
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason

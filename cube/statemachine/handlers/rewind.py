@@ -9,9 +9,9 @@ from collections.abc import Container
 
 from msgspec.structs import replace
 
-from cube.data.failovers import lossless_volumes, usable_copy
-from cube.data.migrations import dependents_of, migrations_of, migrations_since
-from cube.data.volume_sets import VolumeSet, jobs_of_set, set_or_alone
+from cube.data.protection.failovers import lossless_volumes, usable_copy
+from cube.data.recovery.migrations import dependents_of, migrations_of, migrations_since
+from cube.data.volumes.sets import VolumeSet, jobs_of_set, set_or_alone
 from cube.model.cluster import ClusterState, Job
 from cube.model.levels import LEVEL_0_7
 from cube.model.lifecycle import Desired
@@ -30,7 +30,7 @@ def rewind(draft: Draft, operation: VolumeOperation, backup: BackupRecord | None
     """
     state = draft.base
     request = operation.request
-    volume_set = set_or_alone(state, request.source, request.names[0])
+    volume_set = set_or_alone(state, *request.key)
     at_ms = _instant_ms(state, operation, volume_set, backup)
     if at_ms is None:
         return
@@ -67,7 +67,7 @@ def _instant_ms(
             return 0
         case StartUndo():
             copies = state.storage.set_aside_for(request)
-            return copies[request.names[0]].at_ms
+            return copies[request.volume].at_ms
         case _:
             return None
 

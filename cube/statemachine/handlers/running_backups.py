@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cube.data.volume_sets import VolumeSet, active_backups, owners_of_set
+from cube.data.volumes.sets import VolumeSet, active_backups, owners_of_set
 from cube.model.cluster import ClusterState
 from cube.model.storage.operations import (
     ACTIVE_BACKUPS_MAX,

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import msgspec
 
-from cube.data.one_offs import one_off_spec
+from cube.data.volumes.one_offs import one_off_spec
 from cube.model import commands as c
 from cube.model.cluster import MESSAGE_CHARS_MAX, Job, JobVersion
 from cube.model.cron_runs import (

@@ -10,11 +10,11 @@ from collections.abc import Collection, Iterable
 
 import msgspec
 
-from cube.data.freeze_budget import after_round
-from cube.data.protection import protection_of
-from cube.data.standby_tasks import reusable_copies
-from cube.data.volume_contents import after_emptying, may_be_emptying
-from cube.data.volume_sets import set_of, standby_limit
+from cube.data.protection.freeze_budget import after_round
+from cube.data.protection.set_plans import protection_of
+from cube.data.protection.standby_tasks import reusable_copies
+from cube.data.volumes.contents import after_emptying, may_be_emptying
+from cube.data.volumes.sets import set_of, standby_limit
 from cube.model.cluster import TIME_OFF_MS
 from cube.model.ids import NodeId
 from cube.model.images.references import REFERENCE_CHARS_MAX
@@ -95,9 +95,9 @@ def _assign(draft: Draft, body: AssignStandby) -> Outcome:
         copy=max(copies, key=lambda copy: (len(copy.names), copy.at_ms), default=None),
     )
     unused = [copy for copy in copies if copy is not standby.copy]
-    volume_set = set_of(draft.base, body.source, body.names[0])
-    if volume_set is not None and body.names[0] in protection_of(draft.base, volume_set).streamed:
-        standby = _streaming(draft, standby, draft.storage.standby_of(body.source, body.names[0]))
+    volume_set = set_of(draft.base, *body.key)
+    if volume_set is not None and body.key.name in protection_of(draft.base, volume_set).streamed:
+        standby = _streaming(draft, standby, draft.storage.standby_of(*body.key))
     else:
         standby = _extending(draft, standby, unused)
     for copy in unused:
@@ -107,18 +107,22 @@ def _assign(draft: Draft, body: AssignStandby) -> Outcome:
     return Done()
 
 
+def _as_set_aside(copy: StandbyCopy, name: str, by: OperationKind) -> SetAsideCopy:
+    return SetAsideCopy(
+        node_id=copy.node_id,
+        name=name,
+        copy_id=copy.copy_id,
+        replaced_by=by,
+        at_ms=copy.at_ms,
+        reason=SetAsideReason.STANDBY,
+    )
+
+
 def _keep_until_superseded(draft: Draft, source: NodeId, copy: StandbyCopy) -> None:
     for name in copy.names:
-        aside = SetAsideCopy(
-            node_id=copy.node_id,
-            name=name,
-            copy_id=copy.copy_id,
-            replaced_by=OperationKind.RESTORE,
-            at_ms=copy.at_ms,
-            reason=SetAsideReason.STANDBY,
-            stands_in_for=draft.storage.data_of(source, name).series,
-        )
-        set_aside(draft, aside)
+        aside = _as_set_aside(copy, name, OperationKind.RESTORE)
+        series = draft.storage.data_of(source, name).series
+        set_aside(draft, msgspec.structs.replace(aside, stands_in_for=series))
 
 
 def _discard_superseded(draft: Draft, standby: Standby) -> None:
@@ -168,7 +172,7 @@ def out_of_sync(copy: StandbyCopy, good_until_ms: int) -> StandbyCopy:
 
 def _streaming(draft: Draft, standby: Standby, earlier: Standby | None) -> Standby:
     """Return the new standby with a stream, and mark its volume as replicated."""
-    name = standby.names[0]
+    name = standby.volume
     stream = Stream(copy_id=standby_copy_id(standby.id), since_ms=draft.now_ms)
     if earlier is not None and earlier.stream is not None and not earlier.in_sync:
         stream = msgspec.structs.replace(stream, since_ms=earlier.stream.since_ms)
@@ -189,7 +193,7 @@ def take_old_copy(draft: Draft, standby: Standby, stream: Stream) -> Stream:
 
     Call this only once a server has run on the current copy, which could turn out not to start.
     """
-    data = draft.storage.data_of(standby.source, standby.names[0])
+    data = draft.storage.data_of(*standby.key)
     if (old := reusable_copies(draft.storage, data).get(standby.target)) is None:
         return stream
     assert isinstance(old.copy_id, str), "an adopted copy is never reused"
@@ -205,7 +209,7 @@ def swap_roles(draft: Draft, request: StartVolumeOperation) -> None:
         source=request.target,
         target=request.source,
         names=request.names,
-        source_copy_ids=(draft.storage.data_of(request.target, request.names[0]).copy_id,),
+        source_copy_ids=(draft.storage.data_of(request.target, request.volume).copy_id,),
         assigned_at_ms=draft.now_ms,
     )
     standby = _streaming(draft, standby, None)
@@ -226,10 +230,10 @@ def _refusal(draft: Draft, body: AssignStandby) -> Rejected | None:
         return Rejected(RejectReason.NOT_FOUND, f"there is no node {body.target}")
     if rejection := _refusal_without_source(draft, body.source):
         return rejection
-    volume_set = set_of(draft.base, body.source, body.names[0])
+    volume_set = set_of(draft.base, *body.key)
     if volume_set is None or body.names not in protection_of(draft.base, volume_set).standbys:
         return Rejected(RejectReason.REFUSED, "no set needs a standby of exactly these volumes")
-    if draft.storage.promotion_of(body.source, body.names[0]):
+    if draft.storage.promotion_of(*body.key):
         return Rejected(RejectReason.REFUSED, "the standby is being promoted")
     if problem := standby_limit(draft.base, volume_set, body.names):
         return Rejected(RejectReason.LIMIT, problem)
@@ -256,7 +260,7 @@ def _refusal_without_source(draft: Draft, source: NodeId) -> Rejected | None:
 def _end(draft: Draft, standby: Standby) -> Outcome:
     if rejection := _refusal_without_source(draft, standby.source):
         return rejection
-    if draft.storage.promotion_of(standby.source, standby.names[0]):
+    if draft.storage.promotion_of(*standby.key):
         return Rejected(RejectReason.REFUSED, "the standby is being promoted")
     is_missing = draft.storage.missing(standby.source, standby.names)
     remove(draft, standby, keeps_copy=bool(is_missing or standby.fault))
@@ -311,7 +315,7 @@ def _emptied_below_top(
     if body.failure is None or body.failure.code is not FailureCode.NO_DATA or body.deleted:
         return []
     volumes = [draft.storage.data_of(standby.source, name) for name in standby.names]
-    if any(data.missing_since_ms for data in volumes):
+    if any(data.is_missing for data in volumes):
         return []
     return [
         after_emptying(msgspec.structs.replace(data, contents_at_ms=0), draft.now_ms)
@@ -492,15 +496,7 @@ def _set_aside(
     for name in copy.names:
         is_current = draft.storage.data_of(copy.node_id, name).copy_id == copy.copy_id
         if name not in unchanged and not is_current:
-            aside = SetAsideCopy(
-                node_id=copy.node_id,
-                name=name,
-                copy_id=copy.copy_id,
-                replaced_by=by,
-                at_ms=copy.at_ms,
-                reason=SetAsideReason.STANDBY,
-            )
-            set_aside(draft, aside)
+            set_aside(draft, _as_set_aside(copy, name, by))
 
 
 def _narrowed(standby: Standby, names: Collection[str]) -> Standby | None:
@@ -558,10 +554,10 @@ def _store(draft: Draft, standbys: Collection[Standby]) -> None:
     kept = {one.stream.task_id for one in standbys if one.stream}
     for one in storage.standbys:
         if _has_found_no_postgres(draft, one) and not any(
-            other.stream and other.source == one.source and one.names[0] in other.names
+            other.stream and other.source == one.source and one.volume in other.names
             for other in standbys
         ):
-            data = draft.storage.data_of(one.source, one.names[0])
+            data = draft.storage.data_of(*one.key)
             put_data(draft, msgspec.structs.replace(data, is_replicated=False, timeline=""))
         if (
             one.stream
@@ -576,7 +572,7 @@ def _has_found_no_postgres(draft: Draft, standby: Standby) -> bool:
     stream = standby.stream
     if stream is None or stream.database is not None or stream.refusal is None:
         return False
-    is_first = draft.storage.data_of(standby.source, standby.names[0]).timeline == standby.id
+    is_first = draft.storage.data_of(*standby.key).timeline == standby.id
     return is_first and stream.refusal.code is FailureCode.NOT_POSTGRES
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import msgspec
 
-from cube.data.belongings import is_from_project
+from cube.data.deploys.belongings import is_from_project
 from cube.model import commands as c
 from cube.model.cluster import Job
 from cube.model.dns import DNS_SECRET

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from cube.data.plan import streamed_volume
-from cube.data.standby_tasks import standby_spec
-from cube.data.volume_sets import set_of
+from cube.data.protection.standby_tasks import standby_spec
+from cube.data.specs.plan import streamed_volume
+from cube.data.volumes.sets import set_of
 from cube.model import commands as c
 from cube.model.lifecycle import Desired, NodeStatus
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
@@ -50,7 +50,7 @@ def change(draft: Draft, body: StreamCommand) -> Outcome:
         return Rejected(RejectReason.NOT_FOUND, f"there is no streaming standby {body.id}")
     if isinstance(body, StartStandbyTask):
         return _start_task(draft, standby, standby.stream, body)
-    if draft.storage.promotion_of(standby.source, standby.names[0]):
+    if draft.storage.promotion_of(*standby.key):
         return _PROMOTING
     after = _after(draft, standby, standby.stream, body)
     if after is None:
@@ -172,7 +172,7 @@ def _prepared(draft: Draft, standby: Standby, stream: Stream, found: Database) -
 
 
 def _start_task(draft: Draft, standby: Standby, stream: Stream, body: StartStandbyTask) -> Outcome:
-    volume_set = set_of(draft.base, standby.source, standby.names[0])
+    volume_set = set_of(draft.base, *standby.key)
     node = draft.node(standby.target)
     database = stream.database
     if body.previous != stream.task_id or draft.task(body.task_id) is not None:
@@ -181,7 +181,7 @@ def _start_task(draft: Draft, standby: Standby, stream: Stream, body: StartStand
         return Rejected(RejectReason.REFUSED, "the standby's node is not accepting tasks")
     if database is None or volume_set is None or not volume_set.slots:
         return Rejected(RejectReason.REFUSED, "the standby has no database yet")
-    name = standby.names[0]
+    name = standby.volume
 
     def is_server(record: Volume) -> bool:
         owner = draft.job(record.job_id)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import msgspec
 
-from cube.data.project_leases import needing_project_lease
+from cube.data.protection.project_leases import needing_project_lease
 from cube.model import commands as c
 from cube.model.cluster import MESSAGE_CHARS_MAX
 from cube.model.events import ExecEvent
@@ -246,7 +246,7 @@ def report(draft: Draft, body: c.ReportTasks) -> Outcome:
 
 
 def _note_lease(draft: Draft, task: Task, body: c.ReportTasks) -> bool:
-    """Take one of the steps in cube.data.project_leases. Return True if the task has changed."""
+    """Take one of the steps in cube.data.protection.project_leases. Return True if the task has changed."""
     is_needed = body.leases[task.id]
     if is_needed != bool(needing_project_lease(draft.base, [task])):
         return False

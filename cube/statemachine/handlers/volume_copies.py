@@ -13,7 +13,7 @@ from collections.abc import Collection
 
 import msgspec
 
-from cube.data.volume_claims import everywhere_claims
+from cube.data.volumes.claims import everywhere_claims
 from cube.model.ids import NodeId
 from cube.model.storage.operations import SET_ASIDE_MAX, SetAsideCopy, VolumeData, data_key
 from cube.model.storage.requests import OperationKind

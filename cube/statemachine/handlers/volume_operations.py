@@ -6,9 +6,10 @@ import re
 
 import msgspec
 
+from cube.data.deploys.major_upgrades import upgrade_tasks
 from cube.data.explain.backups import READ_ONLY
 from cube.data.explain.standbys import describe_loss
-from cube.data.failovers import (
+from cube.data.protection.failovers import (
     can_switch_over,
     copy_ids,
     failover_obstacle,
@@ -17,13 +18,12 @@ from cube.data.failovers import (
     may_fail_over,
     usable_copy,
 )
-from cube.data.major_upgrades import upgrade_tasks
-from cube.data.project_files import is_copy_name
-from cube.data.protection import is_disposable_set
-from cube.data.standby_backups import backup_node
-from cube.data.standby_tasks import newest_task
-from cube.data.volume_claims import node_name, records_named, unassigned_copies
-from cube.data.volume_sets import (
+from cube.data.protection.set_plans import is_disposable_set
+from cube.data.protection.standby_tasks import newest_task
+from cube.data.recovery.standby_backups import backup_node
+from cube.data.specs.project_files import is_copy_name
+from cube.data.volumes.claims import node_name, records_named, unassigned_copies
+from cube.data.volumes.sets import (
     VolumeSet,
     have_stopped,
     is_tied_to_node,
@@ -80,7 +80,7 @@ from cube.model.storage.requests import (
     written_names,
 )
 from cube.model.storage.standbys import Failover
-from cube.model.storage.volumes import volumes_of
+from cube.model.storage.volumes import is_host_directory, volumes_of
 from cube.statemachine.actors import announce, failure_detail
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers.failover_records import abandonment, add_failover
@@ -133,7 +133,7 @@ def make_way(draft: Draft, request: StartVolumeOperation) -> None:
 
 def add(draft: Draft, request: StartVolumeOperation) -> None:
     """Record the start of an operation that has been checked."""
-    volume_set = set_of(draft.base, request.source, request.names[0])
+    volume_set = set_of(draft.base, *request.key)
     if request.kind is OperationKind.BACKUP and volume_set is not None:
         target = backup_node(draft.base, volume_set, draft.now_ms)
         request = msgspec.structs.replace(request, target=target)
@@ -141,7 +141,7 @@ def add(draft: Draft, request: StartVolumeOperation) -> None:
         request=request,
         started_at_ms=draft.now_ms,
         step_at_ms=draft.now_ms,
-        source_name=node_name(draft.base, request.source, request.names[0]),
+        source_name=node_name(draft.base, *request.key),
         target_name=draft.base.name_of_node(request.target),
     )
     _put(draft, operation)
@@ -154,9 +154,7 @@ def refusal(state: ClusterState, request: StartVolumeOperation) -> Rejected | No
     volume_set = _set_of_request(state, request)
     if volume_set is None:
         source = state.name_of_node(request.source)
-        return Rejected(
-            RejectReason.NOT_FOUND, f"there is no volume {request.names[0]} on {source}"
-        )
+        return Rejected(RejectReason.NOT_FOUND, f"there is no volume {request.volume} on {source}")
     if request.target not in state.nodes:
         return Rejected(RejectReason.NOT_FOUND, f"there is no node {request.target}")
     if len(state.storage.active()) >= ACTIVE_OPERATIONS_MAX:
@@ -189,12 +187,12 @@ def _set_of_request(state: ClusterState, request: StartVolumeOperation) -> Volum
     if isinstance(request, StartUndo | StartClone) and copies.keys() != set(request.names):
         return None
     if isinstance(request, StartClone):
-        is_named = copies[request.names[0]].engine_name == request.set_aside
+        is_named = copies[request.volume].engine_name == request.set_aside
         alone = VolumeSet(node_id=request.source, names=request.names, slots=(), records=())
         return alone if is_named else None
     if isinstance(request, StartImport | StartUndo):
-        return set_or_alone(state, request.source, request.names[0])
-    return set_of(state, request.source, request.names[0])
+        return set_or_alone(state, *request.key)
+    return set_of(state, *request.key)
 
 
 def _malformed(request: StartVolumeOperation) -> str:
@@ -204,7 +202,7 @@ def _malformed(request: StartVolumeOperation) -> str:
         return "a volume is listed more than once"
     match request:
         case StartMove() if request.source == request.target:
-            return f"volume {request.names[0]} is already on that node"
+            return f"volume {request.volume} is already on that node"
         case StartBackup() if request.source != request.target:
             return "a backup must be requested on the node that has the volume"
         case StartClone() if request.source != request.target or not request.as_name:
@@ -255,13 +253,13 @@ def _obstacle(state: ClusterState, request: StartVolumeOperation, volume_set: Vo
         node = state.nodes.get(node_id)
         if node is None or node.status is not NodeStatus.READY:
             status = "removed" if node is None else node.status.value
-            return f"node {node_name(state, node_id, request.names[0])} is {status}"
+            return f"node {node_name(state, node_id, request.volume)} is {status}"
     source = state.nodes.get(request.source)
     if is_for_drain(request) and (source is None or source.drain_deadline_ms is None):
         return f"node {state.name_of_node(request.source)} is not being drained"
     if request.kind is OperationKind.MOVE:
         for name in volume_set.names:
-            if name.startswith("/"):
+            if is_host_directory(name):
                 return f"its tasks also use the host directory {name}, which cannot move"
     if not _matches(request, volume_set):
         return f"the volumes {', '.join(volume_set.named_volumes)} must be handled together"
@@ -269,11 +267,11 @@ def _obstacle(state: ClusterState, request: StartVolumeOperation, volume_set: Vo
     if missing and request.kind in (OperationKind.MOVE, OperationKind.BACKUP):
         return f"the data of volume {missing[0]} is missing; see `cube status`"
     if request.kind is OperationKind.BACKUP and is_disposable_set(state, volume_set):
-        return f"volume {request.names[0]} belongs to a preview, and previews are not backed up"
+        return f"volume {request.volume} belongs to a preview, and previews are not backed up"
     if request.kind is OperationKind.BACKUP:
         return str(READ_ONLY) if state.settings.volumes.is_read_only else ""
     if _relocates(request) and is_tied_to_node(state, volume_set):
-        return f"volume {request.names[0]} is mounted by a group that runs on every node"
+        return f"volume {request.volume} is mounted by a group that runs on every node"
     # A drain waits for one-offs by itself, and would take a refusal as final.
     ignores_one_offs = new_name(request) or is_for_drain(request) or _leaves_fault(state, request)
     for task in () if ignores_one_offs else tasks_of_set(state, volume_set):
@@ -393,7 +391,7 @@ def _switchover_failure(
 ) -> VolumeFailure | None:
     """Return a failure if the operation counts on a standby that is not in sync on its target."""
     request = operation.request
-    volume_set = set_or_alone(state, request.source, request.names[0])
+    volume_set = set_or_alone(state, *request.key)
     is_ready = can_switch_over(state, volume_set, request.target)
     if (body.is_switchover or operation.is_lossless) and not is_ready:
         return VolumeFailure(FailureCode.REPLICATION, "the standby is not in sync")
@@ -520,7 +518,7 @@ def _switch(draft: Draft, operation: VolumeOperation) -> None:
 
 def _has_stopped_badly(state: ClusterState, volume_set: VolumeSet) -> bool:
     """Return True if a switchover's database has failed or does not stop, before any fault is recorded."""
-    task = newest_task(state, volume_set, volume_set.names[0])
+    task = newest_task(state, volume_set, volume_set.name)
     has_failed = task is not None and task.state is TaskState.FAILED and task.desired is Desired.RUN
     return has_failed or not have_stopped(state, volume_set)
 
@@ -688,7 +686,7 @@ def fail(draft: Draft, operation: VolumeOperation, failure: VolumeFailure) -> No
     failure = VolumeFailure(failure.code, failure.detail[:DETAIL_CHARS_MAX])
     request = operation.request
     if request.kind is OperationKind.BACKUP:
-        previous = draft.storage.data_of(request.source, request.names[0]).backup_failure
+        previous = draft.storage.data_of(*request.key).backup_failure
         # If only this node cannot find the repository, its repeated failures must not keep
         # invalidating the other nodes' backups.
         if failure.code is FailureCode.REPOSITORY_GONE and failure != previous:
@@ -699,7 +697,7 @@ def fail(draft: Draft, operation: VolumeOperation, failure: VolumeFailure) -> No
     elif operation.step is OperationStep.HOLDING:
         _restart_held(draft, request)
     set_step(draft, msgspec.structs.replace(operation, failure=failure), OperationStep.FAILED)
-    cause = VolumeFailure(FailureCode.OTHER_PART, request.names[0])
+    cause = VolumeFailure(FailureCode.OTHER_PART, request.volume)
     for part in draft.storage.parts_with(request):
         if part.is_active and request.kind is not OperationKind.BACKUP:
             set_step(draft, msgspec.structs.replace(part, failure=cause), OperationStep.FAILED)
@@ -707,9 +705,7 @@ def fail(draft: Draft, operation: VolumeOperation, failure: VolumeFailure) -> No
 
 def _restart_held(draft: Draft, request: StartVolumeOperation) -> None:
     """Restart a failed move's tasks that still seem to run, in case their agent died as they stopped."""
-    for held in tasks_of_set(
-        draft.base, set_or_alone(draft.base, request.source, request.names[0])
-    ):
+    for held in tasks_of_set(draft.base, set_or_alone(draft.base, *request.key)):
         task = draft.task(held.id)
         if task is not None and held.live and held.state is TaskState.RUNNING and not held.one_off:
             draft.put_task(msgspec.structs.replace(task, restart_after=task.attempt), "desired")

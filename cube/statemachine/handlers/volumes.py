@@ -11,16 +11,17 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
-from cube.data import volume_owners
-from cube.data.anonymous_volumes import is_scratch, keeps_volume_at
-from cube.data.belongings import external_volumes
-from cube.data.database_accounts import accounts_of
-from cube.data.database_guests import has_had_guests, is_guest
-from cube.data.dropped_volumes import is_due_back, is_due_to_drop, replaced_volumes
-from cube.data.major_upgrades import database_volumes
-from cube.data.unchanged_files import is_loose
-from cube.data.volume_claims import records_named
-from cube.data.volume_sets import VolumeSet, set_or_alone, tasks_of_set
+from cube.data.deploys.belongings import external_volumes
+from cube.data.deploys.database_accounts import accounts_of
+from cube.data.deploys.database_outsiders import has_had_outsiders, is_outsider
+from cube.data.deploys.major_upgrades import database_volumes
+from cube.data.protection.unchanged_files import is_loose
+from cube.data.specs.anonymous_volumes import is_scratch, keeps_volume_at
+from cube.data.volumes import owners as volume_owners
+from cube.data.volumes.claims import records_named
+from cube.data.volumes.dropped_volumes import is_due_back, is_due_to_drop
+from cube.data.volumes.replaced_volumes import replaced_volumes
+from cube.data.volumes.sets import VolumeSet, set_or_alone, tasks_of_set
 from cube.model.cluster import Job, Node
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, JobSpec
@@ -82,7 +83,7 @@ def assign_to_node(draft: Draft, job: Job, records: Records, at: NodeId) -> None
 
 
 def _leave_behind(draft: Draft, volume_set: VolumeSet) -> None:
-    """Drop a loose set's records, and set its copies aside. See cube.data.unchanged_files."""
+    """Drop a loose set's records, and set its copies aside. See cube.data.protection.unchanged_files."""
     node_id = volume_set.node_id
     for record in volume_set.records:
         draft.drop_volume(record)
@@ -154,13 +155,13 @@ def mark_external(draft: Draft, job: Job) -> None:
             draft.put_volume(msgspec.structs.replace(record, is_external=True))
 
 
-def mark_guests(draft: Draft, job: Job) -> None:
-    """Mark the job's databases that have guests, and those of which the job is a guest."""
+def mark_outsiders(draft: Draft, job: Job) -> None:
+    """Mark the job's databases that have outsiders, and those that the job itself can reach."""
     state = draft.base
     for host in (state.jobs[job_id] for job_id in state.volumes if job_id in state.jobs):
         for known in database_volumes(state, host):
             is_own = host.id == job.id
-            is_shared = has_had_guests(state, known) if is_own else is_guest(job, host)
+            is_shared = has_had_outsiders(state, known) if is_own else is_outsider(job, host)
             if is_shared and (record := draft.volume(host.id, known.group, known.slot, known.name)):
                 draft.put_volume(msgspec.structs.replace(record, had_guests=True))
 
@@ -233,7 +234,7 @@ def _leave_stranded_files(draft: Draft, job: Job, mounted: set[tuple[str, str]])
 
 def _mounts_anonymous(spec: JobSpec, record: Volume) -> bool:
     group = spec.groups.get(record.group)
-    return bool(record.target) and group is not None and keeps_volume_at(group, record.target)
+    return record.is_anonymous and group is not None and keeps_volume_at(group, record.target)
 
 
 def _inherit_anonymous(draft: Draft, job: Job) -> None:
@@ -257,7 +258,7 @@ def _inherit_anonymous(draft: Draft, job: Job) -> None:
 
 
 def drop_unmounted(draft: Draft, job: Job) -> None:
-    """Retire the anonymous volumes that the job has no use for. See cube.data.dropped_volumes."""
+    """Retire the anonymous volumes that the job has no use for. See cube.data.volumes.dropped_volumes."""
     due = [record for record in draft.volumes_under(job.id) if is_due_to_drop(job, record)]
     retire(draft, [msgspec.structs.replace(record, is_dropped=True) for record in due])
     for record in due:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
-from cube.data.abandoned_copies import AbandonedCopy
+from cube.data.recovery.abandoned_copies import AbandonedCopy
 from cube.drivers.docker.engine.frames import Frames
 from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import FailureCode

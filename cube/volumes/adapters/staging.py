@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from cube.asyncutil.turns import Turns
-from cube.data.freeze_budget import BUDGET_PERCENT
+from cube.data.protection.freeze_budget import BUDGET_PERCENT
 from cube.drivers.docker.labels import LABEL_CLUSTER
 from cube.host import entropy
 from cube.model.errors import VolumeFailed

@@ -10,10 +10,10 @@ from collections.abc import Awaitable, Callable
 from cube.asyncutil.timeouts import within
 from cube.asyncutil.turns import Turns
 from cube.cluster.state_feed import States, until
-from cube.data.leases import CLOCK_DRIFT_PER_MILLE
-from cube.data.project_files import is_file_volume
-from cube.data.volume_options import backup_options
-from cube.data.volume_sets import VolumeSet, standby_owner, tasks_of_set
+from cube.data.protection.leases import CLOCK_DRIFT_PER_MILLE
+from cube.data.recovery.volume_options import backup_options
+from cube.data.specs.project_files import is_file_volume
+from cube.data.volumes.sets import VolumeSet, standby_owner, tasks_of_set
 from cube.drivers.docker.labels import LABEL_APP, LABEL_CLUSTER
 from cube.drivers.docker.storage.copies import LABEL_SINGLE_FILE
 from cube.model.cluster import ClusterState

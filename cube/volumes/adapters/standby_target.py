@@ -75,7 +75,7 @@ class MirrorStandbyTransfer:
         self._known_moves = {
             move.id
             for move in self._states.state.storage.running(StartMove)
-            if move.target == self._standby.target and self._standby.names[0] in move.names
+            if move.target == self._standby.target and self._standby.volume in move.names
         }
         return not self._known_moves <= known
 

@@ -14,7 +14,7 @@ from functools import partial
 from cube.asyncutil.timeouts import within
 from cube.asyncutil.turns import Turns
 from cube.cluster.state_feed import States, until
-from cube.data.abandoned_copies import find_unsalvaged
+from cube.data.recovery.abandoned_copies import find_unsalvaged
 from cube.model.cluster import ClusterState
 from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from cube.asyncutil.turns import Turns
 from cube.cluster.state_feed import States
-from cube.data.abandoned_copies import AbandonedCopy
+from cube.data.recovery.abandoned_copies import AbandonedCopy
 from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId
 from cube.model.storage.operations import ACTIVE_OPERATIONS_MAX

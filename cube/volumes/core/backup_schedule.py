@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from cube.data.project_backups import backups_of, is_replayable, scheduled_with
-from cube.data.standby_backups import HOURLY_MS, backup_node, has_hourly_backups
-from cube.data.volume_options import backup_options
-from cube.data.volume_sets import VolumeSet, active_backups, owners_of_set, sets_on
+from cube.data.recovery.project_backups import backups_of, is_replayable, scheduled_with
+from cube.data.recovery.standby_backups import HOURLY_MS, backup_node, has_hourly_backups
+from cube.data.recovery.volume_options import backup_options
+from cube.data.volumes.sets import VolumeSet, active_backups, owners_of_set, sets_on
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
@@ -53,7 +53,7 @@ def _needs_hourly_backup(state: ClusterState, volume_set: VolumeSet) -> bool:
     A database is restored to the instant of the files, so its commits need a newer instant too.
     """
     node_id = volume_set.node_id
-    standby = state.storage.standby_of(node_id, volume_set.names[0])
+    standby = state.storage.standby_of(node_id, volume_set.name)
     backups = [state.storage.data_of(node_id, name).backup for name in volume_set.names]
     if not (standby and standby.copy and all(backups) and has_hourly_backups(state, volume_set)):
         return False

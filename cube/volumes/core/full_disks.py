@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from cube.data.failovers import can_switch_over
-from cube.data.protection import protection_of
-from cube.data.volume_options import backup_options
-from cube.data.volume_sets import set_or_alone
+from cube.data.protection.failovers import can_switch_over
+from cube.data.protection.set_plans import protection_of
+from cube.data.recovery.volume_options import backup_options
+from cube.data.volumes.sets import set_or_alone
 from cube.model.cluster import ClusterState
 from cube.model.storage.operations import OperationStep, id_from_seed
 from cube.model.storage.requests import StartMove
@@ -44,7 +44,7 @@ class FullDisk:
 
 def escape(state: ClusterState, standby: Standby, now_ms: int, seed: str) -> StartMove | None:
     """Return the move that takes the standby's set off its full disk, or None if it must stay."""
-    volume_set = set_or_alone(state, standby.source, standby.names[0])
+    volume_set = set_or_alone(state, *standby.key)
     if not (
         protection_of(state, volume_set).is_automatic and backup_options(state, volume_set).move
     ):

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import msgspec
 
-from cube.data.protection import is_disposable
-from cube.data.volume_claims import records_named
+from cube.data.protection.set_plans import is_disposable
+from cube.data.volumes.claims import records_named
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus

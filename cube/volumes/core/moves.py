@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from cube.data.volume_sets import set_of, tasks_of_set
+from cube.data.volumes.sets import set_of, tasks_of_set
 from cube.model.cluster import ClusterState
 from cube.model.security.apps import NameKind, owner_of
 from cube.model.storage.requests import StartVolumeOperation
@@ -52,7 +52,7 @@ def hold_idle_max_ms(state: ClusterState, request: StartVolumeOperation) -> int:
 
 def stop_max_ms(state: ClusterState, request: StartVolumeOperation) -> int:
     """Return how long the operation's tasks may take to stop before they are killed."""
-    volume_set = set_of(state, request.source, request.names[0])
+    volume_set = set_of(state, *request.key)
     tasks = [] if volume_set is None else tasks_of_set(state, volume_set)
     groups = filter(None, map(state.group_of, tasks))
     return max((group.shutdown_delay_ms + group.stop_timeout_ms for group in groups), default=0)

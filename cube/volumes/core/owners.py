@@ -61,7 +61,7 @@ def _required_app(state: ClusterState, record: Volume, engine_name: str) -> str:
     if owner and name in state.apps[owner].claimed:
         # The engine creates an anonymous volume for a task, without a label.
         return "" if ANONYMOUS_NAME.fullmatch(engine_name) else owner
-    if record.target:
+    if record.is_anonymous:
         return ""  # the job's own task created it
     app = owner_of(state.apps, NameKind.JOB.of(record.job))
     return app if app and not state.apps[app].may_use(name) else ""

@@ -12,11 +12,11 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from cube.data.plan import is_joined
-from cube.data.project_backups import project_records, project_sets
-from cube.data.volume_claims import records_named
-from cube.data.volume_options import archives_wal, has_options
-from cube.data.volume_sets import VolumeSet
+from cube.data.recovery.project_backups import project_records, project_sets
+from cube.data.recovery.volume_options import archives_wal, has_options
+from cube.data.specs.plan import is_joined
+from cube.data.volumes.claims import records_named
+from cube.data.volumes.sets import VolumeSet
 from cube.model.cluster import ClusterState
 from cube.model.storage.operations import VolumeData, data_key
 from cube.ports.volumes import VolumeSnapshot

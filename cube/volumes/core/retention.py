@@ -12,8 +12,8 @@ import datetime
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 
-from cube.data.volume_options import backup_options, has_options
-from cube.data.volume_sets import sets_on
+from cube.data.recovery.volume_options import backup_options, has_options
+from cube.data.volumes.sets import sets_on
 from cube.model.cluster import ClusterState
 from cube.model.job import VolumeOptions
 from cube.model.lifecycle import NodeStatus

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from cube.data.failovers import lacks_last_copy
-from cube.data.freeze_budget import (
+from cube.data.protection.failovers import lacks_last_copy
+from cube.data.protection.freeze_budget import (
     BUDGET_PERCENT,
     FROZEN_PERCENT_MAX,
     round_period_ms,
     usual_freeze_ms,
 )
-from cube.data.protection import protection_of
-from cube.data.volume_contents import expected_contents, mounted_by
-from cube.data.volume_options import backup_options
-from cube.data.volume_sets import VolumeSet, jobs_of_set, set_of, tasks_of_set
+from cube.data.protection.set_plans import protection_of
+from cube.data.recovery.volume_options import backup_options
+from cube.data.volumes.contents import expected_contents
+from cube.data.volumes.sets import VolumeSet, jobs_of_set, set_of, tasks_of_set
+from cube.data.volumes.task_volumes import mounted_by
 from cube.model.cluster import ClusterState
 from cube.model.job import MountSpec
 from cube.model.lifecycle import NodeStatus
@@ -55,7 +56,7 @@ def may_run(state: ClusterState, standby: Standby) -> bool:
 
 def copied_set(state: ClusterState, standby: Standby) -> VolumeSet | None:
     """Return the standby's volume set, or None if it has changed or no job wants it copied."""
-    volume_set = set_of(state, standby.source, standby.names[0])
+    volume_set = set_of(state, *standby.key)
     if volume_set is None or protection_of(state, volume_set).copied != standby.names:
         return None
     has_job = any(not job.deleted for job in jobs_of_set(state, volume_set))
@@ -118,7 +119,7 @@ def may_run_early(state: ClusterState, standby: Standby) -> bool:
     volume_set = copied_set(state, standby)
     if volume_set is None or standby.failure or usual_freeze_ms(standby.freezes):
         return False
-    is_switching = state.storage.promotion_of(standby.source, standby.names[0])
+    is_switching = state.storage.promotion_of(*standby.key)
     return not is_switching and protection_of(state, volume_set).max_loss_ms < RELAXED_LOSS_MS
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import enum
 
-from cube.data.project_files import is_copy_name
+from cube.data.specs.project_files import is_copy_name
 from cube.model.storage.operations import STAGING_PREFIX
 
 NAME_PREFIX = "cube-tool-"

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import msgspec
 
-from cube.data.volume_contents import mounted_by
+from cube.data.volumes.task_volumes import mounted_by
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.model.storage.operations import VolumeFailure

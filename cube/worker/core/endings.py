@@ -28,6 +28,7 @@ from cube.model.lifecycle import (
     Health,
     TaskState,
 )
+from cube.model.quotations import AFTER_SHELL_CODE, AFTER_SIGNAL
 from cube.model.reasons import OOM_KILLED, TaskReason, is_planned
 from cube.model.units import format_duration, format_size, plural
 from cube.worker.core.holds import HOLD, hold_cause, is_on_hold
@@ -340,10 +341,13 @@ def cause_of(observation: Observation, memory_max_bytes: int = 0) -> Cause:
     if code is None:
         return Cause("exited", observation.reason or "exited; exit code unknown")
     if _is_signal(code):
-        why = f" ({observation.reason})" if observation.reason else ""
-        return Cause("exited", f"killed by signal {code - SIGNAL_EXIT_BASE}{why}", code)
+        start = AFTER_SIGNAL.format(code=code - SIGNAL_EXIT_BASE)
+        message = (
+            f"{start}{observation.reason})" if observation.reason else start.removesuffix(" (")
+        )
+        return Cause("exited", message, code)
     if code in _SHELL_CODES:
-        message = f"exited with code {code} ({observation.reason or _SHELL_CODES[code]})"
+        message = f"{AFTER_SHELL_CODE.format(code=code)}{observation.reason or _SHELL_CODES[code]})"
         return Cause("exited", message, code)
     return Cause("exited", f"exited with code {code}", code, is_success=code == 0)
 

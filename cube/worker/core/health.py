@@ -29,6 +29,7 @@ from cube.model.job import (
     OnCheckFailure,
 )
 from cube.model.lifecycle import Health
+from cube.model.quotations import AFTER_CHECK
 from cube.model.reasons import IMAGE_CHECK
 
 # value of CheckState.token for an image's built-in health check, which the Docker engine runs
@@ -66,7 +67,7 @@ class CheckState(msgspec.Struct):
 
     def describe_failure(self) -> str:
         """Return a task's message such as `check http: status 500`."""
-        return f"check {self.spec.name}: {self.message}"
+        return AFTER_CHECK.format(name=self.spec.name) + self.message
 
     def on_result(
         self, is_healthy: bool | None, message: str, now_ms: int, probe_start_ms: int

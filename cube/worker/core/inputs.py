@@ -24,7 +24,7 @@ class AssignedTask(msgspec.Struct, frozen=True):
     job_type: JobType
     uses: dict[str, int] = {}
     digest: str = ""  # image digest of the job version; empty until a node reports one
-    copies: dict[str, LaunchCopy] = {}  # see cube.data.volume_contents.launch_copies
+    copies: dict[str, LaunchCopy] = {}  # see cube.data.volumes.contents.launch_copies
     # whether it is to stop, but serves because no other task of its group does
     is_last: bool = False
     awaits_ports: bool = False  # whether it must listen before it serves

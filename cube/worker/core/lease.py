@@ -1,6 +1,6 @@
 """The lease that limits how long this node may run its leased tasks.
 
-See cube.data.leases. The node measures the lease on its own clock, starting when it
+See cube.data.protection.leases. The node measures the lease on its own clock, starting when it
 sent the last acknowledged heartbeat. The leader starts counting when it received that heartbeat,
 and waits longer (see scheduler/singleton.py). When the lease expires, the task gets its stop
 signal, and SIGKILL follows after `stop_timeout`. The task must have exited by that deadline, so a
@@ -36,7 +36,7 @@ def leased_attempts(tasks: Iterable[LocalTask], driver: str) -> dict[TaskId, Lea
 def lease_changes(
     tasks: Iterable[LocalTask], is_enforced: Callable[[LocalTask, LeasedAttempt], bool]
 ) -> dict[TaskId, bool]:
-    """Return ReportTasks.leases for the tasks that can take a step in cube.data.project_leases."""
+    """Return ReportTasks.leases for the tasks whose project lease can be begun, confirmed or ended."""
 
     def is_certain(local: LocalTask) -> bool:
         if not local.has_project_lease or local.leftovers or local.phase is Phase.HELD:

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from cube.data.leases import with_project_lease
+from cube.data.protection.leases import with_project_lease
 from cube.model.commands import TaskReport
 from cube.model.ids import TaskId
 from cube.model.job import GroupSpec, JobType

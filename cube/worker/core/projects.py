@@ -10,8 +10,8 @@ from collections.abc import Collection, Iterator, Sequence
 
 import msgspec
 
-from cube.data.plan import stores_joined_data, streamed_volume
-from cube.data.project_leases import needing_project_lease
+from cube.data.protection.project_leases import needing_project_lease
+from cube.data.specs.plan import stores_joined_data, streamed_volume
 from cube.model.cluster import ClusterState, Job
 from cube.model.ids import JobId, TaskId
 from cube.model.job import RestartCondition

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from cube.data.abandoned_copies import abandoned_copies
+from cube.data.recovery.abandoned_copies import abandoned_copies
 from cube.host.system_clock import SystemClock
 from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId

@@ -21,7 +21,7 @@ from cube.agent.dependencies import Outside
 from cube.agent.node import Loops
 from cube.agent.volume_backups import NodeBackups
 from cube.agent.volumes import NodeVolumes
-from cube.data.abandoned_copies import AbandonedCopy
+from cube.data.recovery.abandoned_copies import AbandonedCopy
 from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import STAGING_PREFIX, FailureCode
 from cube.model.task import Task

@@ -12,8 +12,8 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from cube.api import attention
-from cube.data import project_leases
-from cube.data.failovers import are_streams_in_sync
+from cube.data.protection import project_leases
+from cube.data.protection.failovers import are_streams_in_sync
 from cube.model.findings import FailedOver
 from cube.model.storage.standbys import Standby
 from cube.ports.standbys import RoundResult

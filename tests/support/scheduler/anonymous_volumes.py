@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from typing import Any
 
-from cube.data.volume_contents import launch_copies
+from cube.data.volumes.contents import launch_copies
 from cube.model.commands.storage import ReportVolumes, WrittenVolume
 from cube.model.job import (
     DriverName,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from cube.data.volume_sets import VolumeSet, sets_on
+from cube.data.volumes.sets import VolumeSet, sets_on
 from cube.model import commands as c
 from cube.model.ids import NodeId
 from cube.model.job import JobSpec, MountSpec, MountType, VolumeOptions

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cube.data.volume_sets import VolumeSet, set_or_alone
+from cube.data.volumes.sets import VolumeSet, set_or_alone
 from tests.support.compose_cluster import LINE, ComposeCluster, Tree, service
 from tests.support.scheduler.project_verdicts import POSTGRES
 

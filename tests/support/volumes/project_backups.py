@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import AsyncIterator
 from typing import Any
 
-from cube.data.volume_sets import set_or_alone
+from cube.data.volumes.sets import set_or_alone
 from cube.model import commands as c
 from cube.model.job import (
     DriverName,

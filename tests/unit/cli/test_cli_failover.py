@@ -11,7 +11,7 @@ import pytest
 
 from cube.api.security.app_scope import view_for
 from cube.cli.exits import USAGE
-from cube.data.volume_claims import claims_of
+from cube.data.volumes.claims import claims_of
 from cube.model import commands as c
 from cube.model.finding_records import FindingCode
 from cube.model.job import VolumeOptions
@@ -75,7 +75,12 @@ def test_status_names_the_cause_of_each_standby_problem() -> None:
     record_round(world, id_, VolumeFailure(FailureCode.FREEZE_TOO_LONG, "30000"))
     behind = finding(world, FindingCode.STANDBY_BEHIND)
     assert behind is not None
-    for words in ("more than 30s", "raise the volume's pause_max", "longer standby", "reflinks"):
+    for words in (
+        "more than 30s",
+        "raise the volume's pause_max",
+        "raise its max_loss",
+        "reflinks",
+    ):
         assert words in warning(world) and words in behind.detail
     record_round(world, id_)
     mark(world, "n1")
@@ -262,7 +267,7 @@ def test_restored_cluster_does_not_count_on_the_old_nodes() -> None:
 def test_late_standby_is_not_advised_to_become_later() -> None:
     world = shop(max_loss_ms=90_000)
     copy_to_n1(world)
-    assert "longer standby" not in warning(world, 100_000)
+    assert "raise its max_loss" not in warning(world, 100_000)
     mark(world, "n1", NodeStatus.SUSPECT)
     assert "n1 is not responding" in warning(world, 100_000)
 

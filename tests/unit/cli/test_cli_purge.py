@@ -11,8 +11,8 @@ import pytest
 from cube.api.security.auth import Access
 from cube.cli.commands.jobs import purge
 from cube.compose.project import Composed, parse_compose
-from cube.data.belongings import Kept, belongings
-from cube.data.volume_claims import records_named
+from cube.data.deploys.belongings import Kept, belongings
+from cube.data.volumes.claims import records_named
 from cube.model import commands as c
 from cube.model.errors import DriverFailed
 from cube.model.ids import JobId

@@ -7,7 +7,7 @@ import itertools
 import pytest
 from msgspec.structs import replace
 
-from cube.data.abandoned_copies import abandoned_copies
+from cube.data.recovery.abandoned_copies import abandoned_copies
 from cube.model import commands as c
 from cube.model.commands.storage import ReportVolumes, SeenVolume
 from cube.model.finding_records import FindingCode

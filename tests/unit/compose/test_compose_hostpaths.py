@@ -14,7 +14,7 @@ import pytest
 from cube.compose.hostpaths import FILES_MAX
 from cube.compose.project import API, Composed
 from cube.compose.surroundings import Bundle, LocalFile, LocalFiles
-from cube.data.project_files import inner_paths
+from cube.data.specs.project_files import inner_paths
 from cube.model.job import MountType
 from cube.model.storage.bundles import Listing
 from cube.model.storage.stored_values import CONFIG_BYTES_MAX, SECRET_BYTES_MAX

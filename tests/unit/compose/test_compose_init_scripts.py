@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from cube.data.volume_claims import records_named
+from cube.data.volumes.claims import records_named
 from cube.manager.host_loss import HostLoss
 from cube.model.commands import SetNodeStatus
 from cube.model.lifecycle import NodeStatus

@@ -9,7 +9,7 @@ import pytest
 
 from cube.compose.project import Composed
 from cube.compose.surroundings import LocalFile, LocalFiles
-from cube.data.mount_changes import storage_changes
+from cube.data.deploys.mount_changes import storage_changes
 from cube.model.job import MountSpec, MountType
 from cube.model.security.app_names import names_in
 from cube.model.security.apps import NameKind

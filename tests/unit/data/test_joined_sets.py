@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from cube.data.project_leases import needing_project_lease
-from cube.data.protection import protection_of
-from cube.data.volume_options import backup_options
+from cube.data.protection.project_leases import needing_project_lease
+from cube.data.protection.set_plans import protection_of
+from cube.data.recovery.volume_options import backup_options
 from cube.model.commands.storage import ReportVolumes, WrittenVolume
 from cube.model.outcome import Done
 from cube.model.storage.operations import ForgetVolumeCopy, engine_name

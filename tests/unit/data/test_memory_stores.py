@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from cube.data.memory_stores import unsaved_groups
+from cube.data.specs.memory_stores import unsaved_groups
 from tests.fakes.served import served
 from tests.support.api.forecast import three
 from tests.support.command_line import cube

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from cube.data.project_leases import needs_lease
+from cube.data.protection.project_leases import needs_lease
 from cube.model import commands as c
 from cube.model.job import OnPartition
 from cube.model.levels import OLDEST_LEVEL

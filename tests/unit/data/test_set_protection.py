@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from cube.data.protection import protection_of
-from cube.data.volume_sets import sets_on
+from cube.data.protection.set_plans import protection_of
+from cube.data.volumes.sets import sets_on
 from cube.model.job import JobSpec, MountSpec, MountType
 from cube.model.job import VolumeOptions as Options
 from cube.model.outcome import Rejected

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from cube.data.failovers import usable_copy
-from cube.data.protection import protection_of
-from cube.data.standby_tasks import database_task, standby_spec
+from cube.data.protection.failovers import usable_copy
+from cube.data.protection.set_plans import protection_of
+from cube.data.protection.standby_tasks import database_task, standby_spec
 from cube.manager.host_loss import HostLoss
 from cube.model.commands.storage import ReportVolumes, SeenVolume
 from cube.model.outcome import Done

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from cube.data import volume_owners
-from cube.data.database_servers import server_of
+from cube.data.specs.database_servers import server_of
+from cube.data.volumes import owners as volume_owners
 from cube.model import commands as c
 from cube.model.levels import OLDEST_LEVEL
 from cube.model.outcome import JobAccepted, Outcome, PlanApplied, Rejected

@@ -140,6 +140,8 @@ def test_every_field_of_the_model_has_a_job_file_key() -> None:
         (GroupSpec, "shares_volumes"),
         (PortSpec, "any_host"),
         (UpdatePolicy, "is_adaptive"),
+        (VolumeOptions, "is_backup_explicit"),
+        (VolumeOptions, "is_pause_max_explicit"),
         (VolumeOptions, "keep_weekly"),
         (VolumeOptions, "keep_monthly"),
     }

@@ -67,7 +67,8 @@ def test_invalid_volume_option_is_refused_with_its_path(line: str, message: str)
 
 
 def test_default_options_give_the_same_spec_as_none() -> None:
-    assert parsed('[volumes.data]\nbackup = "1d"') == parsed("")
+    assert parsed("[volumes.data]\nmove = true") == parsed("")
+    assert parsed('[volumes.data]\nbackup = "1d"') != parsed("")  # it turns hourly backups off
     assert "volumes" not in render(parsed(""))
 
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from cube.data.project_backups import is_project
-from cube.data.volume_claims import volume_reference
+from cube.data.recovery.project_backups import is_project
+from cube.data.volumes.claims import volume_reference
 from cube.model import commands as c
 from cube.model.commands.storage import ReportVolumes, SeenVolume
 from cube.model.storage.operations import Contents, VolumeSettings

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from cube.data.anonymous_volumes import abandoned_data, anonymous_name
+from cube.data.specs.anonymous_volumes import abandoned_data, anonymous_name
 from cube.model.ids import NodeId, TaskId
 from cube.model.job import DockerOptions, JobType, MountSpec, MountType
 from cube.model.network.templates import hostname_of

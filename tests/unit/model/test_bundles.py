@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from cube.cli.files import bundles as sending
-from cube.data.project_files import MANIFEST, Record, encode_manifest, mark_of
-from cube.data.surveys import roots_of
+from cube.data.deploys.surveys import roots_of
+from cube.data.specs.project_files import MANIFEST, Record, encode_manifest, mark_of
 from cube.drivers.docker.storage.bundles import PackReader
 from cube.drivers.docker.storage.edits import EditFinder
 from cube.model.errors import DriverFailed

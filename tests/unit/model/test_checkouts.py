@@ -10,8 +10,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cube.data.checkout_changes import emptied_variables, exact_roots, is_below, next_manifest
-from cube.data.project_files import (
+from cube.data.deploys.checkout_changes import (
+    emptied_variables,
+    exact_roots,
+    is_below,
+    next_manifest,
+)
+from cube.data.deploys.surveys import roots_of
+from cube.data.specs.project_files import (
     KEPT,
     MANIFEST,
     TRACKED,
@@ -20,7 +26,6 @@ from cube.data.project_files import (
     encode_manifest,
     parse_manifest,
 )
-from cube.data.surveys import roots_of
 from cube.drivers.docker.storage.edits import EditFinder
 from cube.model.checkouts import BYTES_MAX, Checkout, within_limit
 from cube.model.storage.bundles import Listing, encode_listing, parse_listing

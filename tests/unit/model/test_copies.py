@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from cube.data.project_files import CopyStep, copy_step, parse_manifest
+from cube.data.specs.project_files import CopyStep, copy_step, parse_manifest
 from cube.jobfile.read import parse_tree
 from cube.model.errors import BadConfig
 

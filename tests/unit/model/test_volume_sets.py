@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cube.data.volume_sets import jobs_of_set, set_of, sets_on, tasks_of_set
+from cube.data.volumes.sets import jobs_of_set, set_of, sets_on, tasks_of_set
 from cube.model import commands as c
 from cube.model.job import DockerOptions, MountSpec, MountType
 from tests.support.builders import Machine, group, job

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cube.data.volume_claims import all_volumes, claims_of
+from cube.data.volumes.claims import all_volumes, claims_of
 from cube.model import commands as c
 from cube.model.ids import NodeId
 from tests.support.builders import World, job_spec, node_facts

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from cube.data.database_guests import has_had_guests
-from cube.data.volume_claims import records_named
+from cube.data.deploys.database_outsiders import has_had_outsiders
+from cube.data.volumes.claims import records_named
 from cube.model import commands as c
 from cube.model.ids import JobId
 from cube.model.job import VERSIONS_MAX
@@ -41,9 +41,9 @@ class Shop(World):
         assert isinstance(self.do(submission(name, services)), JobAccepted)
 
     @property
-    def has_had_guests(self) -> bool:
+    def has_had_outsiders(self) -> bool:
         [record] = [one for one in records_named(self.state, "shop_data") if one.group == "db"]
-        return has_had_guests(self.state, record)
+        return has_had_outsiders(self.state, record)
 
 
 def server(more: Tree, major: int = 15) -> Tree:
@@ -58,7 +58,7 @@ def submission(name: str, services: Tree, **options: Any) -> c.SubmitJob:
 
 
 @pytest.mark.parametrize(
-    ("db", "others", "guest", "is_guest"),
+    ("db", "others", "guest", "is_outsider"),
     [
         ({}, {}, {}, False),
         (SHARED, {}, SHARED, True),
@@ -82,15 +82,15 @@ def submission(name: str, services: Tree, **options: Any) -> c.SubmitJob:
 )
 @pytest.mark.usefixtures("unowned_volumes")
 def test_other_project_is_a_guest_if_it_can_reach_the_server_even_after_it_is_gone(
-    db: Tree, others: Tree, guest: Tree, is_guest: bool
+    db: Tree, others: Tree, guest: Tree, is_outsider: bool
 ) -> None:
     shop = Shop(db, **others)
-    assert not shop.has_had_guests
+    assert not shop.has_had_outsiders
     shop.deploy("blog", web={"image": "web", **guest})
-    assert shop.has_had_guests == is_guest
+    assert shop.has_had_outsiders == is_outsider
     for command in c.StopJob("blog"), c.DeleteJob("blog"):
         shop.do(command)
-        assert shop.has_had_guests == is_guest
+        assert shop.has_had_outsiders == is_outsider
 
 
 @pytest.mark.parametrize("leaving", ["shop", "blog"])
@@ -99,7 +99,7 @@ def test_guest_is_remembered_after_either_project_has_left_the_network(leaving: 
     shop.deploy("blog", db={"image": "web", **SHARED})
     for number in range(VERSIONS_MAX + 1):
         shop.deploy(leaving, db=server({"environment": {"N": str(number)}}))
-    assert shop.has_had_guests
+    assert shop.has_had_outsiders
 
 
 def test_guest_is_remembered_after_the_database_is_removed_and_deployed_again() -> None:
@@ -108,13 +108,13 @@ def test_guest_is_remembered_after_the_database_is_removed_and_deployed_again() 
     shop.do(c.DeleteJob("shop"))
     shop.do(c.DeleteJob("blog"))
     shop.do(c.SubmitJob(submission("shop", {"db": server({})}).spec, JobId("again")))
-    assert shop.has_had_guests
+    assert shop.has_had_outsiders
 
 
 def test_proxy_is_not_a_guest() -> None:
     shop = Shop(PUBLISHED)
     shop.deploy(INGRESS_JOB, proxy={"image": "caddy"})
-    assert not shop.has_had_guests
+    assert not shop.has_had_outsiders
 
 
 def test_only_an_operator_may_trust_roles() -> None:

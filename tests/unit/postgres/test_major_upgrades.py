@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from cube.data.major_upgrades import upgrade_tasks
+from cube.data.deploys.major_upgrades import upgrade_tasks
 from cube.model import commands as c
 from cube.model.cluster import Job
 from cube.model.deployment import DeploymentAction

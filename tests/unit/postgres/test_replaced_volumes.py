@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from cube.data.standby_tasks import database_task, standby_task
+from cube.data.protection.standby_tasks import database_task, standby_task
 from cube.model.commands.storage import MountedVolumes, ReportVolumes, WrittenVolume
 from cube.model.deployment import DeploymentStatus
 from cube.model.job import JobSpec, UpdatePolicy

@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from cube.data.failovers import may_fail_over
+from cube.data.protection.failovers import may_fail_over
 from cube.model import commands as c
 from cube.model.errors import VolumeFailed
 from cube.model.launch import PAUSED, RunState

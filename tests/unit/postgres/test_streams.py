@@ -10,8 +10,8 @@ import pytest
 from msgspec.structs import replace
 
 from cube.data.explain.missing_data import missing_data_warnings
-from cube.data.failovers import usable_copy
-from cube.data.standby_tasks import is_leaving
+from cube.data.protection.failovers import usable_copy
+from cube.data.protection.standby_tasks import is_leaving
 from cube.model import commands as c
 from cube.model.commands.storage import ReportVolumes, WrittenVolume
 from cube.model.deployment import DeploymentStatus

@@ -7,8 +7,9 @@ from collections.abc import Callable
 import pytest
 
 from cube.data.explain.missing_data import missing_data_warnings
-from cube.data.volume_contents import launch_copies, resumed_by
-from cube.data.volume_sets import sets_on
+from cube.data.volumes.contents import launch_copies
+from cube.data.volumes.sets import sets_on
+from cube.data.volumes.task_volumes import resumed_by
 from cube.model import commands as c
 from cube.model.commands.storage import AdoptVolume, ReportVolumes, WrittenVolume
 from cube.model.deployment import DeploymentAction

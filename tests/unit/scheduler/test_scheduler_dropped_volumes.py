@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from cube.data.volume_claims import claims_of
-from cube.data.volume_contents import mounted_by
+from cube.data.volumes.claims import claims_of
+from cube.data.volumes.task_volumes import mounted_by
 from cube.model import commands as c
 from cube.model.deployment import DeploymentAction
 from cube.model.job import DockerOptions, JobSpec

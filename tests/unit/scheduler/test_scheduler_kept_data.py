@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from cube.data.volume_claims import lost_volume_warnings
+from cube.data.volumes.claims import lost_volume_warnings
 from cube.model import commands as c
 from cube.model.job import (
     CheckSpec,

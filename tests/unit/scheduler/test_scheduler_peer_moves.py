@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock, MagicMock
 import pytest
 
 from cube.api.handlers.storage.plans import drain_warnings
-from cube.data.volume_sets import VolumeSet, set_or_alone
+from cube.data.volumes.sets import VolumeSet, set_or_alone
 from cube.manager.dry_run import dry_run
 from cube.model import commands as c
 from cube.model.ids import NodeId

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from cube.cli.forecasts import risk_lines
-from cube.data.volume_sets import sets_on
+from cube.data.volumes.sets import sets_on
 from cube.manager.forecast import forecast, forecast_job
 from cube.manager.suggestions import why
 from cube.model import commands as c

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from cube.data.volume_sets import set_or_alone
+from cube.data.volumes.sets import set_or_alone
 from cube.manager.suggestions import why
 from cube.model import commands as c
 from cube.model.cluster import NodeFacts

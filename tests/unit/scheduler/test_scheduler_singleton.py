@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from cube.data.leases import CLOCK_DRIFT_PER_MILLE, LATENESS_MS, wait_ms
+from cube.data.protection.leases import CLOCK_DRIFT_PER_MILLE, LATENESS_MS, wait_ms
 from cube.model import commands as c
 from cube.model.diagnostics.explain import Explanation
 from cube.model.ids import NodeId

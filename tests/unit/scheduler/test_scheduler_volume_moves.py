@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from cube.data.volume_sets import VolumeSet, set_of
+from cube.data.volumes.sets import VolumeSet, set_of
 from cube.manager.dry_run import dry_run
 from cube.model import commands as c
 from cube.model.diagnostics.dry_run import Move

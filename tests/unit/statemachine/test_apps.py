@@ -43,7 +43,7 @@ FIELDS: dict[Any, tuple[str, str]] = {
     s.VolumeOptions: (
         "",
         """backup_ms keep_daily keep_weekly keep_monthly pause_max_ms before external move
-        max_loss_ms""",
+        max_loss_ms is_backup_explicit is_pause_max_explicit""",
     ),
     s.GroupSpec: (
         "driver image env depends_on ports mounts docker networks ingress env_services user ulimits "

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cube.data.image_choice import ignored_builds, pins, revived_builds
+from cube.data.deploys.image_choice import ignored_builds, pins, revived_builds
 from cube.model import commands as c
 from cube.model.deployment import DeploymentAction
 from cube.model.ids import JobId

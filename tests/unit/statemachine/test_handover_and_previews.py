@@ -10,10 +10,10 @@ import pytest
 
 from cube.api.security.app_scope import may_delete_volume
 from cube.api.security.auth import Access
-from cube.data.handover import plan_handover
-from cube.data.volume_claims import records_named
-from cube.data.volume_options import backup_options
-from cube.data.volume_sets import set_or_alone
+from cube.data.deploys.handover import plan_handover
+from cube.data.recovery.volume_options import backup_options
+from cube.data.volumes.claims import records_named
+from cube.data.volumes.sets import set_or_alone
 from cube.model import commands as c
 from cube.model.job import MountSpec, MountType
 from cube.model.outcome import Rejected

@@ -11,9 +11,9 @@ from msgspec.structs import replace
 from cube.cluster.planned_restart import back_within_ms
 from cube.compose.project import Composed, parse_compose
 from cube.compose.surroundings import ProjectInputs
-from cube.data.failovers import SetLeases, leases_of_set
-from cube.data.leases import leaderless_warning, projects_stopped_ms
-from cube.data.project_leases import needing_project_lease
+from cube.data.protection.failovers import SetLeases, leases_of_set
+from cube.data.protection.leases import leaderless_warning, projects_stopped_ms
+from cube.data.protection.project_leases import needing_project_lease
 from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render
 from cube.manager.forecast import forecast_job

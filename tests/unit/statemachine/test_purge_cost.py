@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from unittest import mock
 
-from cube.data import belongings
+from cube.data.deploys import belongings
 from cube.model import commands as c
 from cube.model.cluster import JobVersion
 from cube.model.images.repository import Blob, PushedImage, split_own

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from cube.data.belongings import belongings
-from cube.data.volume_claims import claims_of
+from cube.data.deploys.belongings import belongings
+from cube.data.volumes.claims import claims_of
 from cube.model import commands as c
 from cube.model.job import DriverName
 from cube.model.lifecycle import NodeStatus

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
-from cube.data import volume_sets
+from cube.data.volumes import sets as volume_sets
 from cube.model import commands as c
 from cube.model.events import ClusterEvent
 from cube.model.job import MountSpec, MountType

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from cube.data.volume_claims import claims_of
+from cube.data.volumes.claims import claims_of
 from cube.model import commands as c
 from cube.model.job import (
     DockerOptions,

@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
-from cube.data.handover import plan_handover
+from cube.data.deploys.handover import plan_handover
 from cube.model import commands as c
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.storage.operations import VolumeSettings

@@ -10,7 +10,7 @@ import pytest
 
 from cube.api.state_metrics import MetricInputs, samples_of
 from cube.data.explain.backups import backup_warnings
-from cube.data.volume_options import backup_options, before_commands
+from cube.data.recovery.volume_options import backup_options, before_commands
 from cube.model import commands as c
 from cube.model.job import JobSpec, VolumeOptions
 from cube.model.storage.operations import (

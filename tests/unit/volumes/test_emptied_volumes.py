@@ -7,7 +7,7 @@ import pytest
 from cube.api.errors import Problem
 from cube.api.handlers.storage.lookup import require_plain_default
 from cube.data.explain.missing_data import remedies
-from cube.data.volume_contents import Ending, expected_contents, may_have_emptied
+from cube.data.volumes.contents import Ending, expected_contents, may_have_emptied
 from cube.drivers.docker.storage.contents import contents_with
 from cube.model.commands.storage import ReportVolumes, SeenVolume
 from cube.model.job import JobSpec, JobType

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from cube.data.leases import leaderless_warning
+from cube.data.protection.leases import leaderless_warning
 from cube.model import commands as c
 from cube.model.errors import Unavailable
 from cube.model.storage.operations import FailureCode

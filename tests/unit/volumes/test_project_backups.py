@@ -11,9 +11,9 @@ import pytest
 from msgspec.structs import replace
 
 from cube.api.security.auth import Access
-from cube.data.project_backups import are_all_copied, may_copy
-from cube.data.volume_claims import claims_of
-from cube.data.volume_sets import set_or_alone
+from cube.data.recovery.project_backups import are_all_copied, may_copy
+from cube.data.volumes.claims import claims_of
+from cube.data.volumes.sets import set_or_alone
 from cube.model import commands as c
 from cube.model.ids import JobId
 from cube.model.job import (

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from cube.data.replica_volumes import warnings
+from cube.data.deploys.replica_volumes import warnings
 from cube.model import commands as c
 from cube.model.deployment import DeploymentAction
 from tests.support.compose_cluster import LINE, ComposeCluster, Tree, service

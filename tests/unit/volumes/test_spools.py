@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from cube.data.explain.missing_data import emptied_warnings, missing_data_warnings
-from cube.data.volume_contents import launch_copies
+from cube.data.volumes.contents import launch_copies
 from cube.model import commands as c
 from cube.model.errors import Unavailable
 from cube.model.ids import ClusterId, TaskId

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
-from cube.data.volume_sets import may_freeze
+from cube.data.volumes.sets import may_freeze
 from cube.model.cluster import ClusterState
 from cube.model.job import JobSpec
 from cube.model.outcome import Done

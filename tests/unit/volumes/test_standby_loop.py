@@ -9,8 +9,8 @@ from unittest.mock import AsyncMock, patch
 import pytest
 
 from cube.asyncutil.turns import Turns
-from cube.data.volume_contents import launch_copies
-from cube.data.volume_sets import may_freeze
+from cube.data.volumes.contents import launch_copies
+from cube.data.volumes.sets import may_freeze
 from cube.images.image_gc_loop import wanted_images
 from cube.model import commands as c
 from cube.model.cluster import ClusterState

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from cube.data.explain.missing_data import missing_data_warnings
-from cube.data.project_files import MANIFEST, digest_of
+from cube.data.specs.project_files import MANIFEST, digest_of
 from cube.drivers.docker.storage.edits import EditFinder
 from cube.manager.forecast import forecast, forecast_job
 from cube.model import commands as c

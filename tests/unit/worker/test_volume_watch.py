@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from cube.data.volume_contents import mounted_by
+from cube.data.volumes.task_volumes import mounted_by
 from cube.model import commands as c
 from cube.model.errors import DriverFailed, Unavailable
 from cube.model.ids import TaskId

@@ -30,10 +30,11 @@ from cube.api.lookup import find_job, shown
 from cube.api.refusals import refusals, refusals_here
 from cube.api.security.viewer_scope import has_masks
 from cube.api.slots import JobStatus, JobSummary
-from cube.data import replica_volumes, volume_owners
-from cube.data.database_accounts import account_changes
-from cube.data.image_choice import ignored_builds
-from cube.data.previews import as_preview
+from cube.data.deploys import replica_volumes
+from cube.data.deploys.database_accounts import account_changes
+from cube.data.deploys.image_choice import ignored_builds
+from cube.data.deploys.previews import as_preview
+from cube.data.volumes import owners as volume_owners
 from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render as render_spec
 from cube.jobfile.update import edits_of, reverted_edits

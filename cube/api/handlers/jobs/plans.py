@@ -23,11 +23,11 @@ from cube.api.handlers.storage import adoption
 from cube.api.handlers.storage.plans import drain_warnings, drained_volumes
 from cube.api.lookup import find_node
 from cube.api.security.viewer_scope import hidden_spec
-from cube.data.checkout_changes import emptied_variables
-from cube.data.database_accounts import account_changes
-from cube.data.image_choice import pins, revived_builds
-from cube.data.major_upgrades import image_changes
-from cube.data.volume_claims import all_volumes, records_named
+from cube.data.deploys.checkout_changes import emptied_variables
+from cube.data.deploys.database_accounts import account_changes
+from cube.data.deploys.image_choice import pins, revived_builds
+from cube.data.deploys.major_upgrades import image_changes
+from cube.data.volumes.claims import all_volumes, records_named
 from cube.jobfile.diff import spec_changes
 from cube.jobfile.losses import prepare
 from cube.model import commands
@@ -190,7 +190,7 @@ def _replacement(
     records = [one for one in all_volumes(call.state) if one.job == job.name]
     copies = [call.state.storage.data_of(one.node_id, one.name) for one in records]
     unchanged = {one.name for one in copies} - {one.name for one in copies if not one.is_unchanged}
-    anonymous = [(one.group, one.target, one.name) for one in records if one.target]
+    anonymous = [(one.group, one.target, one.name) for one in records if one.is_anonymous]
     # A pipeline's token already identifies the project, whatever its checkout is called.
     origin = origin if "origin" in call.query and call.identity.app != job.name else ""
     if not spelling.is_compose:  # `cube plan` does not say that it has converted a compose file

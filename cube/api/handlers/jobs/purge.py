@@ -15,8 +15,8 @@ from cube.api.call import Call, Reply
 from cube.api.errors import Problem, invalid
 from cube.api.lookup import find_job, shown
 from cube.api.security.app_scope import may_delete_volume
-from cube.data.belongings import Belonging, Kept, Kind, app_of_job, belongings, is_away
-from cube.data.volume_claims import node_name
+from cube.data.deploys.belongings import Belonging, Kept, Kind, app_of_job, belongings, is_away
+from cube.data.volumes.claims import node_name
 from cube.model import commands
 from cube.model.cluster import ClusterState
 from cube.model.images.repository import short

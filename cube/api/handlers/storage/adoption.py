@@ -1,6 +1,6 @@
 """Find the volumes that Docker Compose has left on the nodes, and take them over for a job.
 
-cube.data.compose_data decides. Whichever client sends it, a compose job is accepted only if the
+cube.data.deploys.compose_data decides. Whichever client sends it, a compose job is accepted only if the
 request names each such volume in `adopt`, so that it never starts empty beside its data.
 A preview always starts empty, so no node is asked about it.
 """
@@ -22,8 +22,7 @@ from cube.api.errors import Problem, refused
 from cube.api.forwarding import read_from
 from cube.api.handlers.storage.plans import has_engine
 from cube.api.lookup import find_node
-from cube.data.anonymous_volumes import is_same_name
-from cube.data.compose_data import (
+from cube.data.deploys.compose_data import (
     Search,
     Takeover,
     Trouble,
@@ -34,6 +33,7 @@ from cube.data.compose_data import (
     similar_unused,
     unused_anonymous,
 )
+from cube.data.specs.anonymous_volumes import is_same_name
 from cube.model import commands
 from cube.model.cluster import ClusterState, Node
 from cube.model.errors import VolumeFailed

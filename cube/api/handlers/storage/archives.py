@@ -26,10 +26,10 @@ from cube.api.handlers.storage.operations import find_operation, new_operation_i
 from cube.api.handlers.storage.space import local_volumes_of, space_of
 from cube.api.lookup import find_node
 from cube.api.render_volumes import operation_view
-from cube.data.belongings import is_from_project
+from cube.data.deploys.belongings import is_from_project
 from cube.data.explain.failures import describe_export_failure
 from cube.data.explain.missing_data import describe_missing, remedies
-from cube.data.volume_claims import all_volumes, records_named, unassigned_copies
+from cube.data.volumes.claims import all_volumes, records_named, unassigned_copies
 from cube.model.cluster import ClusterState, Node
 from cube.model.errors import Unavailable, VolumeFailed
 from cube.model.storage.operations import (
@@ -185,7 +185,7 @@ async def export_volume(call: Call) -> web.StreamResponse:
     copy = find_set_aside(state, reference, "") or find_any_volume(state, reference)[0]
     if (node := state.nodes.get(copy.node_id)) is None:
         raise Problem("refused", "its node was removed", hint=f"cube volume history {reference}")
-    if isinstance(copy, VolumeData) and copy.missing_since_ms:
+    if isinstance(copy, VolumeData) and copy.is_missing:
         raise Problem(
             "refused", describe_missing(state, copy), hint="\n".join(remedies(state, copy))
         )

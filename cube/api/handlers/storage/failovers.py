@@ -10,7 +10,6 @@ from cube.api.handlers.storage import plans
 from cube.api.handlers.storage.lookup import choose_node, find_volume
 from cube.api.handlers.storage.operations import new_operation_id, start_operation
 from cube.api.render_volumes import failover_view, whole_second
-from cube.data.data_names import data_label
 from cube.data.explain.missing_data import remedies
 from cube.data.explain.standbys import (
     absent_part,
@@ -18,7 +17,7 @@ from cube.data.explain.standbys import (
     failovers_of,
     present_primary,
 )
-from cube.data.failovers import (
+from cube.data.protection.failovers import (
     is_gone,
     is_last_copy,
     is_out_of_reach,
@@ -26,11 +25,12 @@ from cube.data.failovers import (
     may_fail_over,
     usable_copy,
 )
-from cube.data.project_backups import is_project, project_records
-from cube.data.project_files import main_volume
-from cube.data.volume_claims import NAMES_SHOWN_MAX, node_name, records_named
-from cube.data.volume_options import is_wal_archived
-from cube.data.volume_sets import VolumeSet
+from cube.data.recovery.project_backups import is_project, project_records
+from cube.data.recovery.volume_options import is_wal_archived
+from cube.data.specs.project_files import main_volume
+from cube.data.volumes.claims import NAMES_SHOWN_MAX, node_name, records_named
+from cube.data.volumes.data_names import data_label
+from cube.data.volumes.sets import VolumeSet
 from cube.model.cluster import ClusterState
 from cube.model.lifecycle import GIVE_UP_MS
 from cube.model.storage.operations import VolumeData

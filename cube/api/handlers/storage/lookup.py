@@ -9,12 +9,13 @@ from cube.api.lookup import CANDIDATES_MAX, shown
 from cube.api.render import rfc3339
 from cube.api.render_volumes import set_aside_view
 from cube.data.explain.failures import describe_set_aside
-from cube.data.volume_claims import all_volumes, node_name, records_named, unassigned_copies
-from cube.data.volume_sets import VolumeSet, set_of, set_or_alone
+from cube.data.volumes.claims import all_volumes, node_name, records_named, unassigned_copies
+from cube.data.volumes.sets import VolumeSet, set_of, set_or_alone
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.model.storage.operations import SetAsideCopy, VolumeData, engine_name
 from cube.model.storage.repository import ADDRESS_EXAMPLE
+from cube.model.storage.volumes import is_host_directory
 from cube.model.units import format_time
 from cube.ports.volumes import VolumeSnapshot
 
@@ -27,7 +28,7 @@ def find_volume(state: ClusterState, reference: str) -> tuple[VolumeData, Volume
     Raise Problem if the volume is unknown, ambiguous, set aside or a host directory.
     """
     name, _, node = reference.partition("@")
-    if name.startswith("/"):
+    if is_host_directory(name):
         raise Problem(
             "refused",
             f"{shown(name)} is a host directory, which Cube cannot move or back up",

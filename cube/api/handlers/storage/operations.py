@@ -33,9 +33,9 @@ from cube.api.render_volumes import (
 )
 from cube.data.explain.failures import describe_failure
 from cube.data.explain.standbys import failovers_of, watched_members
-from cube.data.project_backups import backups_of, is_project, project_sets
-from cube.data.volume_claims import node_name, records_named
-from cube.data.volume_options import archives_wal
+from cube.data.recovery.project_backups import backups_of, is_project, project_sets
+from cube.data.recovery.volume_options import archives_wal
+from cube.data.volumes.claims import node_name, records_named
 from cube.model.cluster import ClusterState
 from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import (

@@ -22,15 +22,15 @@ from cube.api.lookup import find_node
 from cube.api.render import rfc3339
 from cube.api.render_volumes import snapshot_view
 from cube.api.slots import SlotState, state_of_slot
-from cube.data.data_names import data_label
 from cube.data.explain.failures import describe_failure, volumes_named
 from cube.data.explain.standbys import describe_copy, describe_fault, describe_rescue
-from cube.data.failovers import can_switch_over, is_gone, is_stranded, usable_copy
-from cube.data.migrations import describe_rerun, migrations_of, migrations_since
-from cube.data.project_backups import is_project, project_sets
-from cube.data.volume_claims import node_name, unassigned_copies
-from cube.data.volume_options import archives_wal, backup_options
-from cube.data.volume_sets import VolumeSet, jobs_of_set, set_or_alone, sets_on
+from cube.data.protection.failovers import can_switch_over, is_gone, is_stranded, usable_copy
+from cube.data.recovery.migrations import describe_rerun, migrations_of, migrations_since
+from cube.data.recovery.project_backups import is_project, project_sets
+from cube.data.recovery.volume_options import archives_wal, backup_options
+from cube.data.volumes.claims import node_name, unassigned_copies
+from cube.data.volumes.data_names import data_label
+from cube.data.volumes.sets import VolumeSet, jobs_of_set, set_or_alone, sets_on
 from cube.model.cluster import TIME_OFF_MS, ClusterState, Node
 from cube.model.diagnostics.dry_run import JobEffect
 from cube.model.errors import VolumeFailed
@@ -82,7 +82,7 @@ def check_start(state: ClusterState, request: StartVolumeOperation) -> None:
         problem.hint = "\n".join(reopening_commands(target))
     for other in state.storage.active():
         if any(other.uses(request.source, name) for name in request.names):
-            problem.hint = f"wait for it, or stop it: cube volume cancel {request.names[0]}"
+            problem.hint = f"wait for it, or stop it: cube volume cancel {request.volume}"
     raise problem
 
 
@@ -284,7 +284,7 @@ def migration_warnings(
     state: ClusterState, request: StartVolumeOperation, at_ms: int
 ) -> Iterator[str]:
     """Yield a warning for each migration that runs again if the volumes go back to `at_ms`."""
-    volume_set = set_or_alone(state, request.source, request.names[0])
+    volume_set = set_or_alone(state, *request.key)
     volumes = [record for record in volume_set.records if record.name in request.names]
     for job in jobs_of_set(state, volume_set):
         undone = migrations_since(state, job.name, at_ms) & migrations_of(job.spec, volumes)
@@ -346,7 +346,7 @@ def _require_repository(state: ClusterState, volume_set: VolumeSet, reference: s
 def _rescue(state: ClusterState, volume_set: VolumeSet) -> str:
     """Say how to use the standby if the set's node is up and known to lack the data."""
     node_id = volume_set.node_id
-    name = volume_set.names[0]
+    name = volume_set.name
     is_missing = state.storage.missing(node_id, volume_set.names)
     return describe_rescue(state, node_id, name) if is_missing else ""
 
@@ -483,10 +483,10 @@ def replace_plan(
 ) -> ReplacePlan:
     """Return the effect of an import or an undo. Raise Problem if it cannot succeed."""
     check_start(state, request)
-    volume_set = set_or_alone(state, request.source, request.names[0])
+    volume_set = set_or_alone(state, *request.key)
     target = state.nodes[request.target]
     tasks = service_tasks(state, volume_set)
-    source = node_name(state, request.source, request.names[0])
+    source = node_name(state, *request.key)
     lines = list(consequences)
     if lines and request.source in state.nodes:
         lines.append(f"the current data is set aside on {source}, not deleted")
@@ -617,7 +617,7 @@ def _why_it_stays(state: ClusterState, volume_set: VolumeSet) -> str:
     if volume_set.names != volume_set.named_volumes:
         return "host directories cannot move"
     target = best_target(state, volume_set, state.now_ms)
-    reference = f"{volume_set.names[0]}@{state.name_of_node(volume_set.node_id)}"
+    reference = f"{volume_set.name}@{state.name_of_node(volume_set.node_id)}"
     command = f"cube volume move {reference} {'NODE' if target is None else target.name}"
     if all(job.deleted for job in jobs_of_set(state, volume_set)):
         return f"no job uses the data; to keep it: {command}"

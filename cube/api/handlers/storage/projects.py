@@ -17,12 +17,12 @@ from cube.api.lookup import shown
 from cube.api.render import rfc3339
 from cube.api.render_volumes import operation_view, set_aside_view
 from cube.data.explain.failures import describe_failure
-from cube.data.failovers import is_gone, is_stranded
-from cube.data.migrations import describe_rerun, migrations_since
-from cube.data.project_backups import project_records, project_sets
-from cube.data.volume_claims import all_volumes, node_name, volume_reference
-from cube.data.volume_options import archives_wal
-from cube.data.volume_sets import VolumeSet, set_or_alone
+from cube.data.protection.failovers import is_gone, is_stranded
+from cube.data.recovery.migrations import describe_rerun, migrations_since
+from cube.data.recovery.project_backups import project_records, project_sets
+from cube.data.recovery.volume_options import archives_wal
+from cube.data.volumes.claims import all_volumes, node_name, volume_reference
+from cube.data.volumes.sets import VolumeSet, set_or_alone
 from cube.jobfile.keys import NAME, NAME_ACCEPTED
 from cube.model.cluster import ClusterState, Node
 from cube.model.errors import VolumeFailed
@@ -169,7 +169,7 @@ async def plan_restore(
     return command, RestorePlan(
         project=project,
         volumes=tuple(name for part in parts for name in part.names),
-        source=", ".join(sorted({node_name(state, part.source, part.names[0]) for part in worst})),
+        source=", ".join(sorted({node_name(state, *part.key) for part in worst})),
         source_id="",
         source_status=plans.status_of(state.nodes.get(worst[0].source)),
         target=", ".join(sorted({state.name_of_node(part.target) for part in parts})),
@@ -357,13 +357,13 @@ def _newer_commits(state: ClusterState, sources: Sequence[Source], point: Point)
 
 
 def _part_warnings(state: ClusterState, part: StartRestore, point: Point) -> Iterator[str]:
-    volume_set = set_or_alone(state, part.source, part.names[0])
-    choice = RestoreChoice(reference=part.names[0])
+    volume_set = set_or_alone(state, *part.key)
+    choice = RestoreChoice(reference=part.volume)
     yield from plans.standby_warnings(state, volume_set, point.at_ms, choice)
     if part.source != part.target:
         yield from plans.bind_mount_warnings(state, volume_set, state.nodes[part.target])
     if is_gone(state, part.source):
-        node = node_name(state, part.source, part.names[0])
+        node = node_name(state, *part.key)
         former = "" if part.source in state.nodes else "the former "
         yield f"tasks may still be running on {former}{node}; turn that host off if you can"
     for name in sorted(set(part.names).difference(dict(part.snapshots))):

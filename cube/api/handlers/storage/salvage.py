@@ -15,11 +15,11 @@ from cube.api.handlers.storage.lookup import find_set_aside, find_volume
 from cube.api.handlers.storage.space import local_volumes_of
 from cube.api.lookup import shown
 from cube.api.render_volumes import set_aside_view
-from cube.data.abandoned_copies import abandoned_copies, find_unsalvaged
 from cube.data.explain.failures import describe_command_failure
-from cube.data.failovers import is_gone
-from cube.data.project_backups import is_project
-from cube.data.volume_claims import all_volumes, records_named
+from cube.data.protection.failovers import is_gone
+from cube.data.recovery.abandoned_copies import abandoned_copies, find_unsalvaged
+from cube.data.recovery.project_backups import is_project
+from cube.data.volumes.claims import all_volumes, records_named
 from cube.model.errors import VolumeFailed
 from cube.model.views.volumes import AbandonedCopies, SalvageView
 

@@ -10,7 +10,7 @@ from cube.api.call import Call, Reply
 from cube.api.errors import Problem
 from cube.api.lookup import find_node
 from cube.data.explain.failures import describe_failure
-from cube.data.volume_sets import sets_on
+from cube.data.volumes.sets import sets_on
 from cube.model.cluster import ClusterState, Node
 from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import FailureCode

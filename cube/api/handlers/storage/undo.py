@@ -16,10 +16,10 @@ from cube.api.handlers.storage.plans import (
     replace_plan,
     status_of,
 )
-from cube.data.major_upgrades import version_for
-from cube.data.project_backups import is_project, project_records
-from cube.data.volume_claims import records_named, volume_reference
-from cube.data.volume_sets import VolumeSet, set_of, set_or_alone
+from cube.data.deploys.major_upgrades import version_for
+from cube.data.recovery.project_backups import is_project, project_records
+from cube.data.volumes.claims import records_named, volume_reference
+from cube.data.volumes.sets import VolumeSet, set_of, set_or_alone
 from cube.model.cluster import ClusterState, JobVersion
 from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
@@ -52,10 +52,10 @@ def _plan(state: ClusterState, id_: str, reference: str) -> tuple[Start, Replace
     if is_project(state, reference):
         return _plan_project(state, id_, reference)
     request, plan = _plan_volume(state, id_, reference)
-    volume_set = set_or_alone(state, request.source, request.names[0])
+    volume_set = set_or_alone(state, *request.key)
     jobs = {record.job for record in volume_set.records}
     restored = {copy.engine_name for job in jobs for copy in _last_restored(state, job)}
-    copy = state.storage.set_aside_for(request)[request.names[0]]
+    copy = state.storage.set_aside_for(request)[request.volume]
     warnings = list(migration_warnings(state, request, copy.at_ms))
     if request.set_aside in restored:
         warnings += project_warnings(state, volume_set, "undo")
@@ -155,7 +155,7 @@ def _require_together(
     if not (sets := left_behind(state, entry.spec, volume_set, target)):
         return
     node = state.name_of_node(target)
-    references = [volume_reference(state, found.node_id, found.names[0]) for found in sets]
+    references = [volume_reference(state, *found.key) for found in sets]
     raise Problem(
         "refused",
         f"that data needs v{entry.version}, and its volume {references[0]} is not on {node}",

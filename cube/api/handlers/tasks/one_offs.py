@@ -12,7 +12,7 @@ from cube.api.call import Call, Reply
 from cube.api.errors import Problem, did_you_mean, invalid, job_problem
 from cube.api.handlers.images import check_bundles
 from cube.api.lookup import find_job, shown
-from cube.data.one_offs import one_off_spec, second_server, with_tool
+from cube.data.volumes.one_offs import one_off_spec, second_server, with_tool
 from cube.jobfile.read import parse_tree
 from cube.model import commands
 from cube.model.cluster import ClusterState, Job

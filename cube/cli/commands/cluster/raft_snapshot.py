@@ -345,7 +345,7 @@ def _report(
 
 
 def _report_lost_volumes(saved: Saved) -> None:
-    from cube.data.volume_claims import all_volumes
+    from cube.data.volumes.claims import all_volumes
 
     if volumes := all_volumes(saved.state):
         shown = listed(sorted({volume.name for volume in volumes}), VOLUMES_SHOWN_MAX)

@@ -194,9 +194,9 @@ def restore_images(
 
 def volume_steps(state: ClusterState, address: str) -> list[str]:
     """Return one restore command for each project, and for each remaining volume set."""
-    from cube.data.project_backups import project_sets
-    from cube.data.volume_claims import all_volumes
-    from cube.data.volume_sets import jobs_of_set, sets_on
+    from cube.data.recovery.project_backups import project_sets
+    from cube.data.volumes.claims import all_volumes
+    from cube.data.volumes.sets import jobs_of_set, sets_on
 
     volumes = all_volumes(state)
     homes = Counter(name for name, _ in {(volume.name, volume.node_id) for volume in volumes})
@@ -216,7 +216,7 @@ def volume_steps(state: ClusterState, address: str) -> list[str]:
 
 
 def _whole_projects(state: ClusterState) -> list[str]:
-    from cube.data.project_backups import is_project, project_records
+    from cube.data.recovery.project_backups import is_project, project_records
 
     return [
         name

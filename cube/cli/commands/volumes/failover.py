@@ -15,7 +15,7 @@ from cube.cli.context import Settings, command
 from cube.cli.output import age, note, out, print_json_result
 from cube.client.errors import ApiProblem
 from cube.data.explain.failures import volumes_named
-from cube.data.project_files import main_volume
+from cube.data.specs.project_files import main_volume
 
 
 @command("failover", waits=True)

@@ -17,7 +17,7 @@ from cube.cli.forecasts import project_lines, read_projects
 from cube.cli.output import Style, age, note, out, raw, table
 from cube.client.client import Client
 from cube.client.errors import ApiProblem, ClientError
-from cube.data.project_files import FILE_VOLUME_SUFFIX, main_volume
+from cube.data.specs.project_files import FILE_VOLUME_SUFFIX, main_volume
 from cube.model.storage.operations import STAGING_PREFIX
 from cube.model.units import format_size, listed, plural
 from cube.model.views.nodes import NodeView

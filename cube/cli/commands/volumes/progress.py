@@ -17,7 +17,7 @@ from cube.cli.output import note
 from cube.cli.waiting.progress import Display
 from cube.cli.waiting.watching import display, retry_during_outages
 from cube.client.errors import ApiProblem, ClientError, NoAgent
-from cube.data.project_files import main_volume
+from cube.data.specs.project_files import main_volume
 from cube.model.views.tasks import TaskView
 from cube.model.views.volumes import OperationView
 

@@ -21,7 +21,7 @@ from cube.cli.output import note, print_json_result
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
 from cube.data.explain.failures import describe_set_aside
-from cube.data.volume_claims import release_hint
+from cube.data.volumes.claims import release_hint
 from cube.model.storage.operations import COPY_SEPARATOR
 from cube.model.units import plural
 from cube.model.views.volumes import AbandonedCopies, NodeVolumeView, VolumeView

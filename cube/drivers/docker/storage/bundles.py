@@ -23,9 +23,9 @@ from typing import TypeVar
 import docker.errors
 import msgspec
 
-from cube.data.anonymous_volumes import clean_path
-from cube.data.project_files import FILE_VOLUMES, is_file_volume, volume_at
-from cube.data.surveys import parents_of
+from cube.data.deploys.surveys import parents_of
+from cube.data.specs.anonymous_volumes import clean_path
+from cube.data.specs.project_files import FILE_VOLUMES, is_file_volume, volume_at
 from cube.drivers.docker.engine.engine import Client, Engine
 from cube.drivers.docker.engine.settings import OwnRegistry
 from cube.drivers.docker.labels import NodeLabels

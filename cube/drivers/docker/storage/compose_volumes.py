@@ -9,7 +9,7 @@ from collections.abc import Collection
 
 import msgspec
 
-from cube.data.anonymous_volumes import clean_path
+from cube.data.specs.anonymous_volumes import clean_path
 from cube.drivers.docker.engine.engine import Client
 from cube.drivers.docker.labels import LABEL_CLUSTER, Raw
 from cube.host.trees import scan

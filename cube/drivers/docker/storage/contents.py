@@ -17,7 +17,7 @@ from pathlib import PurePosixPath
 
 import docker.errors
 
-from cube.data.anonymous_volumes import SCRATCH_PATHS, clean_path, is_within
+from cube.data.specs.anonymous_volumes import SCRATCH_PATHS, clean_path, is_within
 from cube.drivers.docker import containers
 from cube.drivers.docker.engine.engine import Client
 from cube.drivers.docker.engine.hangs import ContainerHung

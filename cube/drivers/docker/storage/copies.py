@@ -1,4 +1,4 @@
-"""Copy a task's writable files into their volumes before it starts. See cube.data.project_files."""
+"""Copy a task's writable files into their volumes before it starts. See cube.data.specs.project_files."""
 
 from __future__ import annotations
 
@@ -18,8 +18,9 @@ import docker.errors
 import msgspec
 import requests
 
-from cube.data.checkout_changes import next_manifest
-from cube.data.project_files import (
+from cube.data.deploys.checkout_changes import next_manifest
+from cube.data.deploys.surveys import Present, parents_of, read_survey, roots_of
+from cube.data.specs.project_files import (
     DIRECTORY_MARK,
     FILE_BYTES_MAX,
     MANIFEST,
@@ -42,7 +43,6 @@ from cube.data.project_files import (
     parse_manifest,
     volume_at,
 )
-from cube.data.surveys import Present, parents_of, read_survey, roots_of
 from cube.drivers.docker.engine.engine import Client
 from cube.drivers.docker.labels import NodeLabels
 from cube.drivers.docker.storage.files import DIRECTORY, stat_path

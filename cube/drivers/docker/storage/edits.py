@@ -18,7 +18,7 @@ from typing import BinaryIO
 
 import docker.errors
 
-from cube.data.project_files import (
+from cube.data.specs.project_files import (
     DIRECTORY_MARK,
     KEPT,
     MANIFEST,

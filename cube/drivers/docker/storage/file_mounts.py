@@ -11,7 +11,7 @@ from functools import partial
 
 import msgspec
 
-from cube.data.project_files import has_own_owner, inner_paths, is_file_volume
+from cube.data.specs.project_files import has_own_owner, inner_paths, is_file_volume
 from cube.drivers.docker.engine.engine import Client, Engine
 from cube.drivers.docker.labels import NodeLabels, Raw
 from cube.drivers.docker.mounts import (

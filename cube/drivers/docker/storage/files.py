@@ -26,8 +26,8 @@ import docker.errors
 import msgspec
 import requests
 
-from cube.data.anonymous_volumes import clean_path
-from cube.data.project_files import MANIFEST_BYTES_MAX
+from cube.data.specs.anonymous_volumes import clean_path
+from cube.data.specs.project_files import MANIFEST_BYTES_MAX
 from cube.drivers.docker import containers
 from cube.drivers.docker.engine.connection import CONNECTION_ERRORS, Connection, connect
 from cube.drivers.docker.engine.engine import Client, Engine

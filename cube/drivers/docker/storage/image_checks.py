@@ -11,8 +11,8 @@ from functools import partial
 import msgspec
 import requests
 
-from cube.data.anonymous_volumes import clean_path
-from cube.data.project_files import directory_in_task, is_file_volume
+from cube.data.specs.anonymous_volumes import clean_path
+from cube.data.specs.project_files import directory_in_task, is_file_volume
 from cube.drivers.docker.engine.engine import Client
 from cube.drivers.docker.labels import Raw
 from cube.drivers.docker.request import check_volume_paths

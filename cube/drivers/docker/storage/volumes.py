@@ -8,7 +8,7 @@ from collections.abc import Mapping
 import docker.errors
 import msgspec
 
-from cube.data.anonymous_volumes import clean_path
+from cube.data.specs.anonymous_volumes import clean_path
 from cube.drivers.docker import containers, image_store
 from cube.drivers.docker.engine.engine import Client
 from cube.drivers.docker.labels import (

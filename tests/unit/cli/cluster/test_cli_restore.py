@@ -16,7 +16,7 @@ from cube.agent.offline import restore as restoring
 from cube.agent.offline.restore import newest_saved, read_keys, read_saved
 from cube.api.handlers.cluster.raft_snapshot import encoded
 from cube.cli.install.systemd import start_command
-from cube.data.volume_claims import all_volumes
+from cube.data.volumes.claims import all_volumes
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.dns import DnsSettings

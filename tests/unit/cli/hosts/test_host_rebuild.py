@@ -19,7 +19,7 @@ from cube.cli.exits import CommandError
 from cube.client.contexts import Context, Contexts
 from cube.client.ssh import Destination
 from cube.data.explain.standbys import describe_return
-from cube.data.volume_claims import all_volumes, records_named
+from cube.data.volumes.claims import all_volumes, records_named
 from cube.model import commands as c
 from cube.model.dns import DnsName, Record, RecordType
 from cube.model.encoding.codec import decode_command

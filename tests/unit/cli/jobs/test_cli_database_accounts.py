@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from cube.data.database_accounts import account_changes
+from cube.data.deploys.database_accounts import account_changes
 from cube.model import commands as c
 from cube.model.commands.storage import ReportVolumes, SeenVolume
 from cube.model.job import JobSpec

@@ -10,8 +10,8 @@ import pytest
 from cube.api.attention import findings
 from cube.api.render import run_views
 from cube.api.slots import JobStatus, SlotsOfJobs, slots_of_job
-from cube.data.protection import protection_of
-from cube.data.volume_sets import sets_on
+from cube.data.protection.set_plans import protection_of
+from cube.data.volumes.sets import sets_on
 from cube.manager.dry_run import dry_run
 from cube.model import commands as c
 from cube.model.cron_runs import RUNS_KEPT

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from cube.compose.project import Composed, parse_compose
-from cube.data.protection import protection_of
-from cube.data.volume_sets import sets_on
+from cube.data.protection.set_plans import protection_of
+from cube.data.volumes.sets import sets_on
 from cube.model import commands as c
 from cube.model.commands.storage import ReportVolumes, SeenVolume
 from cube.model.errors import BadConfig

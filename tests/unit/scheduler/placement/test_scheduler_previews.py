@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from cube.data.deploys.previews import as_preview
 from cube.data.explain.backups import watched_volumes
 from cube.data.explain.missing_data import emptied_warnings, missing_data_warnings
-from cube.data.leases import lost_after_ms
-from cube.data.previews import as_preview
-from cube.data.volume_claims import lost_volume_warnings
-from cube.data.volume_sets import set_or_alone
+from cube.data.protection.leases import lost_after_ms
+from cube.data.volumes.claims import lost_volume_warnings
+from cube.data.volumes.sets import set_or_alone
 from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render
 from cube.manager.forecast import forecast, forecast_job

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from cube.data.volume_sets import set_or_alone
+from cube.data.volumes.sets import set_or_alone
 from cube.model import commands as c
 from cube.model.deployment import Deployment, DeploymentStatus
 from cube.model.job import (

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from cube.data.protection import protection_of
-from cube.data.volume_sets import sets_on
+from cube.data.protection.set_plans import protection_of
+from cube.data.volumes.sets import sets_on
 from cube.model import commands as c
 from cube.model.ids import TaskId
 from cube.model.job import RESTARTS_UNLIMITED, DriverName, RestartCondition, RestartPolicy

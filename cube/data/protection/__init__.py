@@ -1,0 +1,1 @@
+"""How a volume set is kept on a second host, and when it may fail over."""

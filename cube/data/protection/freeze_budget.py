@@ -1,0 +1,70 @@
+"""Space a standby's rounds so that they freeze its tasks for only a small share of the time.
+
+Each freeze adds to a debt, which is repaid as the tasks run. A round normally waits until the debt
+is zero. After an unusually long freeze, waiting would let the copy get older than `max_loss`, so
+rounds continue and the debt is repaid gradually. If even the usual freeze is too long, the budget
+takes precedence over `max_loss`, and the user is warned.
+"""
+
+from __future__ import annotations
+
+import statistics
+
+from cube.data.protection.set_plans import protection_of
+from cube.data.volumes.sets import VolumeSet
+from cube.model.cluster import ClusterState
+from cube.model.storage.standbys import Freezes, Standby, StandbyCopy
+
+BUDGET_PERCENT = 2
+FROZEN_PERCENT_MAX = 20  # limits the rounds that do not wait for the budget
+DEBT_MS_MAX = 36_000  # the budget of half an hour, which is more than the default pause_max
+RECENT_FREEZES_MAX = 5
+
+
+def after_round(standby: Standby, copy: StandbyCopy, lag_ms: int) -> Freezes:
+    """Return the standby's freezes once `copy` is recorded. The state machine uses this rule."""
+    before = standby.freezes
+    passed_ms = max(0, copy.at_ms - (standby.copy or copy).at_ms)
+    owed_ms = max(0, before.debt_ms - passed_ms * BUDGET_PERCENT // 100)
+    return Freezes(
+        recent_ms=(*before.recent_ms, copy.freeze_ms)[-RECENT_FREEZES_MAX:],
+        # Requested rounds, such as a backup's, do not wait for the budget, so the debt is capped.
+        debt_ms=min(owed_ms, DEBT_MS_MAX) + copy.freeze_ms,
+        lag_ms=lag_ms,
+    )
+
+
+def usual_freeze_ms(freezes: Freezes) -> int:
+    """Return the median of the recent freezes. Rounds that have yet to run count as 0."""
+    missing = (0,) * (RECENT_FREEZES_MAX - len(freezes.recent_ms))
+    return statistics.median_low((*missing, *freezes.recent_ms))
+
+
+def round_period_ms(state: ClusterState, volume_set: VolumeSet, standby: Standby) -> int:
+    """Return the time from the start of the last successful round to that of the next."""
+    protection = protection_of(state, volume_set)
+    last_ms = 0 if standby.copy is None else standby.copy.freeze_ms
+    debt_ms = standby.freezes.debt_ms
+    # The larger the debt, the closer the copy's age may get to max_loss.
+    slack_ms = protection.max_loss_ms * min(debt_ms, DEBT_MS_MAX) // DEBT_MS_MAX // 4
+    return max(
+        protection.interval_ms,
+        min(_repaid_after_ms(debt_ms), protection.max_loss_ms // 2 + slack_ms),
+        _repaid_after_ms(min(last_ms, usual_freeze_ms(standby.freezes))),
+        _repaid_after_ms(debt_ms - DEBT_MS_MAX),
+    )
+
+
+def forced_age_ms(state: ClusterState, volume_set: VolumeSet, standby: Standby) -> int:
+    """Return the age that the copy reaches if long freezes push it past `max_loss`, or else 0."""
+    freezes = standby.freezes
+    usual_ms = usual_freeze_ms(freezes)
+    period_ms = _repaid_after_ms(max(usual_ms, freezes.debt_ms - DEBT_MS_MAX))
+    age_ms = period_ms + freezes.lag_ms
+    is_main_cause = period_ms > freezes.lag_ms
+    is_beyond = is_main_cause and 0 < protection_of(state, volume_set).max_loss_ms < age_ms
+    return age_ms if is_beyond else 0
+
+
+def _repaid_after_ms(debt_ms: int) -> int:
+    return debt_ms * 100 // BUDGET_PERCENT

@@ -1,0 +1,1 @@
+"""How data is backed up, and what comes back afterwards."""

@@ -1,0 +1,1 @@
+"""What a volume is, who uses it, and what it must hold."""
