@@ -48,7 +48,7 @@ def obstacles(state: ClusterState) -> dict[NodeId, Obstacle]:
 
 
 def _nodes_with_proxy(state: ClusterState) -> set[NodeId]:
-    """Return the nodes at which Cube's proxy answers, or else the one job's own proxies do."""
+    """Return the nodes at which a proxy answers: Cube's if that exists, or else the team's own."""
     if (job := state.job_named(INGRESS_JOB)) is not None:
         return {task.node_id for task in state.tasks_of_job(job.id) if task.live and task.serving}
     own = [

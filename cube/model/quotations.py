@@ -15,7 +15,7 @@ AFTER_SIGNAL = "killed by signal {code} ("
 
 
 def quotation_pattern() -> str:
-    """Return a regular expression whose one group matches any of the phrases, up to a parenthesis."""
+    """Return a regular expression that captures any of the phrases, without a final parenthesis."""
     phrases = (AFTER_CHECK, AFTER_EXIT_CODE, AFTER_HOOK, AFTER_SHELL_CODE, AFTER_SIGNAL)
     pattern = "|".join(map(re.escape, phrases))
     for field, instead in ("{name}", r"[^\n]+?"), ("{code}", r"-?\d+"), ("(", r"(?=\()"):

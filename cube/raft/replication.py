@@ -30,7 +30,7 @@ class EntriesLost(AssertionError):
 
 
 class Replication:
-    """The route of AppendEntries and its replies, and PySyncObj's serializer (camelCase)."""
+    """A handler for AppendEntries and its replies. The camelCase methods are PySyncObj's serializer."""
 
     def __init__(
         self,

@@ -1,1 +1,1 @@
-"""What a deploy or a removal would do to existing data."""
+"""Decide what a deploy or a removal would do to existing data."""

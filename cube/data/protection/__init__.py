@@ -1,1 +1,1 @@
-"""How a volume set is kept on a second host, and when it may fail over."""
+"""Decide how a volume set is kept on a second host, and when it may fail over."""

@@ -1,1 +1,1 @@
-"""How data is backed up, and what comes back afterwards."""
+"""Decide how data is backed up, and what a restore brings back."""

@@ -1,1 +1,1 @@
-"""What a job's spec says about its data, without regard to the cluster."""
+"""Read from a job's spec alone which data it has, and how that is to be protected."""

@@ -1,1 +1,1 @@
-"""What a volume is, who uses it, and what it must hold."""
+"""Find a volume's users, its set and its expected contents."""

@@ -214,7 +214,7 @@ class Copy(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DataState(enum.Enum):
-    """What has become of a volume's data. cube.data.volumes.contents moves it along DATA_MOVES."""
+    """The state of a volume's data, as its node last found it. DATA_MOVES lists the transitions."""
 
     PRESENT = enum.auto()  # the volume has never held more than it does now
     SPOOL = enum.auto()  # its tasks empty it, and that is no cause for concern

@@ -39,7 +39,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def volume(self) -> str:
-        """Return the first volume, after which a set is named. An import or upgrade has no other."""
+        """Return the name of the first volume. An import or an upgrade has only this one."""
         return self.names[0]
 
     @property

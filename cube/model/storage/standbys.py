@@ -111,7 +111,7 @@ class Standby(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def volume(self) -> str:
-        """Return the first volume, after which a set is named. A stream has no other."""
+        """Return the name of the first volume. A streaming standby has only this one."""
         return self.names[0]
 
     @property
@@ -180,12 +180,12 @@ class SetStandbys(msgspec.Struct, frozen=True):
 
     @property
     def leader(self) -> Standby | None:
-        """Return the standby whose node the others follow."""
+        """Return the standby that decides on which node all of the set's standbys are kept."""
         return next(iter(self), None)
 
     @property
     def copier(self) -> Standby | None:
-        """Return the standby whose rounds count. Those of any other are of another instant."""
+        """Return the copier whose copy a failover uses. Any other's copy is from a different time."""
         return next(iter(self.copiers), None)
 
 

@@ -37,14 +37,14 @@ def is_host_directory(name: str) -> bool:
 
 
 def kind_of(name: str, job: str) -> VolumeKind:
-    """Return the kind of a volume that the job names. Only a record can tell an anonymous one."""
+    """Return the kind of the job's volume with this name. For anonymous volumes, see Volume.kind."""
     if is_host_directory(name):
         return VolumeKind.HOST_DIRECTORY
     return VolumeKind.PROJECT_PATH if name.startswith(f"{job}.") else VolumeKind.NAMED
 
 
 class VolumeKey(NamedTuple):
-    """The identity of a volume. A volume set has that of its first volume."""
+    """A volume's node and name. A volume set is identified by the key of its first volume."""
 
     node_id: NodeId
     name: str

@@ -1,1 +1,1 @@
-"""Helpers that several tests share: api."""
+"""Shared helpers for the tests of the HTTP API."""

@@ -1,1 +1,1 @@
-"""Helpers that several tests share: cli."""
+"""Shared helpers for the tests of the command line."""

@@ -1,1 +1,1 @@
-"""Helpers that several tests share: cluster."""
+"""Shared helpers for the tests of the cluster's membership."""

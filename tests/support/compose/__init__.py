@@ -1,1 +1,1 @@
-"""Helpers that several tests share: compose."""
+"""Shared helpers for the tests of compose files."""

@@ -1,1 +1,1 @@
-"""Helpers that several tests share: dashboard."""
+"""Shared helpers for the tests of the dashboard."""

@@ -1,1 +1,1 @@
-"""Helpers that several tests share: drivers."""
+"""Shared helpers for the tests of the drivers."""

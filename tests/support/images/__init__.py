@@ -1,1 +1,1 @@
-"""Helpers that several tests share: images."""
+"""Shared helpers for the tests of images."""

@@ -1,1 +1,1 @@
-"""Helpers that several tests share: network."""
+"""Shared helpers for the tests of the network."""

@@ -1,1 +1,1 @@
-"""Helpers that several tests share: notify."""
+"""Shared helpers for the tests of notifications."""

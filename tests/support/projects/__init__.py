@@ -1,1 +1,1 @@
-"""Helpers that several tests share: projects."""
+"""Shared helpers for the tests of whole projects."""

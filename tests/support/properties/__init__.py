@@ -1,1 +1,1 @@
-"""Helpers that several tests share: properties."""
+"""Shared helpers for the property tests."""

@@ -1,1 +1,1 @@
-"""Helpers that several tests share: raft."""
+"""Shared helpers for the tests of Raft."""

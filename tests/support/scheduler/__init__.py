@@ -1,1 +1,1 @@
-"""Helpers that several tests share: scheduler."""
+"""Shared helpers for the tests of the scheduler."""

@@ -1,1 +1,1 @@
-"""Helpers that several tests share: simulation."""
+"""Shared helpers for the tests of the simulator."""

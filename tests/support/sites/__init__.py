@@ -1,1 +1,1 @@
-"""Helpers that several tests share: sites."""
+"""Shared helpers for the tests of sites."""

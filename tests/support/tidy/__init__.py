@@ -1,1 +1,1 @@
-"""Helpers that several tests share: tidy."""
+"""Shared helpers for the tests of the project's conventions."""

@@ -1,1 +1,1 @@
-"""Helpers that several tests share: trust."""
+"""Shared helpers for the tests of certificates and enrolment."""

@@ -1,1 +1,1 @@
-"""Helpers that several tests share: volumes."""
+"""Shared helpers for the tests of volumes."""

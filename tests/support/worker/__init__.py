@@ -1,1 +1,1 @@
-"""Helpers that several tests share: worker."""
+"""Shared helpers for the tests of the worker."""

@@ -163,7 +163,7 @@ WIKI = {"web": service("wiki", "uploads:/uploads"), "mail": service("mail")}
 
 
 def restore_elsewhere(moment: str, **top: Tree) -> tuple[ComposeCluster, str]:
-    """Restore the wiki on another host, and return the old one, which goes down at `moment`."""
+    """Restore the wiki elsewhere, and kill its old host at `moment`. Return the cluster and that host."""
     wiki = ComposeCluster()
     wiki.deploy(WIKI, **top)
     wiki.fill_standbys()
