@@ -22,7 +22,7 @@ from cube.model.units import format_duration, listed
 from cube.scheduler.failovers import Blocker, failover_outlook
 from cube.scheduler.restart import has_finished
 
-START_MS = 5_000  # the assumed time to start a task; estimates are multiples of it
+ESTIMATE_STEP_MS = 5_000  # estimates are rounded up to this, and then get one step more
 NAMES_SHOWN_MAX = 3
 
 
@@ -128,7 +128,7 @@ def _outlook(
     visitors_at_ms = visitors_back_at_ms(state, job, node, now_ms)
     is_cached = visitors_at_ms is not None and visitors_at_ms > max(start_at_ms, now_ms)
     back_at_ms = max(start_at_ms, visitors_at_ms or 0)
-    wait_ms = math.ceil(max(0, back_at_ms - now_ms) / START_MS + 1) * START_MS
+    wait_ms = math.ceil(max(0, back_at_ms - now_ms) / ESTIMATE_STEP_MS + 1) * ESTIMATE_STEP_MS
     when = f"should be back in about {format_duration(wait_ms)}"
     text = f"it {when if waiting or is_cached else 'is starting again'}{place}"
     if visitors_at_ms is None:

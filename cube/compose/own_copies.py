@@ -15,7 +15,7 @@ from cube.compose.mounts import listed_mounts
 from cube.compose.notes import NAMES_MAX
 from cube.compose.section import Reading
 from cube.compose.service import group_name
-from cube.data.specs.peers import Candidate, Family, families
+from cube.data.specs.peers import Candidate, OwnStorage, families
 from cube.data.specs.project_files import FILE_VOLUME_SUFFIX
 from cube.data.specs.quorums import QUORUM_MIN, numbered_alike, unnumbered
 from cube.model.parsing.tree_reader import shown
@@ -88,7 +88,7 @@ def _candidate(service: dict[str, object]) -> Candidate:
     return Candidate(image="", build=str(service.get("build")), written=sources, shared=sources)
 
 
-def _is_safe_to_split(family: Family, writers: Services, *, is_file: bool) -> bool:
+def _is_safe_to_split(family: OwnStorage, writers: Services, *, is_file: bool) -> bool:
     """Return True if the writers evidently have the same role, so that none writes for another."""
     alike = (series for series in numbered_alike(family) if len(series) > 1)
     numbered = {name for series in alike for name in series if unnumbered(name) != name}
@@ -131,7 +131,7 @@ def _writable_mounts(service: dict[str, object]) -> list[tuple[str, str]]:
     ]
 
 
-def _with_matching_data(family: Family, services: Services) -> set[str]:
+def _with_matching_data(family: OwnStorage, services: Services) -> set[str]:
     """Return the peers that mount their own data at the same target as another peer."""
     own = {
         (name, target)

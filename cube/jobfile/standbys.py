@@ -7,14 +7,7 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from cube.data.specs.plan import MAX_LOSS_MS_MAX, Exemption, own_max_loss_ms, parts_of
-from cube.model.job import (
-    TIME_ZONE_PATH,
-    FailoverMode,
-    GroupSpec,
-    JobSpec,
-    JobType,
-    OnPartition,
-)
+from cube.model.job import TIME_ZONE_PATH, FailoverMode, GroupSpec, JobSpec, JobType, OnPartition
 from cube.model.parsing.tree_reader import Errors, Table, join
 from cube.model.spelling import COMPOSE_FILE
 from cube.model.storage.volumes import plain_path, volumes_of, written_by

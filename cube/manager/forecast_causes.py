@@ -17,7 +17,7 @@ from cube.data.protection.set_plans import protection_of
 from cube.data.specs.written_names import is_project_path
 from cube.data.volumes.claims import NAMES_SHOWN_MAX, volume_reference
 from cube.data.volumes.data_names import data_names
-from cube.data.volumes.sets import VolumeSet, set_or_alone, standby_limit
+from cube.data.volumes.sets import VolumeSet, set_or_alone, standby_limit, standbys_of
 from cube.manager.host_loss import HostLoss, Lack, MissingPath
 from cube.model.cluster import Job
 from cube.model.diagnostics.explain import Obstacle
@@ -296,7 +296,7 @@ def _of_standby(
     reference = volume_reference(state, volume.node_id, volume.name)
     silent_ms = after.now_ms - after.died_at_ms
     copy = usable_copy(state, volume_set)
-    standbys = state.storage.standbys_of(volume_set.node_id, volume_set.names)
+    standbys = standbys_of(state, volume_set)
     standby = min(standbys, key=lambda standby: standby.in_sync, default=None)
     match failover_outlook(state, volume_set, after.now_ms, silent_ms).blocker:
         case Blocker.MANUAL:

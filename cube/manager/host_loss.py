@@ -36,7 +36,6 @@ from cube.model.job import GroupSpec
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.outcome import Done, Outcome
 from cube.model.previews import is_preview
-from cube.model.reasons import StopReason
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
     Contents,
@@ -51,7 +50,7 @@ from cube.model.task import Task
 from cube.scheduler.failovers import failover_outlook, next_step
 from cube.scheduler.liveness import BRAKE_WINDOW_MS, NODE_GRACE_MS, is_mass_failure
 from cube.scheduler.reconcile import reconcile
-from cube.scheduler.restart import completed_by_itself
+from cube.scheduler.restores import is_undone
 from cube.scheduler.standbys import next_change
 from cube.scheduler.work import WaitCause
 
@@ -172,14 +171,10 @@ class HostLoss(Simulation):
             self.now_ms = down_at_ms
             self.do(c.SetNodeStatus(self.state.term, node_id, NodeStatus.DOWN, "lost"))
             self.run(jobs)
-            repeating = [job_id for job_id in sorted(jobs) if self._repeats_migration(job_id)]
+            tasks_of = self.state.tasks_of_job
+            repeating = [job_id for job_id in sorted(jobs) if any(map(is_undone, tasks_of(job_id)))]
             while not self.cut and self._complete_one_shots(repeating):
                 self.run(jobs)
-
-    def _repeats_migration(self, job_id: JobId) -> bool:
-        tasks = self.state.tasks_of_job(job_id)
-        rewound = (task for task in tasks if task.stop_reason is StopReason.VOLUME_RESTORED)
-        return any(map(completed_by_itself, rewound))
 
     def _down_at_ms(self) -> int | None:
         """Return when the leader would mark the node as down, or None if the brake forbids that."""

@@ -34,6 +34,7 @@ from cube.model.storage.volumes import volumes_of
 from cube.model.units import exact_duration, listed
 from cube.model.views.forecast import STAYS_DOWN, JobForecastView, ProjectView
 from cube.scheduler import gathering, project_plans
+from cube.scheduler.weakenings import lasting_gap
 
 ADVISED_LOSS_MS = 60_000
 
@@ -163,6 +164,8 @@ def verdict(
     if stuck := [one for one in automatic if one.key not in failovers]:
         text = f" now: {_names(state, job, stuck)} would not fail over"
         return unprotected(text, f"cube status {job.name}")
+    if job.spec.max_loss_ms and (why := lasting_gap(state, job)):  # cube status warns of this
+        return unprotected(f": {why}", "")
     is_ready = all(_has_copy(real, state, one) for one in automatic)
     status = "is protected" if is_ready else "will be protected once its standbys are ready"
     if others:

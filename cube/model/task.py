@@ -99,7 +99,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     # Index of the log entry that placed the task. It is higher than the index of any earlier task
     # in the same slot. Set by the state machine.
     fence: int = 0
-    placed_reason: str = ""
+    placed_reason: str = ""  # why the scheduler chose this node; empty unless a plan placed it
     # number of consecutive failed tasks that preceded this task in its slot; set by the manager
     reschedules: int = 0
     desired: Desired = Desired.RUN  # desired state, set by the manager

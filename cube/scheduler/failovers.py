@@ -25,7 +25,14 @@ from cube.data.protection.failovers import (
 )
 from cube.data.protection.set_plans import protection_of
 from cube.data.recovery.volume_options import backup_options
-from cube.data.volumes.sets import VolumeSet, set_of, sets_on, slots_in_use, tasks_of_set
+from cube.data.volumes.sets import (
+    VolumeSet,
+    set_of,
+    sets_on,
+    slots_in_use,
+    standbys_of,
+    tasks_of_set,
+)
 from cube.model.backoff import doubling_ms
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
@@ -123,9 +130,8 @@ def failover_outlook(
         return Outlook(Blocker.GAVE_UP)
     if reasons := move_obstacles(state, volume_set, state.nodes[copy.node_id], now_ms):
         return Outlook(Blocker.TARGET_UNFIT, reasons[0].message)
-    for other in storage.standbys_of(node.id, volume_set.names):
-        if other.image_differs and other.target == copy.node_id:
-            return Outlook(Blocker.IMAGE_DIFFERS, other.missing_image)
+    if image := standbys_of(state, volume_set).differing_image(copy.node_id):
+        return Outlook(Blocker.IMAGE_DIFFERS, image)
     if leases.unleased:  # this comes last, because several of the other blockers end the leases
         return Outlook(Blocker.NO_LEASE, leases.unleased)
     if not is_stranded(state, volume_set):

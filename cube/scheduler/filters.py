@@ -2,7 +2,7 @@
 
 A filter returns None to accept the node, or a Reason to reject it. The scan over all nodes
 (mirror.py) calls `STATIC_FILTERS` once for each distinct set of group requirements. The scan
-has its own vectorised versions of the other filters (Mirror.checks, candidates.py).
+has its own vectorised versions of the other filters (NodeTable.checks, candidates.py).
 tests/property/test_scheduler_walks.py checks that both versions agree.
 
 The design follows moby/swarmkit manager/scheduler/filter.go.

@@ -41,7 +41,7 @@ def peers_of(state: ClusterState, job: Job, name: str) -> list[str]:
     if family is None:
         return []
     records = state.volumes.get(job.volumes_id, {}).values()
-    keeping = family.declared | {
+    keeping = family.with_own_data | {
         one.group
         for one in records
         if one.is_anonymous or ((one.group, one.name) in family.seeded and _is_changed(state, one))
@@ -105,8 +105,8 @@ def spread(draft: WorkDraft) -> None:
             continue
         if family not in known:
             known[family] = _destined(state, job, family.names)
-        is_declared = name in family.declared
-        alike = [one for one in family.names if (one in family.declared) == is_declared]
+        is_declared = name in family.with_own_data
+        alike = [one for one in family.names if (one in family.with_own_data) == is_declared]
         peers = Peers(
             homes=known[family],
             circles=(_quorum_of(job.spec, alike, name), alike, family.names),

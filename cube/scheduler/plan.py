@@ -27,7 +27,7 @@ from cube.scheduler.standby_room import Room
 from cube.scheduler.work import JobWork, PlacementRequest, PullRequest, ReservedCapacity
 
 if TYPE_CHECKING:
-    from cube.scheduler.placement.mirror import Mirror
+    from cube.scheduler.placement.mirror import NodeTable
     from cube.scheduler.placement.place import Placer
     from cube.scheduler.placement.vector import Demand
 
@@ -48,7 +48,7 @@ class Scheduler:
     def __init__(self, leads_since_ms: int = 0) -> None:
         self._leads_since_ms = leads_since_ms
         self._agenda = Agenda()
-        self._mirror: Mirror | None = None
+        self._mirror: NodeTable | None = None
         self._promised = ReservedCapacity()
         self._room = Room(ClusterState())  # that of the plan in progress
         # resource demands that fit on no node; cleared when capacity is freed
@@ -147,11 +147,11 @@ class Scheduler:
 
     def _placer(self, state: ClusterState, seed: str, ahead: ApplyPlan | None = None) -> Placer:
         # imported lazily, because the module imports numpy
-        from cube.scheduler.placement.mirror import Mirror
+        from cube.scheduler.placement.mirror import NodeTable
         from cube.scheduler.placement.place import Placer
 
         if self._mirror is None:
-            self._mirror = Mirror()
+            self._mirror = NodeTable()
         self._mirror.sync(state)
         if self._mirror.capacity_grew:
             self._blocked.clear()

@@ -65,7 +65,7 @@ class PlanDraft:
         self._bytes = PLAN_BYTES_MAX - _HEAD_BYTES - len(seed.encode())
         self._placed = 0
         self._nodes: list[NodeId] = []
-        # maps a node's row in the Mirror to its position in _nodes
+        # maps a node's row in the NodeTable to its position in _nodes
         self._number_of: dict[int, int] = {}
         self._placements: list[GroupPlacement] = []
         self._stops: list[PlannedStop] = []

@@ -90,6 +90,11 @@ def _awaited_migrations(spec: JobSpec, by_group: Mapping[str, Sequence[Task]]) -
             continue
         completed = filter(completed_by_itself, by_group.get(name, ()))
         last = max(completed, key=lambda task: task.fence, default=None)
-        if last is not None and last.stop_reason is StopReason.VOLUME_RESTORED:
+        if last is not None and is_undone(last):
             awaited |= dict.fromkeys(dependents_of(spec, [name]), name)
     return awaited
+
+
+def is_undone(task: Task) -> bool:
+    """Return True if the task has completed, but its changes were lost, so that it must run again."""
+    return completed_by_itself(task) and task.stop_reason is StopReason.VOLUME_RESTORED

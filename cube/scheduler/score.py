@@ -135,7 +135,7 @@ def formula(policy: PlacementPolicy, load: Load[N], unit: float) -> N:
 
     The scalar and vectorised code share this function so that their results are identical. `unit`
     scales epvm costs, so that small and large tasks are scored with the same precision (see
-    Mirror.scan).
+    NodeTable.scan).
     """
     match policy:
         case PlacementPolicy.EPVM:

@@ -16,7 +16,14 @@ from cube.data.protection.standby_tasks import reusable_copies
 from cube.data.recovery.volume_options import has_options
 from cube.data.volumes.claims import everywhere_claims
 from cube.data.volumes.replaced_volumes import is_being_given_up
-from cube.data.volumes.sets import VolumeSet, sets_on, slots_in_use, standby_limit, tasks_of_set
+from cube.data.volumes.sets import (
+    VolumeSet,
+    sets_on,
+    slots_in_use,
+    standby_limit,
+    standbys_of,
+    tasks_of_set,
+)
 from cube.model.cluster import ClusterState, Node
 from cube.model.diagnostics.explain import Obstacle, Reason
 from cube.model.ids import NodeId
@@ -70,7 +77,7 @@ def _changes(
     unwanted: list[str] = []
     wanted: list[str] = []
     for volume_set in sets_on(state, node_id):
-        ids = [standby.id for standby in state.storage.standbys_of(node_id, volume_set.names)]
+        ids = [standby.id for standby in standbys_of(state, volume_set)]
         protection = protection_of(state, volume_set)
         if not protection.standbys:
             # A volume that no job mounts any more keeps its copy until the volume is removed.
@@ -106,7 +113,7 @@ def standby_target(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> N
 
     A poor target is kept if there is no better one.
     """
-    standbys = state.storage.standbys_of(volume_set.node_id, volume_set.names)
+    standbys = standbys_of(state, volume_set)
     standby = standbys.leader
     present = None if standby is None else state.nodes.get(standby.target)
     if old_primary := _rewindable(state, volume_set, standby, now_ms):

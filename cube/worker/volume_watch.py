@@ -13,7 +13,12 @@ from cube.asyncutil.timeouts import within
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States
 from cube.data.specs.anonymous_volumes import is_scratch
-from cube.data.volumes.contents import Ending, after_seeing, may_be_emptying, may_have_emptied
+from cube.data.volumes.contents import (
+    Ending,
+    after_seeing,
+    ending_explains_emptiness,
+    has_unchecked_writer,
+)
 from cube.data.volumes.dropped_volumes import after_mounting
 from cube.data.volumes.sets import copies_in, sets_on
 from cube.data.volumes.task_volumes import (
@@ -289,8 +294,8 @@ class VolumeWatch:
         name = data.engine_name
         now_ms = self._clock.now_ms()
         is_left = found.contents < data.contents and (
-            may_be_emptying(state, data, self._started)
-            or any(may_have_emptied(state, data, ending) for ending in endings)
+            has_unchecked_writer(state, data, self._started)
+            or any(ending_explains_emptiness(state, data, ending) for ending in endings)
         )
         latest = SeenVolume(
             data.name,

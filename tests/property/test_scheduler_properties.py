@@ -41,7 +41,7 @@ from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import PlanApplied
 from cube.model.resources import Resources
 from cube.scheduler import agenda, plan_draft
-from cube.scheduler.placement.mirror import Mirror
+from cube.scheduler.placement.mirror import NodeTable
 from cube.scheduler.placement.place import Placer
 from cube.scheduler.plan import Scheduler
 from cube.scheduler.plan_draft import PLAN_BYTES_MAX, PLANNED_MAX, Plan
@@ -345,7 +345,7 @@ def test_scheduler_ranks_failing_nodes_last_like_the_reference_implementation(
     for node in nodes:
         machine.do(node)
     machine.submit(spec)
-    naive, mirror = NaiveCluster(machine.state), Mirror()
+    naive, mirror = NaiveCluster(machine.state), NodeTable()
     mirror.sync(machine.state)
     placer = Placer(mirror, machine.state.settings.policy, "seed")
     for base_request in requests_of(machine.state, machine.now_ms):

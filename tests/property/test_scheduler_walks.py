@@ -30,7 +30,7 @@ from cube.model.lifecycle import NodeStatus
 from cube.model.resources import Resources
 from cube.scheduler import filters, score
 from cube.scheduler.filters import NodeSelector
-from cube.scheduler.placement.mirror import NO_PLACE, Mirror
+from cube.scheduler.placement.mirror import NO_PLACE, NodeTable
 from cube.scheduler.placement.node_scores import scores_for
 from cube.scheduler.placement.place import Placer
 from cube.scheduler.placement.vector import Demand, policy_cost, power, share
@@ -129,7 +129,7 @@ def check_columns(state: ClusterState, now_ms: int) -> None:
     The scan does not check whether a node has run out of ports. PortBook detects that condition
     later, when it assigns ports.
     """
-    mirror = Mirror()
+    mirror = NodeTable()
     mirror.sync(state)
     placer = Placer(mirror, state.settings.policy, "seed")
     for request in requests_of(state, now_ms):

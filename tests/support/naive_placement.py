@@ -20,7 +20,7 @@ from cube.scheduler.work import PlacementRequest
 
 
 def marginal_unit(growth_factors: list[tuple[float, float]]) -> float:
-    """Return the factor that converts a node's cost increase into a score, as in Mirror.scan.
+    """Return the factor that converts a node's cost increase into a score, as in NodeTable.scan.
 
     The largest increase is scaled to MARGINAL_UNITS. Each item of `growth_factors` is the pair of
     factors by which one more task would multiply a node's CPU and memory costs.

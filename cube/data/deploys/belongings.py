@@ -16,13 +16,18 @@ from cube.model.cluster import ClusterState, Job
 from cube.model.ids import NodeId
 from cube.model.images.references import digest_in
 from cube.model.images.repository import split_own
-from cube.model.job import JobSpec, MountType
 from cube.model.lifecycle import NodeStatus
 from cube.model.security.app_names import names_in
 from cube.model.security.apps import NameKind, has_prefix, owner_of, owners, split_name
 from cube.model.storage.bundles import bundles_in
 from cube.model.storage.stored_values import CERT, FROM_FILES, StoredKind, StoredRef, is_reserved
-from cube.model.storage.volumes import Volume, is_host_directory, volumes_of, written_by
+from cube.model.storage.volumes import (
+    Volume,
+    is_host_directory,
+    named_volumes_of,
+    volumes_of,
+    written_by,
+)
 
 
 class Kind(enum.StrEnum):
@@ -70,7 +75,7 @@ def belongings(state: ClusterState, job: str) -> list[Belonging]:
 
 def data_belongings(state: ClusterState, job: str) -> list[Belonging]:
     """Return the job's volumes, paths and backups."""
-    return list(_Survey(state, job).data())
+    return list(_Usage(state, job).data())
 
 
 def is_away(state: ClusterState, node_id: NodeId) -> bool:
@@ -80,7 +85,7 @@ def is_away(state: ClusterState, node_id: NodeId) -> bool:
 
 def stored_belongings(state: ClusterState, job: str) -> list[Belonging]:
     """Return the job's secrets, configs and images."""
-    survey = _Survey(state, job)
+    survey = _Usage(state, job)
     return [*survey.secrets_and_configs(), *survey.images()]
 
 
@@ -105,7 +110,9 @@ def external_volumes(job: Job) -> set[str]:
     for entry in job.versions:
         names.update(name for name, options in entry.spec.volumes.items() if options.external)
         if entry.format == "compose":
-            names.update(name for name in _mounted(entry.spec) if not _is_prefixed(job.name, name))
+            names.update(
+                name for name in named_volumes_of(entry.spec) if not _is_prefixed(job.name, name)
+            )
     return names
 
 
@@ -121,11 +128,6 @@ def _is_external(job: Job, ref: StoredRef) -> bool:
     )
 
 
-def _mounted(spec: JobSpec) -> set[str]:
-    mounts = (mount for group in spec.groups.values() for mount in group.mounts)
-    return {mount.source for mount in mounts if mount.type is MountType.VOLUME}
-
-
 def _is_prefixed(job: str, name: str) -> bool:
     return has_prefix(job, NameKind.VOLUME.of(name.replace("_", "-")))
 
@@ -135,7 +137,7 @@ def is_from_project(job: str, name: str) -> bool:
     return name.startswith((f"{job}_", f"{job}."))
 
 
-class _Survey:
+class _Usage:
     """The uses of names by one job and by all others, in every version that is kept.
 
     A *key* is a name with its kind, such as `secret=db`, as applications own them.
@@ -191,7 +193,10 @@ class _Survey:
             yield self._kept_if_claimed(replace(item, kept=kept), item.key, users)
 
     def images(self) -> Iterator[Belonging]:
-        """Yield the images that the job runs, and the earlier builds in a repository of its own."""
+        """Yield the images that the job runs, and the earlier builds in a repository of its own.
+
+        In a shared repository, the images that only other jobs run are left out.
+        """
         proxy = split_own(self.state.settings.ingress.source)
         is_preview = bool(self.app and self.state.apps[self.app].previews)
         own_digests = _image_users(self.state, self.own_jobs)
@@ -237,7 +242,7 @@ class _Survey:
         """Yield a volume's set-aside copies, and then its current one on each of `nodes`."""
         key = NameKind.VOLUME.of(name)
         named = [record for record in records if record.name == name]
-        users = self.other_users.get(key, set()) | {record.job for record in named} - {self.job}
+        users = self.other_users.get(key, set()) | ({record.job for record in named} - {self.job})
         is_external = any(record.is_external for record in named if record.job == self.job) or any(
             name in external_volumes(job) for job in self.own_jobs
         )
@@ -252,7 +257,7 @@ class _Survey:
     def _places(self, records: Sequence[Volume]) -> dict[str, set[NodeId]]:
         """Map the name of each volume to its nodes. An empty id stands for unknown nodes."""
         places: dict[str, set[NodeId]] = {
-            name: set() for spec in self.specs for name in _mounted(spec)
+            name: set() for spec in self.specs for name in named_volumes_of(spec)
         }
         for record in records:
             places.setdefault(record.name, set()).add(record.node_id)

@@ -22,22 +22,24 @@ def pins(repositories: Repositories, body: SubmitJob, newest: JobVersion | None)
 
     An image whose tag was removed keeps its digest. The nodes resolve the images that are missing.
     """
-    before = {} if newest is None else newest.pins
-    known = {} if newest is None else newest.digests
-    looked_up = () if newest is None else newest.looked_up
-    kept = _kept_images(repositories, body, known)
+    old_pins = {} if newest is None else newest.pins
+    running = {} if newest is None else newest.digests
+    pinned_from_registry = () if newest is None else newest.looked_up
+    unchanged = _unchanged_images(repositories, body, running)
     groups = body.spec.groups.values()
-    always = {group.image for group in groups if group.docker.pull == "always"}
+    always_pulled = {group.image for group in groups if group.docker.pull == "always"}
 
     def pin(image: str) -> str:
-        if image in kept:
-            return before.get(image, "")
+        if image in unchanged:
+            return old_pins.get(image, "")
         if digest := body.builds.get(image) or resolve_tag(repositories, image):
             return digest
         in_registry = body.tags.get(image, "")
-        if in_registry and known.get(image, "") not in ("", in_registry):
+        if in_registry and running.get(image, "") not in ("", in_registry):
             return in_registry
-        return before.get(image, "") if image not in looked_up or image in always else ""
+        if image in pinned_from_registry and image not in always_pulled:
+            return ""  # a pin from an external registry lasts for one version
+        return old_pins.get(image, "")
 
     images = sorted({group.image for group in groups})
     return {image: digest for image in images if (digest := pin(image))}
@@ -47,20 +49,21 @@ def kept_digests(
     repositories: Repositories, body: SubmitJob, newest: JobVersion | None
 ) -> dict[str, str]:
     """Return the running digest of each image that the deploy neither builds nor names."""
-    known = {} if newest is None else newest.digests
+    running = {} if newest is None else newest.digests
     used = {group.image for group in body.spec.groups.values()}
-    kept = _kept_images(repositories, body, known)
-    return {image: known[image] for image in sorted(kept & used) if image in known}
+    unchanged = _unchanged_images(repositories, body, running) & used
+    return {image: running[image] for image in sorted(unchanged) if image in running}
 
 
-def _kept_images(repositories: Repositories, body: SubmitJob, known: Mapping[str, str]) -> set[str]:
-    unbuilt = (image for image, digest in body.builds.items() if not digest and image in known)
+def _unbuilt_images(body: SubmitJob) -> set[str]:
+    """Return the images that the deploy could have built, but has not."""
+    return {image for image, digest in body.builds.items() if not digest}
+
+
+def _unchanged_images(own: Repositories, body: SubmitJob, running: Mapping[str, str]) -> set[str]:
     # With `pull_policy: always`, a service that can be built follows its external registry.
-    unpublished = (
-        image
-        for image in unbuilt
-        if not is_published(repositories, image) and image not in body.tags
-    )
+    unbuilt = _unbuilt_images(body).intersection(running).difference(body.tags)
+    unpublished = (image for image in unbuilt if not is_published(own, image))
     return {*body.same_images, *unpublished}
 
 
@@ -69,7 +72,7 @@ def commit_of(body: SubmitJob, pinned: Mapping[str, str], earlier: Sequence[JobV
 
     That is the commit of the deploy's files only if it has built all of the project's own images.
     """
-    unbuilt = {image: pinned[image] for image in pinned if body.builds.get(image) == ""}
+    unbuilt = {image: pinned[image] for image in _unbuilt_images(body).intersection(pinned)}
     if not unbuilt:
         return body.commit
     alike = (entry for entry in reversed(earlier) if unbuilt.items() <= entry.digests.items())

@@ -54,6 +54,7 @@ def image_changes(state: ClusterState, job: Job, wanted: JobVersion) -> list[Ima
         if group is None or record.slot >= group.count or not mounted_at(group, record):
             continue
         working = working_version(state, job, name)
+        # New mounts may show the data to an image that has never run on it.
         compared = [newest] if group.mounts == job.spec.groups[name].mounts else [newest, working]
         is_changed = any(_major_key(one, name) != _major_key(wanted, new_name) for one in compared)
         if is_changed and _UPGRADES_ITSELF not in group.image:

@@ -4,11 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from cube.model.job import (
-    STOP_TIMEOUT_MS,
-    FailoverMode,
-    JobSpec,
-)
+from cube.model.job import STOP_TIMEOUT_MS, FailoverMode, JobSpec
 from cube.model.security.app_names import PRIORITY_MAX
 
 

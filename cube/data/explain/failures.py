@@ -253,11 +253,6 @@ def describe_failure(
     )
 
 
-def describe_export_failure(failure: VolumeFailure, name: str, node: str) -> tuple[str, str]:
-    """Return why an export from `node` failed, and what to do about it."""
-    return describe_command_failure(failure, name, node, f"cube volume export {name} PATH")
-
-
 def describe_command_failure(
     failure: VolumeFailure, name: str, node: str, again: str
 ) -> tuple[str, str]:

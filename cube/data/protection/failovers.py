@@ -1,4 +1,8 @@
-"""The conditions for a failover that both the state machine and the leader check."""
+"""The conditions for a failover that both the state machine and the leader check.
+
+A node is *gone* if it is down or has left. A set is *stranded* if its node is gone or has lost its
+engine, and *out of reach* if it is stranded, its data is missing, or its server has a fault.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +19,7 @@ from cube.data.volumes.sets import (
     owners_of_set,
     set_of,
     set_or_alone,
+    standbys_of,
     tasks_of_set,
 )
 from cube.data.volumes.task_volumes import mounted_by
@@ -128,20 +133,21 @@ def usable_copy(state: ClusterState, volume_set: VolumeSet) -> StandbyCopy | Non
     It may lack volumes that did not exist at its instant. A failover starts those empty. If the set
     has several standbys, the result is as old as the oldest; see also copy_ids().
     """
-    found = state.storage.standbys_of(volume_set.node_id, volume_set.names)
+    found = standbys_of(state, volume_set)
     standbys = (*found.streams, found.copier) if found.copier else found.streams
     copies = [standby.copy for standby in standbys if standby.copy and not standby.does_not_start]
-    if len(copies) < len(standbys) or len({copy.node_id for copy in copies}) != 1:
+    are_on_one_node = len({copy.node_id for copy in copies}) == 1
+    if len(copies) < len(standbys) or not are_on_one_node:
         return None
-    last = copies[-1]
+    base = copies[-1]  # the copier's, if there is one
     names = sorted(name for copy in copies for name in copy.names)
     lacking = set(volume_set.names).difference(names)
     if lacking and not (found.copier and found.copier.has_own_copy):
         return None
-    if not all(_is_newer(state, volume_set, name, last) for name in lacking):
+    if not all(_is_newer(state, volume_set, name, base) for name in lacking):
         return None
     oldest = min(copies, key=lambda copy: (copy.in_sync, copy.at_ms))
-    return replace(last, names=tuple(names), at_ms=oldest.at_ms, in_sync=oldest.in_sync)
+    return replace(base, names=tuple(names), at_ms=oldest.at_ms, in_sync=oldest.in_sync)
 
 
 def copy_age_ms(state: ClusterState, copy: StandbyCopy, at_ms: int) -> int:
@@ -152,7 +158,7 @@ def copy_age_ms(state: ClusterState, copy: StandbyCopy, at_ms: int) -> int:
 def copy_ids(state: ClusterState, volume_set: VolumeSet, usable: StandbyCopy) -> dict[str, str]:
     """Return the suffix of each volume's Docker volume in the set's usable copy."""
     ids = dict.fromkeys(volume_set.names, usable.copy_id)
-    for standby in state.storage.standbys_of(volume_set.node_id, volume_set.names).streams:
+    for standby in standbys_of(state, volume_set).streams:
         if standby.copy:
             ids[standby.volume] = standby.copy.copy_id
     return ids
@@ -166,7 +172,7 @@ def are_streams_in_sync(state: ClusterState, volume_set: VolumeSet) -> bool:
 
 def can_switch_over(state: ClusterState, volume_set: VolumeSet, target: NodeId) -> bool:
     """Return True if the node's standbys have the whole set, or would after one more round."""
-    standbys = state.storage.standbys_of(volume_set.node_id, volume_set.names)
+    standbys = standbys_of(state, volume_set)
     copy = usable_copy(state, volume_set)
     if copy is None or (copy.node_id, copy.names) != (target, volume_set.names):
         return False

@@ -45,14 +45,12 @@ def round_period_ms(state: ClusterState, volume_set: VolumeSet, standby: Standby
     protection = protection_of(state, volume_set)
     last_ms = 0 if standby.copy is None else standby.copy.freeze_ms
     debt_ms = standby.freezes.debt_ms
-    # The larger the debt, the closer the copy's age may get to max_loss.
+    # Debt may stretch the period to half of max_loss, and to three quarters at the largest debt.
     slack_ms = protection.max_loss_ms * min(debt_ms, DEBT_MS_MAX) // DEBT_MS_MAX // 4
-    return max(
-        protection.interval_ms,
-        min(_repaid_after_ms(debt_ms), protection.max_loss_ms // 2 + slack_ms),
-        _repaid_after_ms(min(last_ms, usual_freeze_ms(standby.freezes))),
-        _repaid_after_ms(debt_ms - DEBT_MS_MAX),
-    )
+    for_debt_ms = min(_repaid_after_ms(debt_ms), protection.max_loss_ms // 2 + slack_ms)
+    for_usual_freeze_ms = _repaid_after_ms(min(last_ms, usual_freeze_ms(standby.freezes)))
+    for_excess_debt_ms = _repaid_after_ms(debt_ms - DEBT_MS_MAX)
+    return max(protection.interval_ms, for_debt_ms, for_usual_freeze_ms, for_excess_debt_ms)
 
 
 def forced_age_ms(state: ClusterState, volume_set: VolumeSet, standby: Standby) -> int:

@@ -22,7 +22,7 @@ from cube.data.protection.failovers import are_streams_in_sync, copy_age_ms, is_
 from cube.data.protection.set_plans import protection_of
 from cube.data.specs.plan import is_joined_volume, stores_joined_data
 from cube.data.volumes.claims import records_named
-from cube.data.volumes.sets import VolumeSet, set_or_alone, sets_of_task, slots_in_use
+from cube.data.volumes.sets import VolumeSet, set_or_alone, sets_of_task, slots_in_use, standbys_of
 from cube.model.attributes import satisfies
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.ids import NodeId, TaskId
@@ -59,8 +59,7 @@ def _refuses_tasks(state: ClusterState, volume_set: VolumeSet, target: Node) -> 
     for _, _, group in slots_in_use(state, volume_set):
         if not all(satisfies(target, constraint) for constraint in group.placement.constraints):
             return True
-    standbys = state.storage.standbys_of(volume_set.node_id, volume_set.names)
-    return any(standby.image_differs for standby in standbys if standby.target == target.id)
+    return bool(standbys_of(state, volume_set).differing_image(target.id))
 
 
 def _is_absent(state: ClusterState, node_id: NodeId) -> bool:

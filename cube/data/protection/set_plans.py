@@ -65,6 +65,7 @@ def replanned(
 
 
 def _affects_all(before: ClusterState, after: ClusterState) -> bool:
+    """Return True if applications have changed, or the nodes or data of a very small cluster."""
     if after.apps is not before.apps:
         return True
     if after.nodes is before.nodes and after.storage.data is before.storage.data:
@@ -74,17 +75,17 @@ def _affects_all(before: ClusterState, after: ClusterState) -> bool:
 
 def plan_set(state: ClusterState, volume_set: VolumeSet) -> ProtectedSet:
     """Decide the set's protection. If several jobs own it, the smallest `max_loss` applies."""
-    users = protecting_jobs(state, volume_set) or jobs_of_set(state, volume_set)
+    deciding = protecting_jobs(state, volume_set) or jobs_of_set(state, volume_set)
     # Rounds freeze the owner's tasks, so another application cannot ask for them.
-    owners = [job for job in users if not borrowed_volumes(state, job.name, volume_set.names)]
-    asking = [job for job in owners or users if _parts_in(job, volume_set)]
+    entitled = [job for job in deciding if not borrowed_volumes(state, job.name, volume_set.names)]
+    asking = [job for job in entitled or deciding if _parts_in(job, volume_set)]
     if not asking or is_expendable(state, volume_set):
         return ProtectedSet()
     if volume_set.names != volume_set.named_volumes or is_tied_to_node(state, volume_set):
         return ProtectedSet()  # another node could not take over
     streamed = _streamed_volumes(state, volume_set, asking)
     copied = tuple(name for name in volume_set.names if name not in streamed)
-    is_loss_accepted = len(asking) == len(users) or not copied
+    is_loss_accepted = len(asking) == len(deciding) or not copied  # a stream loses nothing
     is_manual = any(job.spec.failover is FailoverMode.MANUAL for job in asking)
     return ProtectedSet(
         primary=volume_set.node_id,
@@ -153,13 +154,13 @@ def protecting_jobs(state: ClusterState, volume_set: VolumeSet) -> list[Job]:
 def _guest_ids(state: ClusterState, volume_set: VolumeSet) -> set[JobId]:
     """Return the jobs that mount a volume to which another job has a better claim."""
 
-    def claim(record: Volume) -> tuple[bool, bool, int]:
+    def ownership_rank(record: Volume) -> tuple[bool, bool, int]:  # the lowest wins
         is_borrowed = bool(borrowed_volumes(state, record.job, [record.name]))
         return is_borrowed, record.is_external, record.created_at_ms
 
     records = [record for record in volume_set.records if record.job_id in state.jobs]
     owners: dict[str, JobId] = {}
-    for record in sorted(records, key=claim):
+    for record in sorted(records, key=ownership_rank):
         owners.setdefault(record.name, record.job_id)
     return {record.job_id for record in records if record.job_id != owners[record.name]}
 

@@ -42,7 +42,10 @@ def migrations_of(spec: JobSpec, volumes: Iterable[Volume]) -> set[str]:
 
 
 def migration_ranks(job: Job, new: JobVersion) -> dict[str, MigrationRank]:
-    """Return JobVersion.migration_ranks for the job's next version."""
+    """Rank each migration of a new version by when its image, and then its whole group, first ran.
+
+    A rollback's migration gets a rank only if an earlier version has the same group.
+    """
     after = replace(job, versions=(*job.versions, new))
     ranks: dict[str, MigrationRank] = {}
     for name in (name for name, group in new.spec.groups.items() if group.one_shot):
@@ -78,10 +81,10 @@ def _rank(entry: JobVersion, name: str) -> MigrationRank | None:
 def is_later_migration(job: Job, entry: JobVersion, completed: Task) -> bool:
     """Return True if the version's migration is known to be later than one that has completed."""
     rank = entry.migration_ranks.get(completed.group)
-    latest = MigrationRank(completed.version, completed.version)
+    default = MigrationRank(completed.version, completed.version)
     ran_in = job.entry_of(completed.version)
-    known = ran_in.migration_ranks.get(completed.group, latest) if ran_in else latest
-    return rank is not None and rank > known
+    completed_rank = ran_in.migration_ranks.get(completed.group, default) if ran_in else default
+    return rank is not None and rank > completed_rank
 
 
 def dependents_of(spec: JobSpec, names: Collection[str]) -> set[str]:

@@ -84,3 +84,8 @@ def abandoned_data(
 
 def _storage_paths(group: GroupSpec) -> set[str]:
     return {clean_path(mount.target) for mount in group.mounts if mount.is_sticky}
+
+
+def holds_data_at(group: GroupSpec, path: str) -> bool:
+    """Return True if an anonymous volume at this path is kept, and is not mere scratch space."""
+    return keeps_volume_at(group, path) and not is_scratch(group, path)

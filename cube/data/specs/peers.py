@@ -22,7 +22,7 @@ from cube.model.storage.volumes import plain_path, shared_by, written_by
 REPLICAS_MAX = 64  # a larger group is not a quorum
 
 # For each service, the storage that its tasks have to themselves.
-Family = dict[str, frozenset[str]]
+OwnStorage = dict[str, frozenset[str]]
 
 
 class Candidate(msgspec.Struct, frozen=True, kw_only=True):
@@ -35,8 +35,8 @@ class Candidate(msgspec.Struct, frozen=True, kw_only=True):
     shared: frozenset[str]  # the storage that exists only once, however many tasks mount it
 
 
-def families(candidates: Mapping[str, Candidate]) -> list[Family]:
-    """Return a family for each image that runs in more than one task."""
+def families(candidates: Mapping[str, Candidate]) -> list[OwnStorage]:
+    """Return the own storage of each family, if its image runs in more than one task."""
     by_image: dict[str, dict[str, Candidate]] = {}
     for name, candidate in candidates.items():
         image = candidate.build or repository(canonical(candidate.image))
@@ -48,7 +48,7 @@ def families(candidates: Mapping[str, Candidate]) -> list[Family]:
     ]
 
 
-def _own_storage(members: Mapping[str, Candidate]) -> Family:
+def _own_storage(members: Mapping[str, Candidate]) -> OwnStorage:
     sharers = Counter(source for member in members.values() for source in member.shared)
 
     def is_own(member: Candidate, source: str) -> bool:
@@ -70,24 +70,30 @@ class GroupFamily(msgspec.Struct, frozen=True):
     """
 
     names: tuple[str, ...]
-    declared: frozenset[str]
+    with_own_data: frozenset[str]
     seeded: frozenset[tuple[str, str]]
 
 
 @once_per_object
 def families_of(spec: JobSpec) -> dict[str, GroupFamily]:
     """Return the family of each group, unless its image runs in only one task."""
+    if spec.type is not JobType.SERVICE:
+        return {}
     candidates: dict[str, Candidate] = {}
-    for name, group in sorted(spec.groups.items()) if spec.type is JobType.SERVICE else ():
+    for name, group in sorted(spec.groups.items()):
         is_lasting = not (group.one_shot or group.everywhere or group.disposable)
         is_apart = not group.shares_volumes
         if group.image and is_lasting and is_apart and 0 < group.count <= REPLICAS_MAX:
             candidates[name] = _candidate(group)
     by_group: dict[str, GroupFamily] = {}
     for own in families(candidates):
-        declared = frozenset(name for name in own if own[name] - copied_volumes(spec.groups[name]))
-        seeded = frozenset((name, volume) for name in own.keys() - declared for volume in own[name])
-        by_group |= dict.fromkeys(own, GroupFamily(tuple(own), declared, seeded))
+        with_own_data = frozenset(
+            name for name in own if own[name] - copied_volumes(spec.groups[name])
+        )
+        seeded = frozenset(
+            (name, volume) for name in own.keys() - with_own_data for volume in own[name]
+        )
+        by_group |= dict.fromkeys(own, GroupFamily(tuple(own), with_own_data, seeded))
     return by_group
 
 

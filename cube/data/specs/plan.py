@@ -66,10 +66,12 @@ def plan(spec: JobSpec) -> list[Part]:
 def _plan_part(spec: JobSpec, groups: Sequence[str], volumes: Sequence[str]) -> Part:
     exemption = _exemption(spec, groups)
     default_ms = 0 if exemption else spec.max_loss_ms
+    # A volume's None inherits the default, and 0 means off. A part without volumes inherits it too.
     own_limits_ms = [own_max_loss_ms(spec, name) for name in volumes] or [None]
     limits_ms = [default_ms if own_ms is None else own_ms for own_ms in own_limits_ms]
     max_loss_ms = min(filter(None, limits_ms), default=0)
-    if not (exemption or 0 < max_loss_ms <= spec.max_loss_ms):
+    is_covered = 0 < max_loss_ms <= spec.max_loss_ms
+    if exemption is None and not is_covered:
         exemption = Exemption.OWN_OPTIONS
     return Part(
         groups=tuple(groups), volumes=tuple(volumes), max_loss_ms=max_loss_ms, exemption=exemption

@@ -13,9 +13,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Sequence
 
-from cube.data.specs.peers import (
-    families_of,
-)
+from cube.data.specs.peers import families_of
 from cube.model.derived import once_per_object
 from cube.model.images.references import canonical, repository
 from cube.model.job import GroupSpec, JobSpec
@@ -64,7 +62,7 @@ def evident_quorums(spec: JobSpec, names: Iterable[str]) -> list[list[str]]:
     found: list[list[str]] = []
     for quorum in quorums(spec, names):
         is_alike = len(numbered_alike(quorum)) == 1
-        found += [quorum] if is_alike else _acquainted(spec, quorum)
+        found += [quorum] if is_alike else _split_by_mentions(spec, quorum)
     return [one for one in found if len(members_of(spec, one)) >= QUORUM_MIN]
 
 
@@ -76,15 +74,16 @@ def replicating_groups(spec: JobSpec) -> frozenset[str]:
     """
     candidates: list[list[str]] = []
     for family in set(families_of(spec).values()):
-        candidates += evident_quorums(spec, sorted(family.declared))
+        candidates += evident_quorums(spec, sorted(family.with_own_data))
         # Groups that declare no storage may keep data in the image's VOLUME, but they could also be
         # an application's workers. They count only if they form a numbered series.
-        alike = numbered_alike(sorted(set(family.names) - family.declared))
+        alike = numbered_alike(sorted(set(family.names) - family.with_own_data))
         candidates += [series for series in alike if len(series) >= QUORUM_MIN]
     members: set[str] = set()
     for names in candidates:
         is_configured = all(_mentions_replication(spec.groups[name]) for name in names)
-        if is_configured or len(_acquainted(spec, names)) == 1:
+        are_all_linked = len(_split_by_mentions(spec, names)) == 1
+        if is_configured or are_all_linked:
             members.update(names)
     return frozenset(members)
 
@@ -94,7 +93,7 @@ def _mentions_replication(group: GroupSpec) -> bool:
     return any(map(_REPLICATION.search, (program, *group.entrypoint, *group.command, *group.env)))
 
 
-def _acquainted(spec: JobSpec, names: Sequence[str]) -> list[list[str]]:
+def _split_by_mentions(spec: JobSpec, names: Sequence[str]) -> list[list[str]]:
     """Split groups into sets that refer to each other in their commands and variables.
 
     An application's worker and scheduler may both refer to its web server without being its peers.
@@ -104,7 +103,7 @@ def _acquainted(spec: JobSpec, names: Sequence[str]) -> list[list[str]]:
     settings = {name: _settings(spec.groups[name]) for name in names}
     mentioned = {name: set(_WORD.findall(" ".join(settings[name]))) - {name} for name in names}
 
-    def are_acquainted(name: str, other: str) -> bool:
+    def mention_counts(name: str, other: str) -> bool:
         similar = (
             one
             for one in names
@@ -116,7 +115,7 @@ def _acquainted(spec: JobSpec, names: Sequence[str]) -> list[list[str]]:
     circles = {name: {name} for name in names}
     for name in names:
         for other in mentioned[name].intersection(names):
-            if are_acquainted(name, other):
+            if mention_counts(name, other):
                 joined = circles[name] | circles[other]
                 circles |= dict.fromkeys(joined, joined)
     return [sorted(circle) for name, circle in circles.items() if name == min(circle)]

@@ -65,10 +65,9 @@ def _is_kept_by(standby: Standby, node_id: NodeId, name: str) -> bool:
     """Return True if the Docker volume on this node is a copy that the standby reads or fills."""
     if node_id == standby.source:
         return name.startswith(f"{STAGING_PREFIX}{node_id}-")
-    return node_id in (standby.target, standby.copy and standby.copy.node_id) and any(
-        (owner, engine_name(volume, copy_id)) == (node_id, name)
-        for owner, volume, copy_id in standby.docker_volumes()
-    )
+    copy_node = standby.copy.node_id if standby.copy else None
+    kept = ((node, engine_name(volume, id_)) for node, volume, id_ in standby.docker_volumes())
+    return node_id in (standby.target, copy_node) and (node_id, name) in kept
 
 
 def release_hint(claim: str, name: str, node: str) -> str:
@@ -97,18 +96,21 @@ def _is_used_by(
     return name in used or (is_involved and name.startswith(f"{STAGING_PREFIX}{node_id}-"))
 
 
-def reference_of(state: ClusterState, node_id: NodeId, name: str) -> str:
-    """Return the name by which users refer to the Docker volume `name` on this node.
+def reference_of(state: ClusterState, node_id: NodeId, docker_name: str) -> str:
+    """Return the name by which users refer to a Docker volume on this node.
 
-    A volume's plain name always refers to its current copy, never to older data.
+    That is `db` for the current copy, `db.cube-ID` for an older one, and `db.cube-original` for the
+    Docker volume `db` once it has been replaced.
     """
-    for copy in state.storage.copies() if state.storage.is_adopted(name, node_id) else ():
-        if (copy.node_id, copy.engine_name) == (node_id, name):
+    for copy in state.storage.copies() if state.storage.is_adopted(docker_name, node_id) else ():
+        if (copy.node_id, copy.engine_name) == (node_id, docker_name):
             return copy.name if isinstance(copy, VolumeData) else copy.reference
-    volume = name.rpartition(COPY_SEPARATOR)[0]
-    if volume and state.storage.data_of(node_id, volume).engine_name == name:
+    volume = docker_name.rpartition(COPY_SEPARATOR)[0]
+    if volume and state.storage.data_of(node_id, volume).engine_name == docker_name:
         return volume
-    return name + ORIGINAL_SUFFIX if _is_replaced(state, node_id, name) else name
+    return (
+        docker_name + ORIGINAL_SUFFIX if _is_replaced(state, node_id, docker_name) else docker_name
+    )
 
 
 def resolve_reference(state: ClusterState, node_id: NodeId, reference: str) -> str | None:
@@ -125,15 +127,15 @@ def resolve_reference(state: ClusterState, node_id: NodeId, reference: str) -> s
     return None if current == name and _is_replaced(state, node_id, name) else current
 
 
-def _is_replaced(state: ClusterState, node_id: NodeId, name: str) -> bool:
+def _is_replaced(state: ClusterState, node_id: NodeId, docker_name: str) -> bool:
     """Return True if the Docker volume with this plain name no longer holds the current data."""
-    if COPY_SEPARATOR in name:
+    if COPY_SEPARATOR in docker_name:
         return False
-    if state.storage.data_of(node_id, name).engine_name != name:
+    if state.storage.data_of(node_id, docker_name).engine_name != docker_name:
         return True
     # Another node on this host may have set it aside in an engine that they share.
-    return is_set_aside(state, node_id, name) and all(
-        record.node_id != node_id for record in records_named(state, name)
+    return is_set_aside(state, node_id, docker_name) and all(
+        record.node_id != node_id for record in records_named(state, docker_name)
     )
 
 

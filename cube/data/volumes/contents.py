@@ -16,11 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from cube.data.volumes.claims import records_named
-from cube.data.volumes.task_volumes import (
-    anonymous_volumes_of,
-    mounted_by,
-    offered_volumes,
-)
+from cube.data.volumes.task_volumes import anonymous_volumes_of, mounted_by, offered_volumes
 from cube.model.cluster import ClusterState, Job
 from cube.model.commands.storage import SeenVolume
 from cube.model.ids import NodeId, TaskId
@@ -86,7 +82,10 @@ def _after_finding(
 
 
 def after_emptying(data: VolumeData, now_ms: int) -> VolumeData:
-    """Return the record of a volume that its tasks have emptied, which is a SPOOL or WIPED."""
+    """Return the record of a volume that its tasks have emptied.
+
+    It is WIPED if this is the first time, and its data was older than ROUTINE_MS, or else a SPOOL.
+    """
     was_long_filled = 0 < data.contents_at_ms < now_ms - ROUTINE_MS
     if data.may_be_empty and not was_long_filled:
         return data  # this is its routine, and is not reported
@@ -94,7 +93,9 @@ def after_emptying(data: VolumeData, now_ms: int) -> VolumeData:
     return replace(data, may_be_empty=True, emptied_at_ms=now_ms, is_suspicious=is_wiped)
 
 
-def may_be_emptying(state: ClusterState, data: VolumeData, started: Container[TaskId] = ()) -> bool:
+def has_unchecked_writer(
+    state: ClusterState, data: VolumeData, started: Container[TaskId] = ()
+) -> bool:
     """Return True if a task may have emptied the volume since its node last looked.
 
     A node looks before it reports the end of a task, but cannot do so for one that is lost.
@@ -129,7 +130,7 @@ class Ending(msgspec.Struct, frozen=True):
     intact: frozenset[str] = frozenset()
 
 
-def may_have_emptied(state: ClusterState, data: VolumeData, ending: Ending) -> bool:
+def ending_explains_emptiness(state: ClusterState, data: VolumeData, ending: Ending) -> bool:
     """Return True if the way in which an attempt ended shows that the volume may be empty."""
     task = ending.task
     if task.ended or not _writes_to(state, task, data.name):

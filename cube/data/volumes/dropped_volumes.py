@@ -17,7 +17,7 @@ from collections.abc import Container, Iterable
 
 from msgspec.structs import replace
 
-from cube.data.specs.anonymous_volumes import clean_path, is_scratch, keeps_volume_at
+from cube.data.specs.anonymous_volumes import clean_path, holds_data_at, is_scratch
 from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.job import GroupSpec
 from cube.model.lifecycle import NodeStatus
@@ -51,8 +51,8 @@ def dropped_volumes_of(state: ClusterState, task: Task) -> list[Volume]:
 
 
 def _may_mount(state: ClusterState, group: GroupSpec, record: Volume) -> bool:
-    is_data = keeps_volume_at(group, record.target) and not is_scratch(group, record.target)
-    return is_data and not state.storage.missing(record.node_id, [record.name])
+    is_missing = state.storage.data_of(record.node_id, record.name).is_missing
+    return holds_data_at(group, record.target) and not is_missing
 
 
 def after_mounting(

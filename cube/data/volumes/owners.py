@@ -15,7 +15,7 @@ from cube.data.volumes.claims import records_named
 from cube.model.cluster import ClusterState, Job
 from cube.model.job import JobSpec, MountType, UpdateOrder
 from cube.model.spelling import Spelling
-from cube.model.storage.volumes import Volume
+from cube.model.storage.volumes import Volume, named_volumes_of
 
 
 class Refusal(NamedTuple):
@@ -52,26 +52,21 @@ def shared_records(state: ClusterState, job: Job, name: str) -> list[Volume]:
         other = state.jobs.get(record.job_id)
         return is_guest or (other is not None and is_external(other.spec, name))
 
-    def claim(record: Volume) -> tuple[bool, bool, int, str]:
+    def ownership_rank(record: Volume) -> tuple[bool, bool, int, str]:  # the lowest wins
         other = state.jobs.get(record.job_id)
         is_borrowed = other is not None and is_external(other.spec, name)
         return record.is_retired, is_borrowed, record.created_at_ms, record.job
 
     records = records_named(state, name)
     others = [one for one in records if one.job != job.name and is_shared(one)]
-    owner = min(others, key=claim, default=None)
+    owner = min(others, key=ownership_rank, default=None)
     found = (one for one in others if owner is not None and one.job_id == owner.job_id)
     return sorted(found, key=lambda one: (one.slot, one.group))
 
 
-def _mounted(spec: JobSpec) -> set[str]:
-    mounts = (mount for group in spec.groups.values() for mount in group.mounts)
-    return {mount.source for mount in mounts if mount.type is MountType.VOLUME}
-
-
 def _declared(spec: JobSpec) -> set[str]:
     """Return the volumes that the spec mounts as its own."""
-    return {name for name in _mounted(spec) if not is_external(spec, name)}
+    return {name for name in named_volumes_of(spec) if not is_external(spec, name)}
 
 
 def _other_jobs(state: ClusterState, name: str) -> list[Job]:
@@ -98,13 +93,15 @@ def _foreign_volumes(
 
 
 def _owner(state: ClusterState, job: str, name: str) -> str:
-    """Return the other job that has the volume which `job` would get, or ""."""
+    """Return the other job that has the volume which a deploy of `job` would get, or ""."""
     others = _other_jobs(state, job)
     guests = {other.name for other in others if is_external(other.spec, name)}
     records = sorted(records_named(state, name), key=lambda one: (one.created_at_ms, one.job))
-    if homes := {record.node_id for record in records if record.job == job}:
+    if own_nodes := {record.node_id for record in records if record.job == job}:
         # The job has had this volume before, but perhaps only as a guest.
-        first = next(one.job for one in records if one.node_id in homes and one.job not in guests)
+        first = next(
+            one.job for one in records if one.node_id in own_nodes and one.job not in guests
+        )
         return "" if first == job else first
     declaring = (other.name for other in others if name in _declared(other.spec))
     holders = (one.job for one in records if not (one.is_retired and one.lost_with))

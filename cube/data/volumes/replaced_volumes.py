@@ -22,6 +22,7 @@ def replaced_volumes(job: Job, records: Iterable[Volume]) -> list[Volume]:
 
 
 def _is_replaced(job: Job, record: Volume) -> bool:
+    """Return True if the group now mounts other volumes, and never mounted this one beside them."""
     group = job.spec.groups.get(record.group)
     mounted = set(volumes_of(group)) if group else set[str]()
     if record.is_for_all or record.name in mounted:
@@ -33,7 +34,7 @@ def _is_replaced(job: Job, record: Volume) -> bool:
     # A rollback needs the volumes of its version on one node, so those keep moving together.
     earlier = filter(None, (entry.spec.groups.get(record.group) for entry in job.versions))
     mounted_with_it = (names for names in map(volumes_of, earlier) if record.name in names)
-    return all(map(mounted.isdisjoint, mounted_with_it))
+    return not any(mounted.intersection(names) for names in mounted_with_it)
 
 
 def is_being_given_up(state: ClusterState, record: Volume) -> bool:

@@ -17,7 +17,7 @@ from cube.model.lifecycle import TaskState
 from cube.model.security.apps import App, NameKind, owners
 from cube.model.storage.operations import VolumeOperation
 from cube.model.storage.requests import OperationKind
-from cube.model.storage.standbys import OWNER_STANDBYS_MAX, STANDBYS_MAX, Standby
+from cube.model.storage.standbys import OWNER_STANDBYS_MAX, STANDBYS_MAX, SetStandbys, Standby
 from cube.model.storage.volumes import Volume, VolumeKey, is_host_directory, volumes_of
 from cube.model.task import Task
 
@@ -355,3 +355,7 @@ def data_sets(state: ClusterState, job: Job) -> list[VolumeSet]:
             volume_set = set_or_alone(state, record.node_id, record.name)
             sets[volume_set.name, record.node_id] = volume_set
     return [sets[key] for key in sorted(sets)]
+
+
+def standbys_of(state: ClusterState, volume_set: VolumeSet) -> SetStandbys:
+    return state.storage.standbys_of(volume_set.node_id, volume_set.names)

@@ -790,7 +790,4 @@ class DockerDriver:
 
     def _lock(self, task_id: TaskId) -> asyncio.Lock:
         """Return the lock that serializes a task's start and removal. Unused locks are discarded."""
-        lock = self._locks.get(task_id)
-        if lock is None:
-            lock = self._locks[task_id] = asyncio.Lock()
-        return lock
+        return self._locks.setdefault(task_id, asyncio.Lock())

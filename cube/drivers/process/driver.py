@@ -599,10 +599,7 @@ class ProcessDriver:
 
     def _lock(self, task_id: TaskId) -> asyncio.Lock:
         """Return the lock that serializes a task's start and removal. Unused locks are discarded."""
-        lock = self._locks.get(task_id)
-        if lock is None:
-            lock = self._locks[task_id] = asyncio.Lock()
-        return lock
+        return self._locks.setdefault(task_id, asyncio.Lock())
 
 
 async def _wait_for_exit(supervisor: ProcessWatch) -> None:

@@ -178,6 +178,11 @@ class SetStandbys(msgspec.Struct, frozen=True):
     def __iter__(self) -> Iterator[Standby]:
         return iter(self.streams + self.copiers)
 
+    def differing_image(self, node_id: NodeId) -> str:
+        """Return the name of an image of which the node has another version, or ""."""
+        on_node = (standby for standby in self if standby.target == node_id)
+        return next((standby.missing_image for standby in on_node if standby.image_differs), "")
+
     @property
     def leader(self) -> Standby | None:
         """Return the standby that decides on which node all of the set's standbys are kept."""

@@ -214,3 +214,8 @@ def records_of(name: str, slot: int, group: GroupSpec) -> tuple[tuple[str, int, 
     """Return (group, slot, volume) for each record that pins this slot's tasks to a node."""
     own = tuple((name, slot, source) for source in volumes_of(group))
     return own + tuple(("", 0, source) for source in shared_by(group))
+
+
+def named_volumes_of(spec: JobSpec) -> set[str]:
+    mounts = (mount for group in spec.groups.values() for mount in group.mounts)
+    return {mount.source for mount in mounts if mount.type is MountType.VOLUME}

@@ -9,7 +9,7 @@ import numpy as np
 
 from cube.model.job import PlacementPolicy
 from cube.scheduler import score
-from cube.scheduler.placement.mirror import NO_PLACE, Mirror
+from cube.scheduler.placement.mirror import NO_PLACE, NodeTable
 from cube.scheduler.placement.node_scores import NodeScores, ranks_of, task_capacity, zone_loads
 from cube.scheduler.placement.vector import Ints, policy_cost, power, share
 
@@ -20,7 +20,7 @@ LEVEL_CELLS_MAX = 1 << 20
 _NO_KEY = np.iinfo(np.int64).max
 
 
-def by_columns(mirror: Mirror, scores: NodeScores, wanted: int) -> list[int] | None:
+def by_columns(mirror: NodeTable, scores: NodeScores, wanted: int) -> list[int] | None:
     """Choose nodes for `wanted` tasks and return the nodes' row numbers in placement order.
 
     Return None if the nodes must be chosen one task at a time instead (see heap.py).
@@ -43,7 +43,7 @@ def _to_list(rows: Ints) -> list[int]:
     return found
 
 
-def _first_of(mirror: Mirror, scores: NodeScores, rows: Ints) -> tuple[Ints, Ints]:
+def _first_of(mirror: NodeTable, scores: NodeScores, rows: Ints) -> tuple[Ints, Ints]:
     """Choose the best of these equal-cost nodes.
 
     Return its row number and its sort key as two one-element arrays.
@@ -54,7 +54,7 @@ def _first_of(mirror: Mirror, scores: NodeScores, rows: Ints) -> tuple[Ints, Int
 
 
 def _best_of(
-    mirror: Mirror, scores: NodeScores, rows: Ints, wanted: int
+    mirror: NodeTable, scores: NodeScores, rows: Ints, wanted: int
 ) -> tuple[Ints, Ints] | None:
     """Choose nodes among `rows` for `wanted` tasks, and return their rows and sort keys in order.
 
@@ -84,7 +84,7 @@ def _best_of(
     return _by_levels(mirror, scores, rows, keys, row_capacity, wanted)
 
 
-def _overloads(mirror: Mirror, scores: NodeScores, rows: Ints, counts: Ints) -> bool:
+def _overloads(mirror: NodeTable, scores: NodeScores, rows: Ints, counts: Ints) -> bool:
     """Return True if `counts[i]` more tasks would overload the node in `rows[i]`, for any i."""
     need = scores.demand.need.expected
     left = mirror.capacity[:, rows] - mirror.expected[:, rows]
@@ -94,7 +94,7 @@ def _overloads(mirror: Mirror, scores: NodeScores, rows: Ints, counts: Ints) -> 
     )
 
 
-def by_zones(mirror: Mirror, scores: NodeScores, wanted: int) -> list[int] | None:
+def by_zones(mirror: NodeTable, scores: NodeScores, wanted: int) -> list[int] | None:
     """Choose nodes according to `spread_over`, and return their row numbers in placement order.
 
     Return None if the algorithm in heap.py is needed instead. Each choice raises its zone's load by
@@ -123,7 +123,7 @@ def by_zones(mirror: Mirror, scores: NodeScores, wanted: int) -> list[int] | Non
 
 
 def _by_levels(
-    mirror: Mirror, scores: NodeScores, rows: Ints, keys: Ints, row_capacity: Ints, wanted: int
+    mirror: NodeTable, scores: NodeScores, rows: Ints, keys: Ints, row_capacity: Ints, wanted: int
 ) -> tuple[Ints, Ints] | None:
     levels = min(int(row_capacity.max()), -(-wanted // len(rows)) + 1)
     while True:
@@ -153,7 +153,7 @@ def _by_levels(
 
 
 def _level_keys(
-    mirror: Mirror, scores: NodeScores, rows: Ints, keys: Ints, row_capacity: Ints, levels: int
+    mirror: NodeTable, scores: NodeScores, rows: Ints, keys: Ints, row_capacity: Ints, levels: int
 ) -> Ints:
     """Return a table of sort keys, with one row per node and one column per new task.
 

@@ -14,14 +14,14 @@ import numpy as np
 
 from cube.model.job import PlacementPolicy
 from cube.scheduler import score
-from cube.scheduler.placement.mirror import NO_PLACE, Mirror
+from cube.scheduler.placement.mirror import NO_PLACE, NodeTable
 from cube.scheduler.placement.node_scores import NodeScores, ranks_of, task_capacity, zone_loads
 
 _UNBOUNDED = 1 << 60
 
 
 def by_heap(
-    mirror: Mirror, scores: NodeScores, wanted: int, assigned_ports: list[tuple[int, ...]]
+    mirror: NodeTable, scores: NodeScores, wanted: int, assigned_ports: list[tuple[int, ...]]
 ) -> list[int]:
     """Return the row numbers of the chosen nodes in placement order.
 
@@ -59,7 +59,7 @@ def by_heap(
 class Rescore:
     """A helper that recomputes a node's sort key as tasks of one request are placed on it."""
 
-    def __init__(self, mirror: Mirror, scores: NodeScores) -> None:
+    def __init__(self, mirror: NodeTable, scores: NodeScores) -> None:
         self._mirror = mirror
         self._scores = scores
         self._taken: dict[int, int] = {}
@@ -112,7 +112,7 @@ class Zones:
     keys. Task counts are compared for each `spread_over` attribute in turn.
     """
 
-    def __init__(self, mirror: Mirror, scores: NodeScores) -> None:
+    def __init__(self, mirror: NodeTable, scores: NodeScores) -> None:
         self._names = scores.request.spec.placement.spread_over
         self._mirror = mirror
         self._counts = zone_loads(mirror, self._names, scores.on_node)

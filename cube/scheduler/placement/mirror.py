@@ -44,7 +44,7 @@ _RELOAD_SHARE = 4  # if more than 1/4 of the rows changed, costs are recomputed 
 class Scan:
     """The cost of placing a task with a given Demand on each node.
 
-    The cost is NO_PLACE on nodes where the task does not fit. `Mirror.scan` keeps the costs up to
+    The cost is NO_PLACE on nodes where the task does not fit. `NodeTable.scan` keeps the costs up to
     date.
     """
 
@@ -65,7 +65,7 @@ def _set_amounts(column: Ints, at: Ints, values: list[Resources]) -> None:
     column[2, at] = [value.disk_bytes for value in values]
 
 
-class Mirror:
+class NodeTable:
     """A copy of the cluster's nodes, stored as numpy columns with one row per node.
 
     The columns reflect the last state passed to `sync`. Resources allocated with `take` since then

@@ -14,7 +14,7 @@ import numpy as np
 from cube.model.ids import NodeId
 from cube.model.job import PlacementPolicy
 from cube.scheduler import score
-from cube.scheduler.placement.mirror import NO_PLACE, Mirror, Scan
+from cube.scheduler.placement.mirror import NO_PLACE, NodeTable, Scan
 from cube.scheduler.placement.vector import Bools, Demand, Ints
 from cube.scheduler.work import Peers, PlacementRequest
 
@@ -39,7 +39,7 @@ class NodeScores(msgspec.Struct, frozen=True):
 
 
 def scores_for(
-    mirror: Mirror, request: PlacementRequest, demand: Demand, on_node: Mapping[NodeId, int]
+    mirror: NodeTable, request: PlacementRequest, demand: Demand, on_node: Mapping[NodeId, int]
 ) -> NodeScores:
     """Score all nodes for a request.
 
@@ -93,7 +93,10 @@ def _peer_ranks(peers: Peers, group: str) -> dict[NodeId, int]:
 
 
 def _limits(
-    mirror: Mirror, request: PlacementRequest, on_node: Mapping[NodeId, int], blocked: Bools | None
+    mirror: NodeTable,
+    request: PlacementRequest,
+    on_node: Mapping[NodeId, int],
+    blocked: Bools | None,
 ) -> tuple[Ints | None, Bools | None]:
     count_max = request.spec.placement.max_per_node
     limit: Ints | None = None
@@ -114,7 +117,7 @@ def _limits(
     return limit, blocked
 
 
-def ranks_of(mirror: Mirror, scores: NodeScores, rows: Ints) -> Ints:
+def ranks_of(mirror: NodeTable, scores: NodeScores, rows: Ints) -> Ints:
     if scores.demand.policy is PlacementPolicy.ROUNDROBIN:
         return mirror.name_rank[rows]
     offset, factor = score.permutation(scores.request.job.name, scores.request.group)
@@ -122,7 +125,7 @@ def ranks_of(mirror: Mirror, scores: NodeScores, rows: Ints) -> Ints:
     return ranks
 
 
-def task_capacity(mirror: Mirror, scores: NodeScores, rows: Ints, limit: int) -> Ints:
+def task_capacity(mirror: NodeTable, scores: NodeScores, rows: Ints, limit: int) -> Ints:
     """Return how many tasks the node in each row can accept, capped at `limit`.
 
     Every node must have capacity for at least one task.
@@ -141,7 +144,7 @@ def task_capacity(mirror: Mirror, scores: NodeScores, rows: Ints, limit: int) ->
 
 
 def zone_loads(
-    mirror: Mirror, names: tuple[str, ...], on_node: Mapping[NodeId, int]
+    mirror: NodeTable, names: tuple[str, ...], on_node: Mapping[NodeId, int]
 ) -> dict[tuple[str, ...], int]:
     """Count the group's tasks in each zone and in each enclosing zone."""
     loads: dict[tuple[str, ...], int] = {}

@@ -24,7 +24,7 @@ from cube.model.resources import NOTHING, Resources
 from cube.scheduler import filters, score
 from cube.scheduler.placement.columns import by_columns, by_zones
 from cube.scheduler.placement.heap import by_heap
-from cube.scheduler.placement.mirror import NO_PLACE, Mirror
+from cube.scheduler.placement.mirror import NO_PLACE, NodeTable
 from cube.scheduler.placement.node_scores import scores_for
 from cube.scheduler.placement.vector import Demand, Ints
 from cube.scheduler.work import Member, PlacementRequest
@@ -33,7 +33,7 @@ from cube.scheduler.work import Member, PlacementRequest
 class Picks(msgspec.Struct, frozen=True):
     """The nodes chosen for a placement request.
 
-    The task for slots[i] is placed on the node in row rows[i] of the Mirror. If the group has
+    The task for slots[i] is placed on the node in row rows[i] of the NodeTable. If the group has
     ports, `ports` lists them in the same format as GroupPlacement.
     """
 
@@ -47,9 +47,9 @@ NEVER_MS = 1 << 62  # expiry time for a node exclusion that never expires
 
 
 class Placer:
-    """A helper that chooses nodes for one request at a time and records them in the Mirror."""
+    """A helper that chooses nodes for one request at a time and records them in the NodeTable."""
 
-    def __init__(self, mirror: Mirror, default: PlacementPolicy, seed: str) -> None:
+    def __init__(self, mirror: NodeTable, default: PlacementPolicy, seed: str) -> None:
         self._mirror = mirror
         self._default = default
         self._placed: dict[tuple[JobId, str], list[tuple[Ints, Ints]]] = {}

@@ -17,13 +17,12 @@ import re
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from cube.model.errors import BadPacket
 from cube.model.network.ingress import wildcard_of
 from cube.sites.core.proxy_config import Certificate
-from cube.trust.adapters.authority import usage
+from cube.trust.adapters.authority import key_pem, usage
 
 CACHE_SIZE = 1_024  # size of the cache of generated certificates
 NAMED_MAX = 3  # maximum host names listed in an error message
@@ -67,7 +66,7 @@ def _make_certificate(secret: bytes, host: str, period: int) -> Certificate:
         )
     )
     certificate = builder.sign(ca_key, hashes.SHA256(), ecdsa_deterministic=True)
-    return Certificate(_pem(certificate) + _pem(ca), _key_pem(key))
+    return Certificate(_pem(certificate) + _pem(ca), key_pem(key))
 
 
 @functools.lru_cache(2)  # cache two results, because there are two cluster keys during key rotation
@@ -133,7 +132,7 @@ def read(pem: bytes, host: str) -> Certificate:
     text = "".join(
         entry.public_bytes(serialization.Encoding.PEM).decode() for entry in certificates
     )
-    return Certificate(text, _key_pem(key))
+    return Certificate(text, key_pem(key))
 
 
 def expiry_ms(pem: bytes) -> int:
@@ -144,15 +143,6 @@ def expiry_ms(pem: bytes) -> int:
     except ValueError:
         return 0
     return max(1, int(certificate.not_valid_after_utc.timestamp() * 1000))
-
-
-def _key_pem(key: PrivateKeyTypes) -> str:
-    """Re-encode the key to strip any other text from the user's file, such as PEM headers."""
-    return key.private_bytes(
-        serialization.Encoding.PEM,
-        serialization.PrivateFormat.PKCS8,
-        serialization.NoEncryption(),
-    ).decode()
 
 
 def _names(certificate: x509.Certificate) -> list[str]:

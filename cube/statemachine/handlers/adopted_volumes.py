@@ -12,17 +12,14 @@ import msgspec
 from cube.data.specs.anonymous_volumes import (
     TARGET_CHARS_MAX,
     anonymous_name,
-    is_scratch,
+    holds_data_at,
     keeps_volume_at,
 )
 from cube.data.specs.plan import asks_for_stream
 from cube.data.specs.project_files import is_copy_name
 from cube.data.volumes.claims import records_named, unassigned_copies
 from cube.model.cluster import Job
-from cube.model.commands.storage import (
-    AdoptVolume,
-    WrittenVolume,
-)
+from cube.model.commands.storage import AdoptVolume, WrittenVolume
 from cube.model.ids import NodeId
 from cube.model.job import ANONYMOUS_VOLUMES_MAX, GroupSpec
 from cube.model.lifecycle import Desired, TaskState
@@ -46,48 +43,51 @@ from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import apps, volumes
 from cube.statemachine.handlers.tasks import set_desired
-from cube.statemachine.handlers.volume_copies import (
-    put_data,
-    set_aside,
-)
+from cube.statemachine.handlers.volume_copies import put_data, set_aside
 
 
 def keep_written(draft: Draft, task: Task, written: WrittenVolume) -> None:
-    """Make the volume part of the task's slot, or set it aside if the slot has moved on."""
+    """Record an anonymous volume that a task has written to.
+
+    It normally becomes part of the task's slot, which holds at most ANONYMOUS_VOLUMES_MAX. It is
+    set aside if the slot has other data. Nothing is decided while an earlier task may still have
+    such data, or while the update may be refused.
+    """
     job = draft.base.jobs[task.job_id]
     group = draft.base.group_of(task)
     assert group is not None, "checked by may_keep_data"
     is_new = _is_valid(written) and not draft.storage.is_adopted(written.engine_name, task.node_id)
-    is_data = keeps_volume_at(group, written.target) and not is_scratch(group, written.target)
-    if not (is_new and is_data):
+    if not (is_new and holds_data_at(group, written.target)):
         return
     of_slot = [one for one in draft.tasks_of_group(job.id, task.group) if one.slot == task.slot]
-    others = [other for other in of_slot if other.id != task.id and not other.ended]
-    has_predecessor = any(other.fence < task.fence for other in others)
+    unended = [other for other in of_slot if other.id != task.id and not other.ended]
+    has_predecessor = any(other.fence < task.fence for other in unended)
     is_undecided = has_predecessor or _may_be_refused(draft, job, group, task)
     if is_undecided and task.live:
         return  # the node will report the volume again
     slot = _slot_of(draft, job, group, task)
-    kept = [
-        one
-        for one in draft.volumes_under(job.id)
-        if (one.group, one.slot) == (task.group, slot)
-        if one.is_anonymous and keeps_volume_at(group, one.target)
-    ]
+    anonymous = _anonymous_volumes(draft, job, group, task.group, slot)
     declared = (draft.volume(job.id, *one) for one in volumes.sticky(job, task.group, group, slot))
-    is_elsewhere = any(one and one.node_id != task.node_id for one in (*kept, *declared))
-    rival = next((one for one in kept if one.target == written.target), None)
+    is_slot_elsewhere = any(one and one.node_id != task.node_id for one in (*anonymous, *declared))
+    at_same_path = next((one for one in anonymous if one.target == written.target), None)
     record = _new_record(draft, task.node_id, job.name, task.group, slot, written)
-    if rival or is_elsewhere or is_undecided or _was_left_behind(task, of_slot):
-        name = (rival or record).name
+    if at_same_path or is_slot_elsewhere or is_undecided or _was_left_behind(task, of_slot):
+        name = (at_same_path or record).name
         set_data_aside(draft, _adopted(draft, task.node_id, name, written.engine_name))
         if task.live:  # its later writes would be set aside too; its successor gets the slot's data
             set_desired(draft, task, Desired.STOP, StopReason.VOLUME_MOVED)
-    elif len(kept) < ANONYMOUS_VOLUMES_MAX:
-        _put(draft, msgspec.structs.replace(record, job_id=job.id), written.engine_name)
-        for other in others:  # it was started without this data
+    elif len(anonymous) < ANONYMOUS_VOLUMES_MAX:
+        _record_adoption(draft, msgspec.structs.replace(record, job_id=job.id), written.engine_name)
+        for other in unended:  # it was started without this data
             set_desired(draft, other, Desired.STOP, StopReason.VOLUME_MOVED)
         draft.put_job(job, "volume_kept")
+
+
+def _anonymous_volumes(
+    draft: Draft, job: Job, group: GroupSpec, name: str, slot: int
+) -> list[Volume]:
+    of_slot = (one for one in draft.volumes_under(job.id) if (one.group, one.slot) == (name, slot))
+    return [one for one in of_slot if one.is_anonymous and keeps_volume_at(group, one.target)]
 
 
 def _slot_of(draft: Draft, job: Job, group: GroupSpec, task: Task) -> int:
@@ -170,12 +170,12 @@ def _adopted(draft: Draft, node_id: NodeId, name: str, engine_name: str) -> Volu
     return VolumeData(node_id=node_id, name=name, series=series, copy_id=copy_id, must_exist=True)
 
 
-def _put(draft: Draft, record: Volume, engine_name: str) -> None:
+def _record_adoption(draft: Draft, record: Volume, engine_name: str) -> None:
     draft.put_volume(record)
     put_data(draft, _adopted(draft, record.node_id, record.name, engine_name))
-    # Another node may have an unrecorded volume of this name, which an assignment would open.
-    is_new = not owner_of(draft.apps, NameKind.VOLUME.of(record.name))
-    apps.own_volume(draft, record.job, record.name, is_assigned=not is_new)
+    # Assigning a new name would also give the application any other node's volume of that name.
+    has_owner = bool(owner_of(draft.apps, NameKind.VOLUME.of(record.name)))
+    apps.own_volume(draft, record.job, record.name, is_assigned=has_owner)
 
 
 def set_data_aside(draft: Draft, data: VolumeData) -> None:
@@ -196,34 +196,34 @@ def set_data_aside(draft: Draft, data: VolumeData) -> None:
 
 def adopt(draft: Draft, body: AdoptVolume) -> Outcome:
     """Make a Docker volume that Compose has left into a named volume, or a slot's anonymous one."""
-    engine_name = body.engine_name
-    name = body.name or body.engine_name
-    state = draft.base
-    if state.storage.is_adopted(engine_name, body.node_id):
+    if draft.base.storage.is_adopted(body.engine_name, body.node_id):
         return Done(changed=False)
-    has_place = bool(body.job and body.group) and body.slot >= 0 and _is_valid(body)
-    if is_copy_name(name) or (body.target and not has_place):
+    name = body.name or body.engine_name
+    has_slot = bool(body.job and body.group) and body.slot >= 0 and _is_valid(body)
+    if is_copy_name(name) or (body.target and not has_slot):
         return Rejected(RejectReason.INVALID, f"volume {name} cannot be adopted")
     if body.target:
         record = _new_record(draft, body.node_id, body.job, body.group, body.slot, body)
-        _put(draft, record, engine_name)
+        _record_adoption(draft, record, body.engine_name)
         name = record.name
-    elif state.storage.data_of(body.node_id, name).copy_id:
-        node = state.name_of_node(body.node_id)
-        return Rejected(
-            RejectReason.REFUSED, f"node {node} already has a different volume named {name}"
-        )
-    elif len(unassigned_copies(state)) >= UNASSIGNED_MAX:
-        return Rejected(
-            RejectReason.LIMIT,
-            f"too many volumes are not used by any job (the limit is {UNASSIGNED_MAX})",
-        )
-    else:
-        put_data(draft, _adopted(draft, body.node_id, name, engine_name))
-        # Otherwise the job's application would claim the name, and accept only a new volume.
-        app = owner_of(draft.apps, NameKind.JOB.of(body.job))
-        if app and apps.free_names(state, app, [NameKind.VOLUME.of(name)], body.job):
-            apps.own_volume(draft, body.job, name, is_assigned=True)
-        volumes.prune_copies(draft)
-    announce(draft, "volume_adopted", name, f"on {state.name_of_node(body.node_id)}")
+    elif rejection := _adopt_named(draft, body, name):
+        return rejection
+    announce(draft, "volume_adopted", name, f"on {draft.base.name_of_node(body.node_id)}")
     return Done()
+
+
+def _adopt_named(draft: Draft, body: AdoptVolume, name: str) -> Rejected | None:
+    state = draft.base
+    if state.storage.data_of(body.node_id, name).copy_id:
+        why = f"node {state.name_of_node(body.node_id)} already has a different volume named {name}"
+        return Rejected(RejectReason.REFUSED, why)
+    if len(unassigned_copies(state)) >= UNASSIGNED_MAX:
+        why = f"too many volumes are not used by any job (the limit is {UNASSIGNED_MAX})"
+        return Rejected(RejectReason.LIMIT, why)
+    put_data(draft, _adopted(draft, body.node_id, name, body.engine_name))
+    # Otherwise the job's application would claim the name, and accept only a new volume.
+    app = owner_of(draft.apps, NameKind.JOB.of(body.job))
+    if app and apps.free_names(state, app, [NameKind.VOLUME.of(name)], body.job):
+        apps.own_volume(draft, body.job, name, is_assigned=True)
+    volumes.prune_copies(draft)
+    return None

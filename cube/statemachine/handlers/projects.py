@@ -9,7 +9,13 @@ from cube.data.specs.plan import is_joined, parts_of, streamed_volume
 from cube.data.volumes.sets import set_or_alone
 from cube.model.cluster import Job
 from cube.model.ids import JobId
-from cube.model.storage.operations import Contents, FailureCode, VolumeData, VolumeFailure
+from cube.model.storage.operations import (
+    Contents,
+    DataState,
+    FailureCode,
+    VolumeData,
+    VolumeFailure,
+)
 from cube.model.storage.standbys import Standby
 from cube.model.storage.streams import ProjectDatabase, Stream
 from cube.model.storage.volumes import volumes_of
@@ -109,7 +115,8 @@ def is_spool(draft: Draft, emptied: VolumeData) -> bool:
     """
     volume_set = set_or_alone(draft.base, emptied.node_id, emptied.name)
     owners = ((draft.job(job_id), group) for job_id, group, _ in volume_set.slots)
-    if emptied.is_suspicious or not any(job and is_joined(job, group) for job, group in owners):
+    is_in_project = any(job and is_joined(job, group) for job, group in owners)
+    if emptied.state is DataState.WIPED or not is_in_project:
         return False
     names = set(volume_set.names) - {emptied.name}
     others = (draft.storage.data_of(emptied.node_id, name) for name in names)

@@ -13,7 +13,7 @@ import msgspec
 from cube.data.protection.freeze_budget import after_round
 from cube.data.protection.set_plans import protection_of
 from cube.data.protection.standby_tasks import reusable_copies
-from cube.data.volumes.contents import after_emptying, may_be_emptying
+from cube.data.volumes.contents import after_emptying, has_unchecked_writer
 from cube.data.volumes.sets import set_of, standby_limit
 from cube.model.cluster import TIME_OFF_MS
 from cube.model.ids import NodeId
@@ -288,7 +288,9 @@ def start_over(draft: Draft, node_id: NodeId, name: str) -> None:
     _assign(draft, AssignStandby(id=id_, source=node_id, target=old.target, names=old.names))
 
 
-def keep_last_copies(draft: Draft, data: VolumeData, *, spares_standby: bool = False) -> None:
+def put_data_keeping_copies(
+    draft: Draft, data: VolumeData, *, spares_standby: bool = False
+) -> None:
     """Store a volume's record, set its standby's copy aside, and begin a new series of backups.
 
     The volume may come to hold a new database, which must not displace the old one's copies.
@@ -321,7 +323,7 @@ def _emptied_below_top(
         after_emptying(msgspec.structs.replace(data, contents_at_ms=0), draft.now_ms)
         for data in volumes
         if data.contents is Contents.FILLED and not data.may_be_empty
-        if may_be_emptying(draft.base, data)
+        if has_unchecked_writer(draft.base, data)
     ]
 
 
@@ -339,7 +341,7 @@ def _record(draft: Draft, standby: Standby, body: RecordStandbyRound) -> Outcome
         return rejection
     if emptied := _emptied_below_top(draft, standby, body):
         for data in emptied:
-            keep_last_copies(draft, data)
+            put_data_keeping_copies(draft, data)
         return Done()
     image = body.missing_image[:REFERENCE_CHARS_MAX]
     after = msgspec.structs.replace(

@@ -13,34 +13,19 @@ from cube.data.volumes.task_volumes import (
     offered_volumes,
     unrecorded_volumes,
 )
-from cube.model.commands.storage import (
-    AdoptVolume,
-    MountedVolumes,
-    ReportVolumes,
-    SeenVolume,
-)
+from cube.model.commands.storage import AdoptVolume, MountedVolumes, ReportVolumes, SeenVolume
 from cube.model.ids import NodeId
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.reasons import StopReason
-from cube.model.storage.operations import (
-    SetAsideReason,
-)
+from cube.model.storage.operations import SetAsideReason
 from cube.model.storage.requests import OperationKind
 from cube.model.storage.volumes import RelocateVolume
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import projects, standbys, volumes
-from cube.statemachine.handlers.adopted_volumes import (
-    adopt,
-    keep_written,
-    set_data_aside,
-)
+from cube.statemachine.handlers.adopted_volumes import adopt, keep_written, set_data_aside
 from cube.statemachine.handlers.failover_records import follow_series
-from cube.statemachine.handlers.volume_copies import (
-    keep_moved_copies,
-    put_data,
-    put_placeholder,
-)
+from cube.statemachine.handlers.volume_copies import keep_moved_copies, put_data, put_placeholder
 from cube.statemachine.handlers.volume_operations import replace_tasks, revive_slots
 
 
@@ -97,7 +82,7 @@ def _note_contents(draft: Draft, node_id: NodeId, seen: SeenVolume) -> None:
     )
     if is_back or is_emptied:
         is_spool = not is_back and projects.is_spool(draft, after)
-        standbys.keep_last_copies(draft, after, spares_standby=is_spool)
+        standbys.put_data_keeping_copies(draft, after, spares_standby=is_spool)
         revive_slots(draft, set_or_alone(state, node_id, seen.name), StopReason.VOLUME_RESTORED)
     else:
         put_data(draft, after)
@@ -136,7 +121,8 @@ def _note_conversion(draft: Draft, node_id: NodeId, name: str) -> None:
         draft.put_job(msgspec.structs.replace(job, versions=versions), "")
         standbys.start_over(draft, node_id, name)
         data = draft.storage.data_of(node_id, name)
-        put_data(draft, msgspec.structs.replace(data, timeline=data.timeline and f"{draft.index}"))
+        new_timeline = f"{draft.index}" if data.timeline else ""
+        put_data(draft, msgspec.structs.replace(data, timeline=new_timeline))
         version = job.deployment.from_version or max(earlier)
         copies = tuple(
             msgspec.structs.replace(copy, job_id=job.id, job_version=version)
@@ -152,6 +138,7 @@ def _note_left_behind(draft: Draft, node_id: NodeId, seen: SeenVolume) -> None:
     copies = list(draft.storage.set_aside)
     for at, copy in enumerate(copies):
         if copy.is_unexamined and (copy.node_id, copy.engine_name) == (node_id, seen.engine_name):
+            # The copy that a move replaced expires, and the one that a restore replaced is kept.
             kind = OperationKind.MOVE if seen.is_unchanged else OperationKind.RESTORE
             copies[at] = msgspec.structs.replace(
                 copy,

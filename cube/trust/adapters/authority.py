@@ -15,6 +15,7 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from cube.model.errors import BadPacket
@@ -42,7 +43,11 @@ _RELEASED_MS = 1_767_225_600_000
 
 def make_key() -> str:
     """Return a new private key as unencrypted PEM. Callers must encrypt it or store it with mode 0600."""
-    key = ec.generate_private_key(ec.SECP256R1())
+    return key_pem(ec.generate_private_key(ec.SECP256R1()))
+
+
+def key_pem(key: PrivateKeyTypes) -> str:
+    """Encode a key as unencrypted PEM, without any other text that its file may have had."""
     return key.private_bytes(
         serialization.Encoding.PEM,
         serialization.PrivateFormat.PKCS8,

@@ -16,7 +16,7 @@ from cube.model.errors import BadPacket, Unavailable
 from cube.model.ids import ClusterId, NodeId
 from cube.model.paths import CA_FILE, NODE_CERTIFICATE_FILE, NODE_KEY_FILE
 from cube.model.security.trust import CertificateIdentity
-from cube.tls import new_context
+from cube.tls import new_context, unauthenticated_context
 from cube.trust.adapters.authority import read_peer
 
 # file names in the node's data directory
@@ -168,10 +168,8 @@ def unverified_context() -> ssl.SSLContext:
 
     A joining node uses it to fetch the cluster's CA.
     """
-    context = new_context(ssl.PROTOCOL_TLS_CLIENT)
+    context = unauthenticated_context()
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE
     return context
 
 

@@ -20,14 +20,7 @@ from __future__ import annotations
 
 import msgspec
 
-from cube.model.job import (
-    CheckSpec,
-    CheckType,
-    DriverName,
-    GroupSpec,
-    JobType,
-    OnCheckFailure,
-)
+from cube.model.job import CheckSpec, CheckType, DriverName, GroupSpec, JobType, OnCheckFailure
 from cube.model.lifecycle import Health
 from cube.model.quotations import AFTER_CHECK
 from cube.model.reasons import IMAGE_CHECK

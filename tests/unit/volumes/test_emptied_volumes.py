@@ -7,7 +7,7 @@ import pytest
 from cube.api.errors import Problem
 from cube.api.handlers.storage.lookup import require_plain_default
 from cube.data.explain.missing_data import remedies
-from cube.data.volumes.contents import Ending, expected_contents, may_have_emptied
+from cube.data.volumes.contents import Ending, ending_explains_emptiness, expected_contents
 from cube.drivers.docker.storage.contents import contents_with
 from cube.model.commands.storage import ReportVolumes, SeenVolume
 from cube.model.job import JobSpec, JobType
@@ -32,7 +32,7 @@ class Home(StandbyCluster):
 
     def see(self, contents: Contents, ending: Ending | None = None) -> None:
         data = data_on(self, "a")
-        is_left = ending is not None and may_have_emptied(self.state, data, ending)
+        is_left = ending is not None and ending_explains_emptiness(self.state, data, ending)
         seen = SeenVolume("data", data.engine_name, contents, is_left)
         self.do(ReportVolumes(self.node("a"), seen=(seen,)))
 

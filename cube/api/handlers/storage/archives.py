@@ -27,7 +27,7 @@ from cube.api.handlers.storage.space import local_volumes_of, space_of
 from cube.api.lookup import find_node
 from cube.api.render_volumes import operation_view
 from cube.data.deploys.belongings import is_from_project
-from cube.data.explain.failures import describe_export_failure
+from cube.data.explain.failures import describe_command_failure
 from cube.data.explain.missing_data import describe_missing, remedies
 from cube.data.volumes.claims import all_volumes, records_named, unassigned_copies
 from cube.model.cluster import ClusterState, Node
@@ -195,7 +195,8 @@ async def export_volume(call: Call) -> web.StreamResponse:
         async with local_volumes_of(call, node).export(copy.name, copy.engine_name) as archive:
             return await _send(call, str(archive.size_bytes), archive.chunks)
     except VolumeFailed as error:
-        why, hint = describe_export_failure(error.failure, reference, node.name)
+        command = f"cube volume export {reference} PATH"
+        why, hint = describe_command_failure(error.failure, reference, node.name, command)
         raise Problem("driver_failed", why, hint=hint) from None
     except aiohttp.ClientError as error:
         raise forwarding.unreachable(node, error) from None

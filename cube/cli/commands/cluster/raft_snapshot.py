@@ -19,6 +19,7 @@ from cube.cli.exits import CONFLICT, FAILED, NOT_FOUND, USAGE, CommandError, cle
 from cube.cli.install.systemd import start_command
 from cube.cli.output import note, out, raw
 from cube.cli.platforms import require_node_support
+from cube.host.file_disk import sync_path
 from cube.model.encoding.saved_state import (
     PREFIX_BYTES,
     SavedHeader,
@@ -66,7 +67,7 @@ def save(settings: Settings, file: str, yes: bool) -> None:
             target.flush()
             os.fsync(target.fileno())
         os.rename(partial, path)
-        _sync_directory(path.parent)
+        sync_path(path.parent)
     except OSError as error:
         raise CommandError(FAILED, f"cannot write {file}: {error.strerror or error}") from None
     except BadPacket as error:
@@ -115,14 +116,6 @@ def _receive(pieces: Iterator[bytes], write: Callable[[bytes], object]) -> Saved
         header = decode_head(head)
     check(header, digest)
     return header
-
-
-def _sync_directory(path: Path) -> None:
-    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)
 
 
 @command("inspect")

@@ -21,8 +21,6 @@ import msgspec
 import requests
 from acme import challenges, client, crypto_util, errors, messages
 from cryptography import x509
-from cryptography.hazmat.primitives import serialization
-from cryptography.hazmat.primitives.asymmetric import ec
 from josepy.jwa import ES256
 from josepy.jwk import JWKEC
 
@@ -45,6 +43,7 @@ from cube.sites.core.acme_interface import (
     Revocation,
     challenge_name,
 )
+from cube.trust.adapters.authority import make_key
 
 REQUEST_TIMEOUT_S = 30
 NONCES_MAX = 4  # maximum attempts per request; the ACME library itself tries twice in each attempt
@@ -180,7 +179,7 @@ class _Ordering:
         self._order = order
         account_key = order.account_key
         if not account_key:
-            account_key = _new_key()
+            account_key = make_key()
             _send_and_wait(KeepAccount(account_key))
         self._key = JWKEC.load(account_key.encode())
         self._acme = _connect(order.directory, account_key, ca_file)
@@ -191,7 +190,7 @@ class _Ordering:
         key_pem = self._order.certificate_key
         acme_order = self._resume_order()
         if acme_order is None:
-            key_pem = _new_key()
+            key_pem = make_key()
             csr = crypto_util.make_csr(key_pem.encode(), [self._order.name])
             acme_order = self._acme.new_order(csr)
             _send_and_wait(KeepOrder(acme_order.uri, key_pem))
@@ -282,18 +281,6 @@ class _Ordering:
         lacking = await_record(name_servers(self._order.dns_zone), name, value)
         if lacking and not self._order.is_overdue:
             raise _RecordMissingError(f"{lacking} does not have the TXT record {name} yet")
-
-
-def _new_key() -> str:
-    return (
-        ec.generate_private_key(ec.SECP256R1())
-        .private_bytes(
-            serialization.Encoding.PEM,
-            serialization.PrivateFormat.PKCS8,
-            serialization.NoEncryption(),
-        )
-        .decode()
-    )
 
 
 def _issued(chain: str, key_pem: str) -> Issued:
