@@ -28,6 +28,7 @@ from cube.volumes.backup_schedule_loop import BackupScheduleLoop
 from cube.volumes.context import NodeContext
 from cube.volumes.lock_loop import LockLoop
 from cube.volumes.operation_loop import Runner, RunningOperation
+from cube.volumes.redis_loop import Execute
 from cube.volumes.standby_loop import StandbyLoop
 from cube.worker.frozen_tasks import when_thawed
 from cube.worker.volume_watch import VolumeWatch
@@ -108,11 +109,7 @@ class NodeBackups:
         base_backup: backup_runners.BaseBackup,
         extend: backup_runners.ExtendBackup,
     ) -> Runner:
-        async def execute(task: Task, argv: tuple[str, ...], timeout_ms: int) -> ExecResult:
-            driver = outside.drivers["docker"]
-            return await when_thawed(
-                partial(driver.execute, task.id, task.attempt, argv, timeout_ms)
-            )
+        execute = executor(outside)
 
         async def back_up(operation: RunningOperation[StartBackup]) -> BackupRecord:
             request = operation.request
@@ -187,3 +184,13 @@ class NodeBackups:
         except (Unavailable, OutcomeUnknown):
             return False
         return isinstance(proposed.outcome, Done)
+
+
+def executor(outside: Outside) -> Execute:
+    """Return a function that runs a command in a task's container, once that is not frozen."""
+
+    async def execute(task: Task, argv: tuple[str, ...], timeout_ms: int) -> ExecResult:
+        driver = outside.drivers["docker"]
+        return await when_thawed(partial(driver.execute, task.id, task.attempt, argv, timeout_ms))
+
+    return execute

@@ -11,10 +11,11 @@ from typing import TYPE_CHECKING
 from cube.agent.base import Base
 from cube.agent.dependencies import Outside
 from cube.agent.node import Loops, Node
-from cube.agent.volume_backups import NodeBackups
+from cube.agent.volume_backups import NodeBackups, executor
 from cube.cluster.state_feed import until
 from cube.config import Switch
 from cube.data.recovery.volume_options import backup_options
+from cube.data.specs.memory_stores import has_changed_format, settings_of_task
 from cube.data.volumes.sets import set_or_alone, tasks_of_set
 from cube.drivers.docker.engine.settings import DockerSettings
 from cube.drivers.docker.labels import LABEL_APP, LABEL_CLUSTER
@@ -22,6 +23,7 @@ from cube.model.cluster import ClusterState
 from cube.model.derived import once_per_change
 from cube.model.errors import DriverFailed, VolumeFailed
 from cube.model.ids import ClusterId
+from cube.model.launch import Launch
 from cube.model.storage.operations import (
     BackupRecord,
     FailureCode,
@@ -54,6 +56,7 @@ from cube.volumes.imports import ImportRunner
 from cube.volumes.moves import MoveRunner
 from cube.volumes.node_loops import VolumeLoops
 from cube.volumes.operation_loop import OperationLoop, Runner, Runners, RunningOperation
+from cube.volumes.redis_loop import RedisLoop
 from cube.volumes.salvage_loop import SalvageLoop
 from cube.volumes.shutdown import OrderlyShutdown
 from cube.volumes.standby_images import fetch_image
@@ -185,6 +188,30 @@ class NodeVolumes:
 
         return run
 
+    async def _convert_redis_data(self, launch: Launch) -> None:
+        state = self._base.feed.state
+        task = state.tasks.get(launch.task_id)
+        group = state.group_of(task) if task and not task.one_off else None
+        if task is None or group is None or group.disposable:
+            return
+        if (settings := settings_of_task(state, task)) is None:
+            return
+        from cube.volumes.adapters.redis_data import convert
+
+        job = state.jobs[task.job_id]
+
+        async def image_id() -> str:
+            return await self.databases.image_id(state, job, task.group, task.version)
+
+        await convert(
+            self.toolbox,
+            launch,
+            settings,
+            image_id,
+            is_required=has_changed_format(state, job, task.group),
+            is_deploying=job.deployment is not None and job.deployment.is_open,
+        )
+
     def is_adopted(self, engine_name: str) -> bool:
         """Return True if the cluster has taken over the Docker volume. Any thread may call this."""
         return self._base.feed.state.storage.is_adopted(engine_name, self._base.node_id)
@@ -285,6 +312,8 @@ class NodeVolumes:
             context, transfer=functools.partial(self.transfers.salvage, outside.time)
         )
         by_name["abandoned files"] = self._salvages.run
+        node.volume_watch.prepare_data = self._convert_redis_data
+        by_name["Redis servers"] = RedisLoop(context, executor(outside), node.supervisor).run
         by_name["database standbys"] = self._run_databases
         by_name["database archives"] = self._run_archives
         self.shutdown = OrderlyShutdown(context, node.volume_watch, node.wait_until_held)

@@ -407,7 +407,7 @@ GROUP = Section(
         type=Boolean(),
         applies=lambda group: group.disposable,
         help="`true` marks the data as a cache. The image's `VOLUME`s then start empty with each "
-        "new task and do not tie it to a node. Missing data does not stop a task.",
+        "new task and do not tie it to a node. Named volumes start empty if their host dies.",
         more="volumes.md#anonymous-volumes",
     ),
     Key("mounts", type=Subtables(MOUNT, MOUNTS_MAX)),

@@ -12,16 +12,21 @@ import msgspec
 from msgspec.structs import replace
 
 from cube.data.deploys.replica_volumes import with_sharing
-from cube.data.explain.standbys import describe_long_freezes, watched_members
+from cube.data.explain.standbys import describe_long_freezes, describe_pauses, watched_members
 from cube.data.protection.failovers import is_gone, usable_copy
 from cube.data.protection.set_plans import has_spare_node, protection_of
 from cube.data.recovery.standby_backups import backup_interval_ms
 from cube.data.recovery.volume_options import WAL_UPLOAD_MS, archives_wal
-from cube.data.specs.memory_stores import describe_unsaved, unsaved_groups
+from cube.data.specs.memory_stores import (
+    cache_groups,
+    describe_cache,
+    describe_unsaved,
+    unsaved_groups,
+)
 from cube.data.specs.plan import parts_of
 from cube.data.volumes.claims import NAMES_SHOWN_MAX
 from cube.data.volumes.data_names import data_names
-from cube.data.volumes.sets import VolumeSet, data_sets
+from cube.data.volumes.sets import VolumeSet, data_sets, standbys_of
 from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render
 from cube.model.cluster import ClusterState, Job
@@ -171,13 +176,15 @@ def verdict(
     if others:
         status += f", except for {_names(state, job, others)}"
     losses, fix = _losses(state, job, advice, automatic)
+    losses += "".join(f"; {describe_cache(name)}" for name in cache_groups(state, job.spec))
     losses += f"; {_loss_of_all_hosts(state, job, sets)}"
-    visitors = _visitors(state, job)
-    text = f"{job.name} {status}: {losses}{visitors}"
+    pauses = (describe_pauses(standbys_of(state, one).copier) for one in automatic)
+    caveats = "".join(f"; {pause}" for pause in pauses if pause) + _visitors(state, job)
+    text = f"{job.name} {status}: {losses}{caveats}"
     if fix or others:
         return ProjectView(job.name, False, text, fix)
     lack = "" if state.settings.volumes.makes_backups else ", but has no backups"
-    return ProjectView(job.name, True, text, brief=f"{job.name} {status}{lack}{visitors}")
+    return ProjectView(job.name, True, text, brief=f"{job.name} {status}{lack}{caveats}")
 
 
 def _visitors(state: ClusterState, job: Job) -> str:

@@ -23,6 +23,7 @@ from cube.model.cluster import ClusterState
 from cube.model.encoding.content import default_of
 from cube.model.errors import TooOld
 from cube.model.restarts import AnnounceRestart
+from cube.model.storage.standbys import RecordStandbyRound
 from cube.model.storage.streams import ReleaseCommits
 from cube.model.units import listed
 
@@ -32,24 +33,33 @@ OLDEST_RELEASE = "0.6.0"
 OLDEST_LEVEL = 7
 # The level that introduced each `Struct`, `Struct.field` or `Enumeration.MEMBER` after OLDEST_LEVEL.
 SINCE: dict[str, int] = {
+    "ArrivingFile": 8,
+    "BusyFile": 8,
     "ClockJump": 8,
     "ClockJumps": 8,
     "ClosedPort.is_redirecting": 8,
     "CorrectTime.skipped_to_ms": 8,
+    "FailureCode.SOURCE_NO_SPACE": 8,
     "FindingCode.CERTIFICATE_EXPIRED": 8,
     "FindingCode.CERTIFICATE_EXPIRING": 8,
+    "Freezes.busy_file": 8,
     "GroupSpec.own_sites": 8,
     "Job.rolled_back": 8,
     "JobVersion.migration_ranks": 8,
     "MigrationRank": 8,
     "NoteExpiry": 8,
     "PushImage.is_build": 8,
+    "RecordSaving": 8,
+    "RecordStandbyProgress": 8,
+    "RecordStandbyRound.busy_file": 8,
     "ReleaseCommits.status_at_ms": 8,
     "Repository.published": 8,
+    "Standby.arriving": 8,
     "StartOneOff.tool": 8,
     "Storage.clock_jumps": 8,
     "StoredVersion.expires_at_ms": 8,
     "SubmitJob.builds": 8,
+    "Task.saving": 8,
     "VolumeOptions.is_backup_explicit": 8,
     "VolumeOptions.is_pause_max_explicit": 8,
 }
@@ -77,6 +87,7 @@ AUTOMATIC_COMMANDS = (
     c.SetNodeStatus,
     c.CorrectTime,
     c.AdvanceCertificate,
+    RecordStandbyRound,
     ReleaseCommits,
 )
 

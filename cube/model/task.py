@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import enum
+
 import msgspec
 
 from cube.model.closed_ports import ClosedPort
@@ -67,6 +69,15 @@ class NextImage(msgspec.Struct, frozen=True, gc=False):
     @property
     def has_failed(self) -> bool:
         return self.code not in ("", PULLING)
+
+
+class Saving(enum.StrEnum):
+    """Why a Redis server's writes do not reach the disk in time. See cube.volumes.redis_loop."""
+
+    OFF = enum.auto()  # on purpose
+    UNREACHABLE = enum.auto()
+    SLOW = enum.auto()
+    FAILING = enum.auto()
 
 
 class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -147,6 +158,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     is_upgrade: bool = False
     has_project_lease: bool = False  # see cube.data.protection.project_leases
     lease_index: int = 0  # the log entry that gave the task its project lease, or 0
+    saving: Saving | None = None
 
     @property
     def name(self) -> str:

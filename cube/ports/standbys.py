@@ -6,7 +6,7 @@ from typing import Protocol
 
 import msgspec
 
-from cube.model.storage.standbys import Standby
+from cube.model.storage.standbys import ArrivingFile, BusyFile, Standby
 
 
 class RoundResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -16,6 +16,8 @@ class RoundResult(msgspec.Struct, frozen=True, kw_only=True):
     sent_bytes: int = 0  # 0 if nothing has changed
     freeze_ms: int = 0
     delay_ms: int = 0  # the round's instant is at least this long after its start
+    compared_bytes: int = 0  # what was read of large files only to find their changes
+    busy_file: BusyFile | None = None
 
 
 class SourceStatus(msgspec.Struct, frozen=True):
@@ -33,6 +35,11 @@ class StandbyTransfer(Protocol):
 
     @property
     def is_open(self) -> bool: ...
+
+    @property
+    def arriving(self) -> ArrivingFile | None:
+        """Return the file that fill() was receiving a moment ago."""
+        ...
 
     async def open(self, standby: Standby) -> None:
         """Connect, apply the rounds that `standby` records as committed, and discard all others.

@@ -27,9 +27,9 @@ from cube.postgres.core.archive import (
     needs_base,
     next_piece,
 )
-from cube.postgres.workers import Workers
 from cube.volumes.context import NodeContext
 from cube.volumes.core.moves import backup_owner
+from cube.volumes.workers import Workers
 
 UPLOAD_S = WAL_UPLOAD_MS / 1000
 STARTING_S = 5.0  # how often a server that does not answer yet is asked

@@ -15,8 +15,8 @@ from cube.model.storage.streams import RecordStream, ServerFault, StreamStep
 from cube.model.task import Task
 from cube.postgres.core.health import Outage, Reading, expected_task, reading_of_task
 from cube.postgres.core.interface import Probe
-from cube.postgres.workers import Workers
 from cube.volumes.context import NodeContext
+from cube.volumes.workers import Workers
 
 POLL_S = 2.0
 HEALTHY_POLL_S = 4.0

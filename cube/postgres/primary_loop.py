@@ -27,8 +27,8 @@ from cube.postgres.core.commits import PREFIX, Gate, Replication, Step, standby_
 from cube.postgres.core.interface import Primary
 from cube.postgres.core.servers import refusal
 from cube.postgres.health_loop import HealthLoop
-from cube.postgres.workers import Workers
 from cube.volumes.context import NodeContext
+from cube.volumes.workers import Workers
 
 POLL_S = 0.4
 RETRY_S = 1.0

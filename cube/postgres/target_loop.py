@@ -24,9 +24,9 @@ from cube.model.task import Task
 from cube.ports.volumes import VolumeDisk
 from cube.postgres.core.interface import Following, Replica
 from cube.postgres.core.reuse import Refill, refill_of
-from cube.postgres.workers import Workers
 from cube.volumes.context import NodeContext
 from cube.volumes.moves import check_space
+from cube.volumes.workers import Workers
 
 POLL_S = 1.0
 IN_SYNC_POLL_S = 10.0  # also how often the configuration files are copied

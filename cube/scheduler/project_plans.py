@@ -18,7 +18,12 @@ from cube.data.protection.set_plans import (
     replanned,
 )
 from cube.data.specs.databases import stream_obstacle
-from cube.data.specs.memory_stores import describe_unsaved, unsaved_groups
+from cube.data.specs.memory_stores import (
+    cache_groups,
+    describe_cache,
+    describe_unsaved,
+    unsaved_groups,
+)
 from cube.data.specs.plan import (
     Exemption,
     Part,
@@ -138,6 +143,7 @@ def warnings(state: ClusterState, spec: JobSpec, spelling: Spelling) -> list[str
     lines = [line for part in plan(spec) for line in _about_part(state, job, part, spelling)]
     unsaved = unsaved_groups(state, spec)
     lines += ["; ".join(describe_unsaved(state, spec, name, spelling)) for name in unsaved]
+    lines += map(describe_cache, cache_groups(state, spec))
     if spec.failover is FailoverMode.AUTOMATIC:
         if not has_spare_node(state.nodes):
             lines.append(describe_few_nodes(spelling))

@@ -18,7 +18,7 @@ from cube.data.recovery.standby_backups import has_hourly_backups
 from cube.data.recovery.volume_options import DEFAULT_OPTIONS, archives_wal, backup_options
 from cube.data.specs.anonymous_volumes import keeps_volume_at
 from cube.data.specs.databases import servers_of, stream_obstacle
-from cube.data.specs.memory_stores import describe_unsaved, unsaved_groups
+from cube.data.specs.memory_stores import describe_unsaved, ignored_data, unsaved_groups
 from cube.data.specs.plan import (
     Exemption,
     Part,
@@ -67,6 +67,7 @@ def of_deploy(
     losses = of_guest(state, spec) or sorted(_of_joined_sets(state, deployed, spec))
     if job is not None:
         losses += _of_volumes(state, deployed, job, spelling, is_rollback=is_rollback)
+        losses += ignored_data(state, job, spec)
     if job is not None and job.spec.has_max_loss and spec.has_max_loss:
         losses += _of_groups(state, job, spec, spelling)
     return list(dict.fromkeys(losses))

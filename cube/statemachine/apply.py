@@ -13,7 +13,7 @@ import msgspec
 
 from cube.model import commands as c
 from cube.model.cluster import OUTCOMES_MAX, ClusterSettings, ClusterState, RememberedOutcome
-from cube.model.commands.storage import AdoptVolume, ReportVolumes
+from cube.model.commands.storage import AdoptVolume, RecordSaving, ReportVolumes
 from cube.model.dns import RecordDnsNames, TakeOverRecords
 from cube.model.events import Event
 from cube.model.network.floating import LeaseAddress
@@ -35,6 +35,7 @@ from cube.model.storage.standbys import (
     EndStandby,
     FenceFailover,
     RecordSalvage,
+    RecordStandbyProgress,
     RecordStandbyRound,
 )
 from cube.model.storage.streams import (
@@ -170,6 +171,7 @@ _ClusterCommand = (
     | AssignStandby
     | EndStandby
     | RecordStandbyRound
+    | RecordStandbyProgress
     | StreamCommand
     | FenceFailover
     | AcknowledgeFailover
@@ -230,7 +232,7 @@ def _dispatch(draft: Draft, body: c.Body) -> Outcome:
             return nodes.configure_node(draft, body)
         case c.RemoveNode():
             return nodes.remove(draft, body)
-        case RelocateVolume() | ReportVolumes() | AdoptVolume():
+        case RelocateVolume() | ReportVolumes() | AdoptVolume() | RecordSaving():
             return volume_contents.change(draft, body)
         case AdvanceVolumeOperation():
             return project_operations.advance(draft, body) or major_upgrades.advance(draft, body)
@@ -283,7 +285,7 @@ def _dispatch_cluster_command(draft: Draft, body: _ClusterCommand) -> Outcome:
             return dns.change(draft, body)
         case c.PushImage() | c.RemoveImage():
             return repositories.change(draft, body)
-        case AssignStandby() | EndStandby() | RecordStandbyRound():
+        case AssignStandby() | EndStandby() | RecordStandbyRound() | RecordStandbyProgress():
             return standbys.change(draft, body)
         case RecordStream() | ReleaseCommits() | StartStandbyTask() | RecordArchive():
             return streams.change(draft, body)

@@ -23,7 +23,13 @@ from cube.model.errors import DriverFailed, VolumeFailed
 from cube.model.images.references import REFERENCE_CHARS_MAX
 from cube.model.outcome import Done
 from cube.model.storage.operations import DETAIL_CHARS_MAX, FailureCode, VolumeFailure, engine_name
-from cube.model.storage.standbys import RecordStandbyRound, Standby, StandbyCopy, log_id
+from cube.model.storage.standbys import (
+    RecordStandbyProgress,
+    RecordStandbyRound,
+    Standby,
+    StandbyCopy,
+    log_id,
+)
 from cube.ports.standbys import StandbyTransfer
 from cube.ports.volumes import VolumeDisk
 from cube.volumes.context import NodeContext
@@ -37,6 +43,8 @@ from cube.volumes.standby_images import IMAGE_DIFFERS
 POLL_S = 2.0  # how often a waiting standby asks for changes, or retries an empty round
 READER_POLL_S = 0.1
 IMAGE_POLL_S = 5.0
+PROGRESS_S = 11.0  # a little longer than the copier takes to report it
+REPORTED_BYTES_MIN = 16 << 20  # a smaller file does not explain a long round
 COPY_POLL_S = 30.0  # how often to check that the good copy still exists
 PULL_RETRY_MS = 60_000
 PULL_AGAIN_MS = 3_600_000  # an image that no container uses may have been pruned
@@ -51,6 +59,7 @@ class _Pace:
 
     ended_ms: int | None = None  # monotonic
     took_ms: int = 0
+    compared_bytes: int = 0  # by the last good round
     missing_image: str | None = None  # None until this agent has tried to get the images
     image_differs: bool = False
     # One future for each call of refresh(). It is cancelled if no round can be expected.
@@ -208,8 +217,9 @@ class StandbyLoop:
                         await transfer.close()
                     await asyncio.sleep(POLL_S)
                     continue
+                is_early = has_changes and self._has_rested(pace)
                 is_due = wait_s <= 0 or (
-                    has_changes and rounds.may_run_early(self._node.state, standby)
+                    is_early and rounds.may_run_early(self._node.state, standby)
                 )
                 if is_due and standby.round == accepted:
                     has_changes = False
@@ -234,8 +244,12 @@ class StandbyLoop:
             return POLL_S  # tasks are about to start on the copy
         if pace.ended_ms is None or pace.requests:
             return 0
-        gap_ms = rounds.round_gap_ms(state, volume_set, standby, pace.took_ms)
+        gap_ms = rounds.round_gap_ms(state, volume_set, standby, pace.took_ms, pace.compared_bytes)
         return (pace.ended_ms + gap_ms - self._node.clock.monotonic_ms()) / 1000
+
+    def _has_rested(self, pace: _Pace) -> bool:
+        rest_ms = pace.compared_bytes // rounds.COMPARED_BYTES_PER_MS
+        return self._node.clock.monotonic_ms() >= (pace.ended_ms or 0) + rest_ms
 
     async def _poll(self, standby: Standby, pace: _Pace, transfer: StandbyTransfer | None) -> bool:
         """Return True if files have changed. Start a switchover if the source's disk stays full."""
@@ -270,7 +284,7 @@ class StandbyLoop:
                 with failing_alone(standby.id):
                     await self._open(standby, pace, connect(standby))
                     record = await self._fill(
-                        standby, connect(standby), move.id if move else "", is_early=is_early
+                        standby, pace, connect(standby), move.id if move else "", is_early=is_early
                     )
         except VolumeFailed as error:
             if is_early and error.failure.code is FailureCode.UNSTEADY:
@@ -324,10 +338,21 @@ class StandbyLoop:
         return True
 
     async def _fill(
-        self, standby: Standby, transfer: StandbyTransfer, move_id: str, *, is_early: bool
+        self,
+        standby: Standby,
+        pace: _Pace,
+        transfer: StandbyTransfer,
+        move_id: str,
+        *,
+        is_early: bool,
     ) -> RecordStandbyRound:
         began_ms, at_ms = self._read_clocks()
-        result = await transfer.fill(standby.round + 1, move_id, may_freeze=not is_early)
+        reporting = asyncio.create_task(self._report_progress(standby, transfer))
+        try:
+            result = await transfer.fill(standby.round + 1, move_id, may_freeze=not is_early)
+        finally:
+            reporting.cancel()
+        pace.compared_bytes = result.compared_bytes
         if not result.size_bytes and rounds.must_have_files(self._node.state, standby):
             # The primary has lost its data.
             raise VolumeFailed(FailureCode.NO_DATA, standby.volume)
@@ -340,7 +365,24 @@ class StandbyLoop:
             freeze_ms=result.freeze_ms,
         )
         age_ms = max(0, self._node.clock.monotonic_ms() - began_ms - result.delay_ms)
-        return RecordStandbyRound(id=standby.id, round=standby.round + 1, copy=copy, age_ms=age_ms)
+        return RecordStandbyRound(
+            id=standby.id,
+            round=standby.round + 1,
+            copy=copy,
+            age_ms=age_ms,
+            busy_file=result.busy_file,
+        )
+
+    async def _report_progress(self, standby: Standby, transfer: StandbyTransfer) -> None:
+        """Record which large file is holding up a long round."""
+        recorded = None
+        while True:
+            await asyncio.sleep(PROGRESS_S)
+            file = transfer.arriving
+            large = file if file and file.size_bytes >= REPORTED_BYTES_MIN else None
+            record = RecordStandbyProgress(standby.id, standby.round + 1, large)
+            if large != recorded and await self._node.is_accepted(record):
+                recorded = large
 
     def _read_clocks(self) -> tuple[int, int]:
         """Return the monotonic time, and a cluster time that has certainly passed."""

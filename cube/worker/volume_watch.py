@@ -57,7 +57,8 @@ _log = logging.getLogger(__name__)
 class VolumeWatch:
     """A loop that reports written anonymous volumes, and volumes that were filled or emptied.
 
-    Without a driver that can look into volumes, it does nothing.
+    Without a driver that can look into volumes, it does nothing. `prepare_data` is awaited before
+    each start, and may raise DriverFailed.
     """
 
     def __init__(
@@ -74,6 +75,7 @@ class VolumeWatch:
         self._propose = propose
         driver: object = drivers.get(DriverName.DOCKER)
         self._driver = driver if isinstance(driver, VolumeInspector) else None
+        self.prepare_data: Callable[[Launch], Awaitable[None]] | None = None
         self._looking = asyncio.Lock()
         self._has_started = asyncio.Event()
         self._settled: set[tuple[TaskId, int]] = set()  # attempts with no volume left to watch
@@ -118,6 +120,8 @@ class VolumeWatch:
                 is_complete = is_complete and not data.is_missing
         if is_start and is_complete:
             self._started.add(launch.task_id)
+            if self.prepare_data is not None:
+                await self.prepare_data(launch)
         return msgspec.structs.replace(launch, volume_copies=copies)
 
     async def before_reporting(self, reports: Sequence[TaskReport]) -> None:

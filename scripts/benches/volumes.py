@@ -16,6 +16,9 @@ synchronous replication set up by hand, and the longest gaps between commits in 
 `--only files` adds that line to a service with up to a million files and two uploads a second. Its
 CPU time and memory are those of all three hosts' processes, minus what they used without the line.
 
+`--only log`, `redis`, `redis-aof` and `mariadb` add that line to a service with one large, busy file.
+They give the bytes that the copier's two ends and the task read and write in a minute.
+
 The hosts share this machine's disk and processors, and their links have no bandwidth limit.
 """
 
@@ -37,7 +40,7 @@ from pathlib import Path
 from typing import Any
 
 import psutil
-from benches import _many_files, _postgres, _projects, _standbys
+from benches import _large_files, _many_files, _postgres, _projects, _standbys
 
 from cube.model.storage.repository import CREDENTIALS_SECRET, PASSWORD_SECRET
 from tests.e2e.harness import wait_for
@@ -54,6 +57,7 @@ REFLINK_HOST = 3
 TIMEOUT_S = 600
 SAMPLE_INTERVAL_S = 0.2
 RESTARTS = 2
+PARTS = ("moves", "backups", "standbys", "archives", "postgres", "project", "files")
 FILE_COUNTS = (10_000, 100_000, 1_000_000)
 FILES_PER_DIRECTORY = 1_000
 SMALL_FILE_BYTES = 1_000
@@ -229,6 +233,18 @@ def measure_standbys(sizes_mb: list[int], pairs: int, *, has_reflinks: bool) -> 
         return {f"{size_mb} MB": bench.measure(size_mb, pairs) for size_mb in sizes_mb}
 
 
+def measure_large_file(
+    name: str, size_mb: int | None, seconds: int, has_reflinks: bool
+) -> dict[str, Any]:
+    measure, default_mb = _large_files.WORKLOADS[name]
+    size_mb = size_mb or default_mb
+    with contextlib.redirect_stdout(sys.stderr), networked(len(HOSTS)) as cluster:
+        for host in HOSTS if has_reflinks else ():
+            if not mount_xfs(cluster, host, 4 * size_mb + 4_000):
+                raise SystemExit("--reflinks needs xfsprogs, and XFS in the kernel")
+        return {f"{name} with {size_mb} MB": measure(cluster, size_mb, seconds)}
+
+
 def measure_postgres(size_mb: int, pairs: int) -> dict[str, Any]:
     with (
         tempfile.TemporaryDirectory() as directory,
@@ -266,14 +282,18 @@ def main(args: list[str]) -> dict[str, Any]:
     parser.add_argument("--files", type=int, help="the number of small files")
     parser.add_argument(
         "--only",
-        choices=("moves", "backups", "standbys", "archives", "postgres", "project", "files"),
+        choices=(*PARTS, *_large_files.WORKLOADS),
     )
     parser.add_argument("--seconds", type=int, default=90, help="the load with max_loss")
     parser.add_argument("--pairs", type=int, default=2, help="phases with and without a standby")
-    parser.add_argument("--reflinks", action="store_true", help="put the standby part on XFS")
+    parser.add_argument(
+        "--reflinks", action="store_true", help="put standbys and large files on XFS"
+    )
     options = parser.parse_args(args)
     if reason := why_no_engines():
         raise SystemExit(f"cannot simulate hosts: {reason}")
+    if options.only in _large_files.WORKLOADS:
+        return measure_large_file(options.only, options.size_mb, options.seconds, options.reflinks)
     result: dict[str, Any] = {}
     if options.only in (None, "files"):
         for files in [options.files] if options.files else FILE_COUNTS:

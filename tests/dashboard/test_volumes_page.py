@@ -48,11 +48,12 @@ def fake_volumes(world: sample.Sample) -> FakeLocalVolumes:
     return FakeLocalVolumes({"shop_db": 400 * MIB}, sample.GIB, copied, backups)
 
 
-def shop() -> sample.Sample:
+def shop(**keys: object) -> sample.Sample:
     """Return a cluster that has a backup repository and a single volume, stored on node off-1."""
     world = sample.Sample({"office": 2})
     world.do(c.ChangeSettings(volumes=VolumeSettings(repository="s3:host/bucket")))
-    world.run("shop", db={"mounts": [{"type": "volume", "source": "shop_db", "target": "/data"}]})
+    mount = {"type": "volume", "source": "shop_db", "target": "/data"}
+    world.run("shop", db={"mounts": [mount], **keys})
     world.assign("shop", "db", [0], "off-1")
     world.settle(60)
     return world
@@ -194,7 +195,7 @@ async def test_user_can_fail_over_and_acknowledge_from_the_dashboard(tmp_path: P
 
 
 async def test_changes_that_would_end_a_failover_need_a_confirmation(tmp_path: Path) -> None:
-    world = shop()
+    world = shop(command=["--dir", "/tmp"])
     protect(world, "shop")
     record_round(world, assign_standby(world, "off-1", "off-2", "shop_db").id)
     async with open_dashboard(world, tmp_path) as (api, browser):
@@ -208,7 +209,7 @@ async def test_changes_that_would_end_a_failover_need_a_confirmation(tmp_path: P
         await page.get_by_role("button", name="Change…").click()
         await dialog.get_by_label("Image").fill("redis:7")
         await dialog.get_by_role("button", name="Roll out").click()
-        await expect(dialog).to_contain_text("appendonly")
+        await expect(dialog).to_contain_text("only in memory")
         await dialog.get_by_role("button", name="Cancel").click()
 
         jobs = world.state.jobs

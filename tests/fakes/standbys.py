@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import FailureCode, engine_name
-from cube.model.storage.standbys import Standby
+from cube.model.storage.standbys import ArrivingFile, Standby
 from cube.ports.standbys import RoundResult, SourceStatus
 
 Files = dict[str, bytes]  # by path
@@ -69,6 +69,7 @@ class FakeStandbyTransfer:
     freeze_ms: int = 1
     failure: VolumeFailed | None = None
     is_open: bool = False
+    arriving: ArrivingFile | None = None
     status: SourceStatus | None = None
     _new: set[str] = field(default_factory=set)
 

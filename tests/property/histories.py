@@ -11,7 +11,13 @@ from hypothesis import strategies as st
 from cube.model import commands as c
 from cube.model.autoscaling import Autoscale, ScaleDecision, ScaleReason
 from cube.model.cluster import ClusterState, NodeFacts
-from cube.model.commands.storage import AdoptVolume, ReportVolumes, SeenVolume, WrittenVolume
+from cube.model.commands.storage import (
+    AdoptVolume,
+    RecordSaving,
+    ReportVolumes,
+    SeenVolume,
+    WrittenVolume,
+)
 from cube.model.cron_runs import RunStatus, run_id
 from cube.model.deployment import DeploymentAction
 from cube.model.ids import ClusterId, CommandId, JobId, NodeId, TaskId
@@ -46,6 +52,7 @@ from cube.model.storage import streams
 from cube.model.storage.requests import StartProjectOperation, StartVolumeOperation
 from cube.model.storage.stored_values import StoredKind
 from cube.model.storage.volumes import RelocateVolume
+from cube.model.task import Saving
 from cube.scheduler.cron import jobs_that_ran_early
 from cube.statemachine.apply import apply
 from tests.property.outside_services import dns_bodies, notify_bodies
@@ -442,6 +449,8 @@ def volume_bodies() -> st.SearchStrategy[c.Body]:
         ),
         st.builds(sb.EndStandby, OPERATIONS),
         st.builds(sb.RecordStandbyRound, id=OPERATIONS, round=st.integers(0, 2)),
+        st.builds(sb.RecordStandbyProgress, OPERATIONS, st.integers(0, 2), st.none()),
+        st.builds(RecordSaving, st.just(TaskId("none")), st.sampled_from(Saving)),
         st.builds(sb.FenceFailover, term=st.just(1), id=OPERATIONS, silent_ms=st.integers(-1, 1)),
         st.builds(sb.AcknowledgeFailover, OPERATIONS),
         st.builds(sb.RecordSalvage, NODES, VOLUMES, st.integers(-1, 2), st.booleans()),

@@ -41,9 +41,9 @@ from cube.postgres.core.archive import Archive, Piece, Position, archive_of
 from cube.postgres.core.commits import standby_name
 from cube.postgres.primary_loop import PrimaryLoop
 from cube.postgres.target_loop import TargetLoop
-from cube.postgres.workers import Workers
 from cube.volumes.adapters.tool_shell import numbers_of
 from cube.volumes.adapters.toolbox import ToolResult
+from cube.volumes.workers import Workers
 from cube.worker.adapters.prober import SocketProber
 from cube.worker.checks import run_check
 from cube.worker.hooks import run_post_start

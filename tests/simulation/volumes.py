@@ -384,6 +384,7 @@ class Rounds:
         self._mounted: set[str] = set()
         self._new: set[str] = set()  # the volumes without a good copy
         self.is_open = False
+        self.arriving = None
 
     async def open(self, standby: Standby) -> None:
         await self._ask_source()

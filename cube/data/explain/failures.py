@@ -57,6 +57,7 @@ _TEXTS = {
         "to let the application use that data: cube app assign APP volume={detail}",
     ),
     FailureCode.NO_SPACE: ("{node} {detail}", "cube node gc {node}    (frees disk space)"),
+    FailureCode.SOURCE_NO_SPACE: ("{node} {detail}", "free disk space with cube node gc {node}"),
     FailureCode.SOURCE_FULL: (
         "{detail} cannot start a helper container, because its disk is full or read-only",
         "make room there; or shut that host down, and run cube volume failover {name}",
@@ -220,10 +221,7 @@ _ROUND_TEXTS = {
         "or keep Docker's volumes on a file system with reflinks "
         "(docs/reference/volumes.md#large-volumes)",
     ),
-    FailureCode.NO_SPACE: (
-        "{node} or the volume's own node {detail}",
-        "free disk space with cube node gc",
-    ),
+    FailureCode.NO_SPACE: ("{node} {detail}", "free disk space with cube node gc {node}"),
     FailureCode.NAME_TAKEN: (
         "{node} has a Docker volume {detail} that Cube did not create, and will not delete",
         "if you do not need its files, run docker volume rm {detail} on {node}",
@@ -307,11 +305,11 @@ def _detail(failure: VolumeFailure) -> str:
     detail = failure.detail.strip()
     numbers = [whole_number(word) for word in detail.split()]
     match failure.code, numbers:
-        case FailureCode.NO_SPACE, [int(needed), int(free)]:
+        case FailureCode.NO_SPACE | FailureCode.SOURCE_NO_SPACE, [int(needed), int(free)]:
             return f"has {format_size(free)} free, but needs {format_size(needed)}"
         case FailureCode.NO_SPACE, [int(free)]:
             return f"has {format_size(free)} free, which is not enough"
-        case FailureCode.NO_SPACE, _:
+        case FailureCode.NO_SPACE | FailureCode.SOURCE_NO_SPACE, _:
             return "has run out of disk space"
         case FailureCode.FREEZE_TOO_LONG, [int(limit_ms)]:
             return format_duration(limit_ms)

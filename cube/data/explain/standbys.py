@@ -19,7 +19,7 @@ from cube.data.protection.failovers import (
     is_stranded,
     usable_copy,
 )
-from cube.data.protection.freeze_budget import BUDGET_PERCENT, forced_age_ms
+from cube.data.protection.freeze_budget import BUDGET_PERCENT, NOTICEABLE_PAUSE_MS, forced_age_ms
 from cube.data.protection.set_plans import FAILOVER_NODES_MIN, has_spare_node, protection_of
 from cube.data.protection.standby_tasks import database_task
 from cube.data.specs.plan import database_of
@@ -40,11 +40,13 @@ from cube.model.job import FailoverMode
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage.operations import FailureCode, SetAsideCopy, VolumeFailure
 from cube.model.storage.protected_sets import ProtectedSet
-from cube.model.storage.standbys import Failover, Standby, StandbyCopy
+from cube.model.storage.standbys import BusyFile, Failover, Standby, StandbyCopy
 from cube.model.storage.streams import STREAM_REPLACE_AFTER_MS, ServerFault, Stream
-from cube.model.units import format_duration, format_time
+from cube.model.units import format_duration, format_size, format_time
 
 SEED_GRACE_MS = 600_000  # a database whose new standby is not in sync by then has a problem
+_USE_CLONES = "keep Docker's volumes on XFS or btrfs"
+_LARGE_VOLUMES = "docs/reference/volumes.md#large-volumes"
 _FAULTS = {
     ServerFault.DOWN: "has stopped or cannot start",
     ServerFault.RECOVERING: "is recovering from a crash",
@@ -346,12 +348,20 @@ def describe_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> s
         cause = f"{absent} is down"
         hint = f"see cube node show {target}"
     elif standby.failure is not None:
-        cause, hint = describe_round_failure(standby.failure, name, target)
+        is_at_source = standby.failure.code is FailureCode.SOURCE_NO_SPACE
+        node = watched.primary if is_at_source else target
+        cause, hint = describe_round_failure(standby.failure, name, node)
         if copy is not None and lacks_data(standby):
             return f"{cause}; {describe_rescue(state, standby.source, name)}"
     elif state.nodes[standby.target].status is not NodeStatus.READY:
         cause = f"{target} is not responding"
         hint = f"see cube node show {target}"
+    elif file := standby.arriving:
+        percent = 100 * file.done_bytes // max(1, file.size_bytes)
+        cause = (
+            f"{target} is receiving {file.path} ({format_size(file.size_bytes)}), {percent}% done"
+        )
+        hint = "Cube catches up when that file has arrived"
     else:
         cause = f"{target} did not finish updating the copy in time"
         hint = (
@@ -372,17 +382,39 @@ def describe_long_freezes(watched: WatchedSet) -> str:
     """Say why the set's rounds cannot keep its `max_loss`, and which value they could keep."""
     assert watched.standby is not None
     freezes = watched.standby.freezes
-    longest_ms = max(freezes.recent_ms)
+    busy = freezes.busy_file
+    longest_ms = busy.pause_ms if busy else max(freezes.recent_ms)
     age_ms = math.ceil(watched.forced_age_ms / 1000) * 1000
     minutes = math.ceil(
         max(1.5 * age_ms, longest_ms * 100 / BUDGET_PERCENT + freezes.lag_ms) / 60_000
     )
+    pause = f"each copy freezes the tasks for up to {format_duration(longest_ms)}"
+    shorter = "shorten the freezes"
+    if busy:
+        pause, shorter = _describe_pause(busy), _USE_CLONES
     return (
-        f"each copy freezes the tasks for up to {format_duration(longest_ms)}, and Cube freezes "
-        f"them for at most {BUDGET_PERCENT}% of the time, so the standby gets {format_duration(age_ms)} "
-        "old, which is too old for an automatic failover; raise max_loss from "
-        f"{format_duration(watched.protection.max_loss_ms)} to {minutes}m and deploy again, or shorten "
-        "the freezes (docs/reference/volumes.md#large-volumes)"
+        f"{pause}, and Cube freezes them for at most {BUDGET_PERCENT}% of the time, so the standby "
+        f"gets {format_duration(age_ms)} old, which is too old for an automatic failover; raise "
+        f"max_loss from {format_duration(watched.protection.max_loss_ms)} to {minutes}m and deploy "
+        f"again, or {shorter} ({_LARGE_VOLUMES})"
+    )
+
+
+def describe_pauses(standby: Standby | None) -> str:
+    """Say which file causes pauses that visitors would notice and what to do, or return ""."""
+    busy = None if standby is None else standby.freezes.busy_file
+    if busy is None or busy.pause_ms < NOTICEABLE_PAUSE_MS:
+        return ""
+    return (
+        f"{_describe_pause(busy)}; raise max_loss to make that rarer, or {_USE_CLONES} "
+        f"({_LARGE_VOLUMES})"
+    )
+
+
+def _describe_pause(busy: BusyFile) -> str:
+    return (
+        f"while {busy.path} ({format_size(busy.size_bytes)}) is being written, each copy freezes "
+        f"the tasks for about {busy.pause_ms / 1000:.1f}s"
     )
 
 

@@ -68,6 +68,7 @@ from cube.model.commands.storage import (
     NoteTxtRecords,
     OwnSecret,
     PushImage,
+    RecordSaving,
     RemoveImage,
     RemoveStored,
     ReportVolumes,
@@ -111,6 +112,7 @@ from cube.model.storage.standbys import (
     EndStandby,
     FenceFailover,
     RecordSalvage,
+    RecordStandbyProgress,
     RecordStandbyRound,
 )
 from cube.model.storage.streams import RecordArchive, RecordStream, ReleaseCommits, StartStandbyTask
@@ -211,6 +213,7 @@ Body = (
     | RemoveNode
     | RelocateVolume
     | ReportVolumes
+    | RecordSaving
     | AdoptVolume
     | AnnounceShutdown
     | LeaseAddress
@@ -221,6 +224,7 @@ Body = (
     | AssignStandby
     | EndStandby
     | RecordStandbyRound
+    | RecordStandbyProgress
     | RecordStream
     | ReleaseCommits
     | StartStandbyTask

@@ -9,6 +9,7 @@ from cube.model.images.repository import PushedImage
 from cube.model.network.certificates import SiteCertificate
 from cube.model.storage.operations import Contents, DataDirectory
 from cube.model.storage.stored_values import StoredKind
+from cube.model.task import Saving
 
 
 class StoreVersion(msgspec.Struct, frozen=True, tag="store"):
@@ -146,6 +147,13 @@ class MountedVolumes(msgspec.Struct, frozen=True):
 
     task_id: TaskId
     targets: tuple[str, ...]
+
+
+class RecordSaving(msgspec.Struct, frozen=True, tag="task_saving"):
+    """A node's command to set Task.saving."""
+
+    task_id: TaskId
+    saving: Saving | None
 
 
 class ReportVolumes(msgspec.Struct, frozen=True, tag="volume_report"):

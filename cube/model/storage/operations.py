@@ -96,6 +96,7 @@ class FailureCode(enum.StrEnum):
     FOREIGN = "foreign"  # the name of the Docker volume that the cluster did not create
     NOT_ASSIGNED = "not_assigned"  # the name of the volume that the job's application does not own
     NO_SPACE = "no_space"  # "NEEDED_BYTES FREE_BYTES", or as much of its end as is known
+    SOURCE_NO_SPACE = "source_no_space"  # the same, for the changes that a standby's source stages
     SOURCE_FULL = "source_full"  # the name of the node whose disk has no room for a helper
     NO_TOOLS = "no_tools"  # the name of the missing program
     NO_DATA = "no_data"  # the name of the volume that is missing from Docker or from the backup

@@ -16,6 +16,7 @@ from collections.abc import Iterator
 import msgspec
 
 from cube.model.ids import NodeId
+from cube.model.prose import Prose
 from cube.model.storage.operations import Copy, CopyId, FailureCode, VolumeFailure
 from cube.model.storage.streams import ServerFault, Stream
 from cube.model.storage.volumes import VolumeKey
@@ -28,6 +29,7 @@ FAILOVERS_MAX = 2_000  # beyond this, the set with the most records loses its ol
 # Automatic failovers leave most of ACTIVE_OPERATIONS_MAX to other applications.
 OWNER_ACTIVE_FAILOVERS_MAX = 20
 FAILOVER_ATTEMPTS_MAX = 5  # automatic ones; a successful round resets the count
+PATH_CHARS_MAX = 200  # of a BusyFile or an ArrivingFile
 PARTIAL_PREFIX = ".cube-partial-"  # a salvage keeps a file that it replaces as PREFIX + SIZE-NAME
 MISSED_ROUNDS_MAX = 3  # a standby that has missed this many rounds is reported as late
 REPLACE_AFTER_MS = 600_000  # how long a standby may be down or failing before another is chosen
@@ -65,12 +67,35 @@ class StandbyCopy(msgspec.Struct, frozen=True, kw_only=True):
         return max(self.at_ms, now_ms) if self.in_sync else self.at_ms
 
 
+class BusyFile(msgspec.Struct, frozen=True):
+    """The largest file that a freeze has to read whole, as `VOLUME/PATH`.
+
+    `pause_ms` is the size of all such files divided by the measured speed. The state machine sets
+    `lag_ms` (see Freezes) and `age_ms`, the time since a round last confirmed these figures.
+    """
+
+    path: Prose
+    size_bytes: int
+    pause_ms: int
+    lag_ms: int = 0
+    age_ms: int = 0
+
+
+class ArrivingFile(msgspec.Struct, frozen=True):
+    """A file that a long round is sending, as `VOLUME/PATH`."""
+
+    path: Prose
+    size_bytes: int
+    done_bytes: int
+
+
 class Freezes(msgspec.Struct, frozen=True, kw_only=True):
     """The cost of a standby's rounds to its tasks. See cube.data.protection.freeze_budget."""
 
     recent_ms: tuple[int, ...] = ()  # oldest first, with 0 for a round without a freeze
     debt_ms: int = 0  # as of the good copy, and including its freeze
     lag_ms: int = 0  # how old the good copy was when it arrived
+    busy_file: BusyFile | None = None
 
 
 class Standby(msgspec.Struct, frozen=True, kw_only=True):
@@ -108,6 +133,7 @@ class Standby(msgspec.Struct, frozen=True, kw_only=True):
     lacks_watches: bool = False
     stream: Stream | None = None
     freezes: Freezes = Freezes()
+    arriving: ArrivingFile | None = None  # until the current round ends
 
     @property
     def volume(self) -> str:
@@ -283,6 +309,15 @@ class RecordStandbyRound(msgspec.Struct, frozen=True, kw_only=True, tag="standby
     image_differs: bool = False
     is_source_full: bool = False
     lacks_watches: bool = False
+    busy_file: BusyFile | None = None
+
+
+class RecordStandbyProgress(msgspec.Struct, frozen=True, tag="standby_progress"):
+    """A command to set Standby.arriving. It is ignored unless `round` is Standby.round + 1."""
+
+    id: str
+    round: int
+    arriving: ArrivingFile | None
 
 
 class FenceFailover(msgspec.Struct, frozen=True, kw_only=True, tag="failover_fence"):

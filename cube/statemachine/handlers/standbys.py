@@ -41,9 +41,11 @@ from cube.model.storage.requests import (
 from cube.model.storage.standbys import (
     DISCARDED_MAX,
     FAILOVER_ATTEMPTS_MAX,
+    PATH_CHARS_MAX,
     AssignStandby,
     DiscardedCopy,
     EndStandby,
+    RecordStandbyProgress,
     RecordStandbyRound,
     Standby,
     StandbyCopy,
@@ -58,13 +60,28 @@ from cube.statemachine.handlers.failover_records import follow_series
 from cube.statemachine.handlers.volume_copies import end_reuse, put_data, set_aside
 
 
-def change(draft: Draft, body: AssignStandby | EndStandby | RecordStandbyRound) -> Outcome:
+def change(
+    draft: Draft, body: AssignStandby | EndStandby | RecordStandbyRound | RecordStandbyProgress
+) -> Outcome:
     if isinstance(body, AssignStandby):
         return _assign(draft, body)
     standby = draft.storage.standby(body.id)
     if standby is None:
         return Rejected(RejectReason.NOT_FOUND, f"there is no standby {body.id}")
+    if isinstance(body, RecordStandbyProgress):
+        return _record_progress(draft, standby, body)
     return _end(draft, standby) if isinstance(body, EndStandby) else _record(draft, standby, body)
+
+
+def _record_progress(draft: Draft, standby: Standby, body: RecordStandbyProgress) -> Outcome:
+    if body.round != standby.round + 1:
+        return Done(changed=False)
+    file = body.arriving
+    arriving = file and msgspec.structs.replace(file, path=file.path[-PATH_CHARS_MAX:])
+    after = msgspec.structs.replace(standby, arriving=arriving)
+    standbys = tuple(after if one is standby else one for one in draft.storage.standbys)
+    draft.storage = msgspec.structs.replace(draft.storage, standbys=standbys)
+    return Done()
 
 
 def _assign(draft: Draft, body: AssignStandby) -> Outcome:
@@ -351,6 +368,7 @@ def _record(draft: Draft, standby: Standby, body: RecordStandbyRound) -> Outcome
         image_differs=body.image_differs,
         is_source_full=body.is_source_full,
         lacks_watches=body.lacks_watches,
+        arriving=None,
     )
     if body.copy is not None and (missing := draft.storage.missing(standby.source, standby.names)):
         failure = VolumeFailure(FailureCode.NO_DATA, missing[0])
@@ -377,7 +395,7 @@ def _record(draft: Draft, standby: Standby, body: RecordStandbyRound) -> Outcome
         after = msgspec.structs.replace(
             after, copy=copy, failure=None, failures=0, failed_failovers=0, was_deleted=False
         )
-        freezes = after_round(standby, copy, body.age_ms)
+        freezes = after_round(standby, copy, body.age_ms, body.busy_file)
         after = msgspec.structs.replace(after, freezes=freezes)
         _discard_superseded(draft, after)
         if standby.failure is not None or not standby.has_own_copy:

@@ -13,7 +13,13 @@ from cube.data.volumes.task_volumes import (
     offered_volumes,
     unrecorded_volumes,
 )
-from cube.model.commands.storage import AdoptVolume, MountedVolumes, ReportVolumes, SeenVolume
+from cube.model.commands.storage import (
+    AdoptVolume,
+    MountedVolumes,
+    RecordSaving,
+    ReportVolumes,
+    SeenVolume,
+)
 from cube.model.ids import NodeId
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.reasons import StopReason
@@ -29,7 +35,13 @@ from cube.statemachine.handlers.volume_copies import keep_moved_copies, put_data
 from cube.statemachine.handlers.volume_operations import replace_tasks, revive_slots
 
 
-def change(draft: Draft, body: ReportVolumes | AdoptVolume | RelocateVolume) -> Outcome:
+def change(
+    draft: Draft, body: ReportVolumes | AdoptVolume | RelocateVolume | RecordSaving
+) -> Outcome:
+    if isinstance(body, RecordSaving):
+        if (server := draft.task(body.task_id)) is not None:
+            draft.put_task(msgspec.structs.replace(server, saving=body.saving), "")
+        return Done(changed=server is not None)
     if isinstance(body, RelocateVolume):
         return _start_afresh(draft, body) or volumes.relocate(draft, body)
     if draft.node(body.node_id) is None:

@@ -15,7 +15,7 @@ from cube.data.deploys.belongings import external_volumes
 from cube.data.deploys.database_accounts import accounts_of
 from cube.data.deploys.database_outsiders import has_had_outsiders, is_outsider
 from cube.data.deploys.major_upgrades import database_volumes
-from cube.data.protection.unchanged_files import is_loose
+from cube.data.protection.unchanged_files import is_loose, is_stranded_cache
 from cube.data.specs.anonymous_volumes import is_scratch, keeps_volume_at
 from cube.data.volumes import owners as volume_owners
 from cube.data.volumes.claims import records_named
@@ -85,6 +85,7 @@ def assign_to_node(draft: Draft, job: Job, records: Records, at: NodeId) -> None
 def _leave_behind(draft: Draft, volume_set: VolumeSet) -> None:
     """Drop a loose set's records, and set its copies aside. See cube.data.protection.unchanged_files."""
     node_id = volume_set.node_id
+    may_have_data = not is_stranded_cache(draft.base, volume_set)
     for record in volume_set.records:
         draft.drop_volume(record)
     for name in volume_set.names:
@@ -94,8 +95,8 @@ def _leave_behind(draft: Draft, volume_set: VolumeSet) -> None:
             copy_id=draft.storage.data_of(node_id, name).copy_id,
             replaced_by=OperationKind.MOVE,
             at_ms=draft.now_ms,
-            is_kept=True,
-            is_unexamined=True,
+            is_kept=may_have_data,
+            is_unexamined=may_have_data,
         )
         volume_copies.set_aside(draft, copy)
         volume_copies.put_placeholder(draft, node_id, name, f"{draft.index}")

@@ -15,7 +15,7 @@ import psutil
 from cube.drivers.docker.engine.frames import Frames
 from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import FailureCode, engine_name
-from cube.model.storage.standbys import log_id
+from cube.model.storage.standbys import ArrivingFile, log_id
 from cube.volumes.adapters.toolbox import SCRATCH, VOLUMES, AttachedTool, Tool, Toolbox, ToolMount
 from cube.volumes.adapters.toolbox_image import MIRROR_MODULE, PYTHON, PYTHON_MODULES
 from cube.volumes.adapters.transfer_link import Link
@@ -32,33 +32,33 @@ class _Reply(msgspec.Struct):
     result: Any = None
     code: FailureCode | None = None
     detail: str = ""
+    is_working: bool = False  # the reply is still to come
+    progress: tuple[str, int, int] | None = None
 
 
 class MirrorProcess:
-    """The running program. It is no longer usable once a call has failed or was cancelled."""
+    """The running program. It is no longer usable once a call has failed or was cancelled.
+
+    `arriving` is the file that the program was receiving a moment ago.
+    """
 
     def __init__(self, toolbox: Toolbox, tool: AttachedTool) -> None:
         self._toolbox = toolbox
         self._tool = tool
         self._frames = Frames()
+        self._output = {"stdout": b"", "stderr": b""}
         self.is_usable = True
+        self.arriving: ArrivingFile | None = None
 
     async def call(self, *command: object, silence_s_max: float | None = SILENCE_S_MAX) -> Any:
         """Run a command, and return its result. May raise VolumeFailed."""
         loop = asyncio.get_running_loop()
-        output = {"stdout": b"", "stderr": b""}
         self.is_usable = False
         try:
             await loop.sock_sendall(self._tool.socket, msgspec.json.encode(command) + b"\n")
-            while not output["stdout"].endswith(b"\n"):
-                async with asyncio.timeout(silence_s_max):
-                    data = await loop.sock_recv(self._tool.socket, REPLY_BYTES_MAX)
-                if not data:
-                    last_line = output["stderr"].strip().rpartition(b"\n")[2]
-                    raise ConnectionError(last_line.decode(errors="replace") or "it has stopped")
-                for stream, piece in self._frames.feed(data):
-                    output[stream] = (output[stream] + piece).lstrip()[-REPLY_BYTES_MAX:]
-            reply = msgspec.json.decode(output["stdout"], type=_Reply)
+            while (reply := await self._next_line(silence_s_max)).is_working:
+                self.arriving = ArrivingFile(*reply.progress) if reply.progress else None
+            self.arriving = None
         except (OSError, ValueError, msgspec.DecodeError) as error:
             detail = f"a helper container failed: {str(error) or 'timed out'}"
             raise VolumeFailed(FailureCode.ENGINE, detail) from error
@@ -66,6 +66,21 @@ class MirrorProcess:
             raise VolumeFailed(reply.code, reply.detail)
         self.is_usable = True
         return reply.result
+
+    async def _next_line(self, silence_s_max: float | None) -> _Reply:
+        output = self._output
+        while b"\n" not in output["stdout"]:
+            async with asyncio.timeout(silence_s_max):
+                data = await asyncio.get_running_loop().sock_recv(
+                    self._tool.socket, REPLY_BYTES_MAX
+                )
+            if not data:
+                last_line = output["stderr"].strip().rpartition(b"\n")[2]
+                raise ConnectionError(last_line.decode(errors="replace") or "it has stopped")
+            for stream, piece in self._frames.feed(data):
+                output[stream] = output[stream][-REPLY_BYTES_MAX:] + piece
+        line, _, output["stdout"] = output["stdout"].partition(b"\n")
+        return msgspec.json.decode(line, type=_Reply)
 
     async def attach_to(self, link: Link) -> None:
         """Connect the program's pipes to those of the program at the link's other end."""

@@ -118,8 +118,8 @@ class Stage:
 
     async def _try_capture(self, *, is_frozen: bool) -> Instant | None:
         instant = self.now()
-        if (is_staged := await self.mirror.call("capture", is_frozen)) is None:
-            raise VolumeFailed(FailureCode.NO_SPACE)
+        if isinstance(is_staged := await self.mirror.call("capture", is_frozen), str):
+            raise VolumeFailed(FailureCode.NO_SPACE, is_staged)
         return instant if is_staged else None
 
     async def _freeze(

@@ -19,8 +19,9 @@ from cube.drivers.docker.storage.copies import LABEL_SINGLE_FILE
 from cube.model.cluster import ClusterState
 from cube.model.errors import VolumeFailed
 from cube.model.job import MountSpec
-from cube.model.storage.operations import FailureCode, engine_name
-from cube.model.storage.standbys import Standby
+from cube.model.levels import LEVEL_0_7
+from cube.model.storage.operations import FailureCode, VolumeFailure, engine_name
+from cube.model.storage.standbys import BusyFile, Standby
 from cube.ports.standbys import SourceStatus
 from cube.volumes.adapters.mirror import MirrorProcess
 from cube.volumes.adapters.staging import EngineStaging, Stage
@@ -111,9 +112,12 @@ class StandbySession:
             await self._last_pass(stage.mirror, request.move_id)
             return t.Reply(size_bytes=await stage.finish())
         except VolumeFailed as error:
+            failure = error.failure
+            if failure.code is FailureCode.NO_SPACE and self._states.state.level >= LEVEL_0_7:
+                failure = VolumeFailure(FailureCode.SOURCE_NO_SPACE, failure.detail)
             if not stage.mirror.is_usable:
-                raise
-            return t.Reply(failure=error.failure)
+                raise VolumeFailed(failure.code, failure.detail) from error
+            return t.Reply(failure=failure)
 
     async def _capture(self, stage: Stage, request: t.Capture) -> t.Reply:
         asked_ms = stage.now().monotonic_ms
@@ -137,7 +141,14 @@ class StandbySession:
             size_bytes = await stage.finish()
         delay_ms = instant.monotonic_ms - asked_ms
         delay_ms -= delay_ms * CLOCK_DRIFT_PER_MILLE // 1000
-        return t.Reply(size_bytes=size_bytes, freeze_ms=instant.freeze_ms, delay_ms=delay_ms)
+        compared_bytes, busy = await stage.mirror.call("take_costs")
+        return t.Reply(
+            size_bytes=size_bytes,
+            freeze_ms=instant.freeze_ms,
+            delay_ms=delay_ms,
+            compared_bytes=compared_bytes,
+            busy_file=BusyFile(*busy) if busy else None,
+        )
 
     def _turn(self) -> contextlib.AbstractAsyncContextManager[None]:
         return self._turns.take(standby_owner(self._states.state, self._standby))

@@ -6,7 +6,7 @@ from cube.cluster.state_feed import States
 from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import FailureCode
 from cube.model.storage.requests import StartMove
-from cube.model.storage.standbys import Standby
+from cube.model.storage.standbys import ArrivingFile, Standby
 from cube.ports.standbys import RoundResult, SourceStatus
 from cube.volumes.adapters.mirror import standby_mounts
 from cube.volumes.adapters.toolbox import Toolbox
@@ -35,6 +35,10 @@ class MirrorStandbyTransfer:
     @property
     def is_open(self) -> bool:
         return self._receiver.mirror is not None and not self._receiver.is_broken
+
+    @property
+    def arriving(self) -> ArrivingFile | None:
+        return self._receiver.mirror.arriving if self._receiver.mirror else None
 
     async def open(self, standby: Standby) -> None:
         await self.close()
@@ -66,6 +70,8 @@ class MirrorStandbyTransfer:
                     sent_bytes=receiver.received_bytes - before_bytes if has_changes else 0,
                     freeze_ms=reply.freeze_ms,
                     delay_ms=reply.delay_ms,
+                    compared_bytes=reply.compared_bytes,
+                    busy_file=reply.busy_file,
                 )
         raise VolumeFailed(reply.failure.code, reply.failure.detail)
 

@@ -39,7 +39,7 @@ LABEL_TOOLS_IMAGE = "cube.tools"
 UTILITIES = (
     *("sh", "cat", "chmod", "chown", "cp", "date", "du", "env", "find", "flock", "grep", "head"),
     *("ln", "ls", "mkdir", "mkfifo", "mv", "rm", "sleep", "sort", "stat", "sync", "timeout"),
-    *("touch", "tr", "wc", "xargs", "comm", "cut", "sed", "uniq", "sha256sum", "dd"),
+    *("touch", "tr", "wc", "xargs", "comm", "cut", "sed", "uniq", "sha256sum", "dd", "od"),
 )
 PYTHON = "python"  # the agent's own, with only the modules that MIRROR_MODULE loads
 PYTHON_MODULES = "modules"

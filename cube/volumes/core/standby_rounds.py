@@ -32,6 +32,7 @@ RETRY_MS_MAX = 60_000
 FREEZE_RETRY_FACTOR = 10
 FREEZE_RETRY_MS_MAX = 3_600_000
 RELAXED_LOSS_MS = 3_600_000  # a set with such a max_loss has asked for rare rounds
+COMPARED_BYTES_PER_MS = 25_000  # the average rate at which rounds may read unchanged data
 _DOUBLINGS_MAX = 16
 
 
@@ -94,14 +95,25 @@ def unused_mounts(state: ClusterState, volume_set: VolumeSet) -> list[MountSpec]
     ]
 
 
-def round_gap_ms(state: ClusterState, volume_set: VolumeSet, standby: Standby, took_ms: int) -> int:
-    """Return how long to wait after the end of the last round, which took `took_ms`."""
+def round_gap_ms(
+    state: ClusterState,
+    volume_set: VolumeSet,
+    standby: Standby,
+    took_ms: int,
+    compared_bytes: int = 0,
+) -> int:
+    """Return how long to wait after the end of the last round, which took `took_ms`.
+
+    A round that had to read much to find its changes delays the next, as far as `max_loss` allows.
+    """
     failure = standby.failure
     if is_last_round_due(state, standby):
         return 0 if failure is None else RETRY_MS_MIN
     period_ms = round_period_ms(state, volume_set, standby)
     if failure is None:
-        return max(0, period_ms - took_ms)
+        latest_ms = protection_of(state, volume_set).max_loss_ms // 2 - standby.freezes.lag_ms
+        for_work_ms = min(compared_bytes // COMPARED_BYTES_PER_MS, latest_ms)
+        return max(0, max(period_ms, for_work_ms) - took_ms)
     interval_ms = protection_of(state, volume_set).interval_ms
     pause_max_ms = backup_options(state, volume_set).pause_max_ms
     factor = 1 << min(max(0, standby.failures - 1), _DOUBLINGS_MAX)

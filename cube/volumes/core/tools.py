@@ -23,6 +23,7 @@ class Mounts(enum.Enum):
     STAGING = enum.auto()  # temporary volumes, which only Cube's own programs write to
     IDLE_COPIES = enum.auto()  # those, or a standby's copy while its rounds are held back
     NEW_COPIES = enum.auto()  # volumes that were just created, and that no task has had yet
+    OWN_VOLUME = enum.auto()  # one that the starting task mounts whole, and may write to anyway
     ANY_VOLUME = enum.auto()
 
 
@@ -62,10 +63,12 @@ class Purpose(enum.Enum):
     UPGRADE_DATABASE = "duplicate a database for an upgrade", Mounts.ANY_VOLUME, Trust.PLAIN
     COPY_BESIDE = "add a volume's other files to a base backup", Mounts.ANY_VOLUME, Trust.PLAIN
     STAGE_WAL = "copy WAL out of a running database", Mounts.ANY_VOLUME, Trust.PLAIN
+    PREPARE_REDIS = "turn a Redis snapshot into a log", Mounts.OWN_VOLUME, Trust.PLAIN
     LOCATE_DATABASE = "find a restored data directory", Mounts.NEW_COPIES, Trust.PLAIN
 
     ASK_VERSION = "ask PostgreSQL for its version", Mounts.NOTHING, Trust.JOB_IMAGE
     REPLAY_WAL = "replay WAL in a restored copy", Mounts.NEW_COPIES, Trust.JOB_IMAGE
+    REPLAY_REDIS = "turn a Redis log into a snapshot", Mounts.OWN_VOLUME, Trust.JOB_IMAGE
 
     def __init__(self, description: str, mounts: Mounts, trust: Trust) -> None:
         self.description = description
@@ -76,9 +79,10 @@ class Purpose(enum.Enum):
         """Return True if this row allows the Docker volume. No job can name a staging volume."""
         if engine_name.startswith(STAGING_PREFIX):
             is_exposed = is_writable and self.trust is Trust.JOB_IMAGE
-            return not is_exposed and self.mounts not in (Mounts.NOTHING, Mounts.AGENT_DIRECTORY)
+            without_staging = Mounts.NOTHING, Mounts.AGENT_DIRECTORY, Mounts.OWN_VOLUME
+            return not is_exposed and self.mounts not in without_staging
         if self.mounts is Mounts.IDLE_COPIES:
             return is_copy_name(engine_name) and not is_writable
         if self.mounts is Mounts.NEW_COPIES:
             return is_copy_name(engine_name)
-        return self.mounts is Mounts.ANY_VOLUME
+        return self.mounts in (Mounts.OWN_VOLUME, Mounts.ANY_VOLUME)

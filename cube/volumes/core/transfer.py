@@ -15,7 +15,7 @@ from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.model.storage.operations import VolumeFailure
 from cube.model.storage.requests import OperationKind, StartVolumeOperation
-from cube.model.storage.standbys import Standby
+from cube.model.storage.standbys import BusyFile, Standby
 from cube.ports.standbys import SourceStatus
 from cube.volumes.core.standby_rounds import may_run
 
@@ -88,6 +88,8 @@ class Reply(msgspec.Struct, frozen=True, kw_only=True):
     size_bytes: int = 0  # of all volumes
     freeze_ms: int = 0
     delay_ms: int = 0  # the copy's instant is at least this long after the request
+    compared_bytes: int = 0  # see RoundResult
+    busy_file: BusyFile | None = None
     failure: VolumeFailure | None = None  # of a standby's round, if the connection remains usable
     wall_ms: int = 0  # in a salvage, the time on the clock that stamps the source's files
 

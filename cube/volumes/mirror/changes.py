@@ -72,6 +72,13 @@ def _is_suspect(found: Compared) -> bool:
     )
 
 
+def _is_replaced_directory(found: Compared) -> bool:
+    _, status, row = found
+    if row is None or not row.is_directory:
+        return False
+    return status is None or not is_directory(status) or inode_of(status) != row.inode
+
+
 def changed_at_ns(status: os.stat_result) -> int:
     """Return the ctime, rounded up if the file system keeps only whole seconds."""
     return status.st_ctime_ns if status.st_ctime_ns % SECOND_NS else status.st_ctime_ns + SECOND_NS
@@ -141,6 +148,8 @@ class Source:
         for path in sorted(parents - {b""}):
             if is_directory(status := self.tree.status(path)):
                 yield Change([path], status)
+            elif row := self.index.get(path):  # it was renamed meanwhile, and is corrected later
+                self.index.put(path, row._replace(stamp=unsettled_stamp()))
 
     def _differences(self, hints: Hints, work_max: int | None) -> Iterator[Compared]:
         links: set[bytes] = set()
@@ -149,7 +158,11 @@ class Source:
                 raise TooMuchWork
             if differs(found) or (found.status and found.path in hints.changed):
                 self.work += 1
-                if found.path not in links:
+                if _is_replaced_directory(found):
+                    if work_max and self.index.count_below(found.path, work_max) == work_max:
+                        raise TooMuchWork
+                    links.update(self.index.links_into(found.path))
+                elif found.path not in links:
                     links.update(self._links_of(found))
                 yield found
         # A task may have written through a hard link that it has deleted since.

@@ -222,10 +222,17 @@ def free_bytes(place: int | str) -> int:
     return disk.f_bavail * disk.f_frsize
 
 
+class NoSpace(OSError):
+    def __init__(self, needed_bytes: int, free_bytes: int) -> None:
+        super().__init__(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        self.amounts = f"{needed_bytes} {free_bytes}"  # the detail of FailureCode.NO_SPACE
+
+
 def require_space(place: int | str, needed_bytes: int, needed_inodes: int = 0) -> None:
     disk = os.statvfs(place)
-    lacks_inodes = disk.f_files > 0 and disk.f_favail < needed_inodes  # btrfs has no limit
-    if lacks_inodes or disk.f_bavail * disk.f_frsize < needed_bytes:
+    if (free := disk.f_bavail * disk.f_frsize) < needed_bytes:
+        raise NoSpace(needed_bytes, free)
+    if disk.f_files > 0 and disk.f_favail < needed_inodes:  # btrfs has no limit
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
@@ -239,15 +246,20 @@ def try_to_clone(source: int, target: int) -> bool:
 
 def copy_contents(source: int, target: int, spare_bytes: int) -> None:
     """Clone or copy a file into an empty one, keeping its holes and `spare_bytes` of free space."""
-    if try_to_clone(source, target):
-        return
-    require_space(target, os.fstat(source).st_blocks * 512 + spare_bytes)
-    copy_from(source, target, 0)
+    if not try_to_clone(source, target):
+        copy_from(source, target, 0, spare_bytes)
 
 
-def copy_from(source: int, target: int, offset: int) -> None:
+def write_at(file: int, data: bytes, offset: int) -> None:
+    written = 0
+    while written < len(data):
+        written += os.pwrite(file, data[written:], offset + written)
+
+
+def copy_from(source: int, target: int, offset: int, spare_bytes: int) -> None:
     """Copy a file's data from `offset` on to the same place in another file."""
     status = os.fstat(source)
+    require_space(target, min(status.st_blocks * 512, status.st_size - offset) + spare_bytes)
     while (start := next_data(source, offset)) is not None and start < status.st_size:
         end = _seek(source, start, os.SEEK_HOLE) or start
         os.lseek(target, start, os.SEEK_SET)

@@ -134,6 +134,17 @@ class Index:
         paths = (parent + name for parent, name in rows)
         return [other for other in paths if other != path and volume_of(other) == volume_of(path)]
 
+    def links_into(self, path: bytes) -> list[bytes]:
+        """Return the paths outside a directory that share an inode with a file below it."""
+        inodes = f"SELECT inode FROM entries WHERE {_BELOW} AND NOT is_directory"
+        query = f"SELECT parent, name FROM entries WHERE inode IN ({inodes}) AND NOT ({_BELOW})"
+        paths = (parent + name for parent, name in self._db.execute(query, _range(path) * 2))
+        return [other for other in paths if volume_of(other) == volume_of(path)]
+
+    def count_below(self, path: bytes, limit: int) -> int:
+        query = f"SELECT count(*) FROM (SELECT 1 FROM entries WHERE {_BELOW} LIMIT ?)"
+        return int(self._db.execute(query, (*_range(path), limit)).fetchone()[0])
+
     def children(self, path: bytes) -> Iterator[tuple[bytes, Row]]:
         query = "SELECT * FROM entries WHERE parent = ? AND name > ? ORDER BY name LIMIT ?"
         name = b""

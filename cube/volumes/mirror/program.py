@@ -1,7 +1,7 @@
 """Run the agent's commands: `program (Sending | Receiving) ROOT`.
 
 Each line of input is a JSON list of a method's name and its arguments. The reply is a line with an
-object that has a `result`, or a `code` and a `detail`. Empty lines show that the work goes on. The
+object that has a `result`, or a `code` and a `detail`. Objects with `is_working` may come before it. The
 program accepts nothing after an error, and ends as soon as its input does.
 """
 
@@ -20,7 +20,7 @@ import threading
 import time
 from typing import IO
 
-from cube.volumes.mirror import files, stream
+from cube.volumes.mirror import files, records, stream
 from cube.volumes.mirror.changes import Source
 from cube.volumes.mirror.index import Row
 from cube.volumes.mirror.receiver import Replica
@@ -32,6 +32,7 @@ CUT_SHORT = "the stream of changes was cut short"
 HEARTBEAT_S = 10.0
 BUFFER_BYTES = 64 << 10
 EARLY_ROUNDS_CPU_SHARE = 0.05
+SHOWN_PATH_CHARS_MAX = 200
 INDEX_ROOM_BYTES_MIN = 512 << 20
 
 
@@ -72,6 +73,10 @@ class _End:
     def abort(self) -> None:
         """Free the disk space of unfinished work."""
 
+    def progress(self) -> tuple[str, int, int] | None:
+        """Return the file that is arriving, its size and how much has come. Any thread may call this."""
+        return None
+
 
 class Sending(_End):
     """The commands for the end that reads the volumes. First call connect() or copy_locally()."""
@@ -86,8 +91,8 @@ class Sending(_End):
     def connect(self) -> None:
         """Learn what the receiver has."""
         incoming, outgoing = self._open_pipes()
-        for path, *row in stream.read_sequence(incoming):
-            self._source.index.put(path, Row(*row))
+        for value in records.read_sequence(incoming):
+            self._source.index.put(*stream.described_row(value))
         self._remote = stream.RemoteCopy(incoming, outgoing)
         self._begin(self._remote)
 
@@ -106,18 +111,26 @@ class Sending(_End):
         root = self._root
         self._sender = Sender(self._source, sink, memory=f"{root}/tmp", scratch=f"{root}/scratch")
         self.catch_up = self._sender.catch_up
+        self.prepare_capture = self._sender.prepare_capture
         self.prepare_freeze = self._sender.prepare_freeze
         self.confirm_capture = self._sender.confirm_capture
 
-    def capture(self, is_frozen: bool) -> bool | None:
-        """Return True if the remaining changes are staged, or None if there is no room for them."""
+    def capture(self, is_frozen: bool) -> bool | str:
+        """Return True if the remaining changes are staged. Without room for them, return a detail."""
         try:
             return self._sender.capture_frozen() if is_frozen else self._sender.capture_live()
         except OSError as error:  # the program must live on, so that the set can leave this disk
             if error.errno not in (errno.ENOSPC, errno.EDQUOT, errno.EROFS):
                 raise
-        self._sender.discard_capture()
-        return None
+            self._sender.discard_capture()
+            return error.amounts if isinstance(error, files.NoSpace) else ""
+
+    def take_costs(self) -> tuple[int, tuple[str, int, int] | None]:
+        """Return the bytes that were read only to compare them, and the fields of a BusyFile."""
+        compared_bytes = self._sender.compared_bytes + self._remote.compared_bytes
+        self._sender.compared_bytes = self._remote.compared_bytes = 0
+        busy = self._sender.busy_file
+        return min(compared_bytes, SIZE_BYTES_MAX), busy and (_shown(busy.path), *busy[1:])
 
     def limit_bandwidth(self, bytes_per_s: int) -> None:
         self._remote.limit_bytes_per_s = bytes_per_s
@@ -198,14 +211,15 @@ class Receiving(_End):
         used_bytes = 0
         for replica in self._replicas.values():
             for path, row in replica.describe():
-                stream.write(self._outgoing, (path, *row[:-1]))  # without its fingerprint
+                records.write(self._outgoing, (path, *row[:-1]))  # without its fingerprint
                 used_bytes += row.used_bytes
         self._reply(None)
         return used_bytes
 
     def receive(self, spare_bytes: int) -> None:
         """Receive a sequence of records, and keep this much space free."""
-        for record in stream.read_sequence(self._incoming):
+        for record in records.read_sequence(self._incoming):
+            stream.check_record(record)
             kind, path, *arguments = record
             replica = self._replicas[files.volume_of(path)]
             replica.spare_bytes = spare_bytes
@@ -215,7 +229,7 @@ class Receiving(_End):
                 replica.receive(record, self._incoming)
 
     def _reply(self, value: bytes | None) -> None:
-        stream.write(self._outgoing, value)
+        records.write(self._outgoing, value)
         self._outgoing.flush()
 
     def flush(self) -> None:
@@ -237,12 +251,24 @@ class Receiving(_End):
         for replica in self._replicas.values():
             replica.discard_round()
 
+    def progress(self) -> tuple[str, int, int] | None:
+        arriving = (replica.progress for replica in list(self._replicas.values()))
+        return next(((_shown(found[0]), *found[1:]) for found in arriving if found), None)
+
+
+def _shown(path: bytes) -> str:
+    """Return the end of a path, without the characters that a terminal would interpret."""
+    text = path.decode(errors="replace")[-SHOWN_PATH_CHARS_MAX:]
+    return "".join(char if char.isprintable() else "?" for char in text)
+
 
 def _describe(error: Exception) -> dict[str, str]:
     """Return a FailureCode and its detail. The names of files are data, so they are left out."""
     match error:
         case VolumeDeleted():
             return {"code": "no_data", "detail": str(error)}
+        case files.NoSpace():
+            return {"code": "no_space", "detail": error.amounts}
         case (
             OSError(errno=errno.ENOSPC | errno.EDQUOT)
             | sqlite3.Error(sqlite_errorcode=sqlite3.SQLITE_FULL)
@@ -268,13 +294,13 @@ def _read_commands(commands: queue.Queue[str]) -> None:
     os._exit(0)
 
 
-def _beat(clock: int) -> None:
-    """Print an empty line whenever the main thread, whose CPU clock this is, has done any work."""
+def _beat(clock: int, end: _End) -> None:
+    """Print a line whenever the main thread, whose CPU clock this is, has done any work."""
     while True:
         before_ns = time.clock_gettime_ns(clock)
         time.sleep(HEARTBEAT_S)
         if time.clock_gettime_ns(clock) != before_ns:
-            os.write(1, b"\n")
+            _answer({"is_working": True, "progress": end.progress()})
 
 
 def main(role: str, root: str) -> None:
@@ -283,10 +309,10 @@ def main(role: str, root: str) -> None:
     commands: queue.Queue[str] = queue.Queue(maxsize=1)
     clock = time.pthread_getcpuclockid(threading.get_ident())
     threading.Thread(target=_read_commands, args=[commands]).start()
-    threading.Thread(target=_beat, args=[clock], daemon=True).start()
     end = _End(root)
     try:
         end = Sending(root) if role == Sending.__name__ else Receiving(root)
+        threading.Thread(target=_beat, args=[clock, end], daemon=True).start()
         while True:
             name, *arguments = json.loads(commands.get())
             _answer({"result": getattr(end, name)(*arguments)})

@@ -12,10 +12,11 @@ import marshal
 import os
 import stat
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import IO, Any
 
-from cube.volumes.mirror import files, stream
+from cube.volumes.mirror import files, records, stream
+from cube.volumes.mirror.blocks import Extent, digests_of, write_extents
 from cube.volumes.mirror.files import Entry, Tree, is_directory
 from cube.volumes.mirror.index import (
     Audit,
@@ -82,6 +83,7 @@ class Replica:
         self._unapplied_bytes = 0
         self._unapplied_entries = 0
         self.spare_bytes = 0
+        self.progress: tuple[bytes, int, int] | None = None  # a path, its size, and an offset in it
 
     def recover(self, committed: int) -> None:
         """Apply the rounds up to `committed`, and discard the others."""
@@ -123,11 +125,11 @@ class Replica:
         if not (row and status) or row._replace(fingerprint=0) != wanted or status.st_nlink > 1:
             return None
         with files.closing(os.open(self._tree.locate(path), files.READING)) as file:
-            return b"".join(map(stream.digest_of, stream.blocks_of(file, row.size_bytes)))
+            return digests_of(file, row.size_bytes)
 
     def receive(self, record: tuple[Any, ...], incoming: IO[bytes]) -> None:
         """Add a record to the round, with the blocks that follow it."""
-        blocks = self._within_space(stream.read_sequence(incoming))
+        blocks = self._extents(Entry(*record[2]), incoming) if record[0] == stream.PUT else iter(())
         needs_inode = record[0] == stream.PUT and not record[3]
         self._claim(ENTRY_BYTES if needs_inode else RECORD_BYTES)
         self._claim(PATH_COPIES * len(marshal.dumps(record)))
@@ -137,13 +139,13 @@ class Replica:
                 self._checkpoint(self._index.position())
             return
         self._round = self._round or open(f"{self._directory}/arriving", "wb")  # noqa: SIM115
-        stream.write(self._round, record)
+        records.write(self._round, record)
         self._unapplied_entries += needs_inode
         if record[0] == stream.PUT:
             self._check(Entry(*record[2]), in_place=record[3])
             for block in blocks:
-                stream.write(self._round, block)
-            stream.write(self._round, None)
+                records.write(self._round, block)
+            records.write(self._round, None)
 
     def _check(self, entry: Entry, *, in_place: bool) -> None:
         """Raise now if the entry cannot be applied, because a committed round must not fail."""
@@ -155,10 +157,14 @@ class Replica:
                 trial.write(entry._replace(paths=[b"trial"]), lambda _: None)
                 trial.remove(b"trial")
 
-    def _within_space(self, blocks: Iterable[stream.Extent]) -> Iterator[stream.Extent]:
-        for offset, data in blocks:
+    def _extents(self, entry: Entry, incoming: IO[bytes]) -> Iterator[Extent]:
+        for extent in records.read_sequence(incoming):
+            stream.check_extent(extent, entry.size_bytes)
+            offset, data = extent
+            self.progress = entry.paths[0], entry.size_bytes, offset
             self._claim(RECORD_BYTES if isinstance(data, int) else len(data))
             yield offset, data
+        self.progress = None
 
     def _claim(self, size_bytes: int) -> None:
         self._unchecked_bytes += size_bytes
@@ -185,7 +191,7 @@ class Replica:
         if self._round is not None:
             self._check_space()
             with self._round as file:
-                stream.write(file, None)
+                records.write(file, None)
                 file.flush()
                 os.fsync(file)
             self._round = None
@@ -215,15 +221,15 @@ class Replica:
     def _replay_round(self, number: int, offset: int) -> None:
         with open(f"{self._directory}/{number}", "rb") as file:
             file.seek(offset)
-            for record in stream.read_sequence(file):
+            for record in records.read_sequence(file, records.read_own):
                 if is_rename := record[0] == stream.RENAME:
                     self._checkpoint((number, offset))
-                self._apply(record, stream.read_sequence(file))
+                self._apply(record, records.read_sequence(file, records.read_own))
                 offset = file.tell()
                 if is_rename:
                     self._checkpoint((number, offset))
 
-    def _apply(self, record: tuple[Any, ...], blocks: Iterator[stream.Extent]) -> None:
+    def _apply(self, record: tuple[Any, ...], blocks: Iterator[Extent]) -> None:
         match record:
             case stream.REMOVE, path:
                 self._tree.remove(path)
@@ -233,13 +239,13 @@ class Replica:
                 self._index.rename(old, new)
             case stream.PUT, path, fields, in_place:
                 entry = Entry(*fields)
-                self._tree.write(entry, lambda file: _write_blocks(file, blocks), in_place=in_place)
+                self._tree.write(entry, lambda file: write_extents(file, blocks), in_place=in_place)
                 next(blocks, None)  # other types of file have an empty sequence
                 fingerprint = _fingerprint(os.lstat(self._tree.locate(path)))
                 for link in entry.paths:
                     self._index.put(link, row_of(entry)._replace(fingerprint=fingerprint))
             case _:
-                raise ValueError("the other node sent an unknown record")
+                raise records.InvalidRecord
 
     def _checkpoint(self, position: tuple[int, int]) -> None:
         self._tree.flush_file_system(self._volume)
@@ -252,19 +258,3 @@ class Replica:
     def _flush_directory(self) -> None:
         with files.closing(os.open(self._directory, os.O_RDONLY)) as directory:
             os.fsync(directory)
-
-
-def _write_blocks(file: int, blocks: Iterable[stream.Extent]) -> None:
-    for offset, data in blocks:
-        if isinstance(data, int):
-            _erase(file, offset, offset + data)
-            continue
-        written = 0
-        while written < len(data):
-            written += os.pwrite(file, data[written:], offset + written)
-
-
-def _erase(file: int, offset: int, end: int) -> None:
-    """Overwrite the data in a range with zeros, without filling its holes."""
-    while (start := files.next_data(file, offset)) is not None and start < end:
-        offset = start + os.pwrite(file, stream.ZERO_PAGE[: end - start], start)

@@ -5,12 +5,14 @@ from __future__ import annotations
 import contextlib
 import os
 import stat
+import statistics
 import time
 from collections import deque
 from collections.abc import Iterator
 from typing import NamedTuple, Protocol
 
-from cube.volumes.mirror import files
+from cube.volumes.mirror import blocks, files, patches
+from cube.volumes.mirror.blocks import Patch, block_bytes
 from cube.volumes.mirror.changes import (
     SECOND_NS,
     TICK_NS,
@@ -23,8 +25,8 @@ from cube.volumes.mirror.changes import (
     try_to_flush,
 )
 from cube.volumes.mirror.files import Entry, ancestors, is_directory
-from cube.volumes.mirror.growing import EarlyCopy
-from cube.volumes.mirror.index import Row, compare, row_of
+from cube.volumes.mirror.index import Row, compare, inode_of, row_of, unsettled_stamp
+from cube.volumes.mirror.patches import Base
 from cube.volumes.mirror.stream import LARGE_BYTES
 from cube.volumes.mirror.watcher import Hints
 
@@ -36,7 +38,9 @@ CAPTURES_MAX = 5  # without a freeze
 STAGED_IN_MEMORY_BYTES_MAX = 32 << 20
 CACHED_BYTES_MAX = 512 << 20  # half of a helper container's memory
 FLUSHED_FILES_MAX = 64  # with more files than this, it is faster to flush the whole file system
-EARLY_COPIES_MAX = 32
+PATCHED_BYTES_MIN = 4 << 20  # a smaller file is always staged whole
+BASES_MAX = 256
+RECENT_SPEEDS_MAX = 5
 REWRITTEN_MAX = 1_000
 SPARE_BYTES = 64 << 20
 
@@ -46,11 +50,15 @@ _CLOCK_REALTIME_COARSE = 5  # the clock that stamps files
 class Sink(Protocol):
     """The copy, on this host or another."""
 
-    def put(self, entry: Entry, file: int, base: Row | None) -> int:
+    def put(self, entry: Entry, file: int, base: Row | None, patch: Patch | None) -> int:
         """Write an entry, and return its Row.digest.
 
-        `base` is the version at its path, if that may be changed in place.
+        `base` is the version at its path, if that may be changed in place. With a `patch` to that
+        version, `file` has only the patch's blocks.
         """
+
+    def digests(self, path: bytes, row: Row) -> bytes | None:
+        """Return the digests of the blocks of this version of a large file, if they are known."""
 
     def remove(self, path: bytes) -> None: ...
 
@@ -60,21 +68,43 @@ class Sink(Protocol):
 class LocalCopy(files.Tree):
     """The Sink for a staging copy."""
 
-    def put(self, entry: Entry, file: int, base: Row | None) -> int:
-        self.write(entry, lambda copy: files.copy_contents(file, copy, SPARE_BYTES))
+    def put(self, entry: Entry, file: int, base: Row | None, patch: Patch | None) -> int:
+        if patch is None:
+            self.write(entry, lambda copy: files.copy_contents(file, copy, SPARE_BYTES))
+            return 0
+        extents = (
+            extent
+            for number, block in blocks.blocks_of(file, entry.size_bytes, patch)
+            for extent in blocks.extents_of(number, block, entry.size_bytes)
+        )
+        self.write(entry, lambda copy: blocks.write_extents(copy, extents), in_place=True)
         return 0
+
+    def digests(self, path: bytes, row: Row) -> bytes | None:
+        with files.closing(os.open(self.locate(path), files.READING)) as file:
+            return blocks.digests_of(file, row.size_bytes)
 
 
 class _Staged(NamedTuple):
     change: Change
     entry: Entry | None = None
     contents: str = ""  # the path of a temporary file
+    patch: Patch | None = None
+
+
+class BusyFile(NamedTuple):
+    """The largest file that a freeze had to read whole, and the usual time for all such files."""
+
+    path: bytes
+    size_bytes: int
+    pause_ms: int
 
 
 class Sender:
     """The passes over a source. Captured files go to the directory `memory` or `scratch`.
 
     `used_bytes` is the disk usage of the copy, and `changed_bytes` adds up the files sent.
+    `compared_bytes` adds up what captures have read of large files only to find their changes.
     """
 
     def __init__(self, source: Source, sink: Sink, *, memory: str, scratch: str) -> None:
@@ -88,8 +118,13 @@ class Sender:
         self._in_memory_bytes = 0
         self._has_renamed = False
         self._busy: list[bytes] = []
-        self._early: dict[bytes, EarlyCopy] = {}
+        self._bases: dict[bytes, Base] = {}  # of the busy files that cannot be cloned
+        self._unchecked: list[tuple[Base, bytes, int]] = []  # open files, staged only at their end
         self._rewritten: deque[bytes] = deque(maxlen=REWRITTEN_MAX)  # these do not only grow
+        self._speeds: deque[float] = deque(maxlen=RECENT_SPEEDS_MAX)  # staged bytes a second
+        self._can_clone = _can_clone(scratch, source.tree.status(source.volumes[0]))
+        self.busy_file: BusyFile | None = None  # as of the last capture
+        self.compared_bytes = 0
         self._unflushed: set[bytes] = set()
         self.used_bytes = sum(map(self._index.used_bytes_below, source.volumes))
         self.changed_bytes = 0
@@ -132,8 +167,10 @@ class Sender:
     def capture_live(self) -> bool:
         """Try to stage the remaining changes as of one instant, while the tasks run."""
         source = self._source
-        databases = filter(None, map(source.tree.status, source.writers.intersection(self._busy)))
-        if sum(status.st_size for status in databases) > STAGED_IN_MEMORY_BYTES_MAX:
+        self.prepare_capture()
+        open_files = self._open_all(sorted(source.writers.intersection(self._busy)))
+        sizes = (os.fstat(file).st_size for path, file in open_files if not self._grows(path, file))
+        if sum(sizes) > STAGED_IN_MEMORY_BYTES_MAX:
             return False  # they would change again before they had been copied
         deadline_s = time.monotonic() + CAPTURES_MAX * SHORT_PASS_S / 2
         for _ in range(CAPTURES_MAX):
@@ -147,47 +184,96 @@ class Sender:
                 path: flushed_ns for path, file in self._open_all(written) if try_to_flush(file)
             }
             if self._capture(time.clock_gettime_ns(_CLOCK_REALTIME_COARSE), flushed):
-                return True
+                return self.confirm_capture()
             if time.monotonic() > deadline_s:
                 break
             time.sleep(TICK_NS / SECOND_NS)
         return False
+
+    def prepare_capture(self) -> None:
+        """Learn which blocks of the large busy files the copy has, and send it most of the rest."""
+        self.busy_file = None
+        self._bases = {}
+        for path, file in self._open_all([] if self._can_clone else self._busy):
+            status = os.fstat(file)
+            is_large = files.is_regular(status) and status.st_size >= PATCHED_BYTES_MIN
+            if not is_large or status.st_nlink > 1 or len(self._bases) == BASES_MAX:
+                continue
+            base = self._base_of(path, status)
+            lacking_bytes = status.st_size - (base.row.size_bytes if base else 0)
+            if is_sent_early := lacking_bytes > STAGED_IN_MEMORY_BYTES_MAX:
+                with self._source.read(Change([path], status), may_flush=False) as (entry, opened):
+                    if entry:
+                        self._put(entry._replace(stamp=unsettled_stamp()), opened)
+                base = self._base_of(path, status)
+            if base:
+                self._bases[path] = base._replace(is_fresh=is_sent_early)
+
+    def _base_of(self, path: bytes, status: os.stat_result) -> Base | None:
+        row = self._index.get(path)
+        if row is None or row.size_bytes < LARGE_BYTES or not self._is_patchable(path, row, status):
+            return None
+        digests = self._sink.digests(path, row)
+        return None if digests is None else Base(row, digests)
+
+    def _is_patchable(self, path: bytes, row: Row, status: os.stat_result) -> bool:
+        """Return True if the copy has this version of the file, alone, and with the same blocks."""
+        is_same_file = not row.is_directory and row.inode == inode_of(status)
+        is_alone = status.st_nlink == 1 and not self._index.other_paths(path, row.inode)
+        has_same_blocks = block_bytes(row.size_bytes) == block_bytes(status.st_size)
+        return is_same_file and is_alone and has_same_blocks and self._index.get(path) == row
+
+    def _grows(self, path: bytes, file: int) -> bool:
+        """Return True if the file has probably changed only at its end."""
+        if (base := self._bases.get(path)) is None or path in self._rewritten:
+            return False
+        growth_bytes = os.fstat(file).st_size - base.row.size_bytes
+        return growth_bytes > 0 or (growth_bytes == 0 and base.is_fresh)  # an upload has just ended
 
     def prepare_freeze(self) -> None:
         """Shorten the coming freeze by flushing the busy files and reading them into the cache."""
         with files.closing(os.open(os.devnull, os.O_WRONLY)) as nowhere:
             for path, file in self._open_all(self._busy):
                 try_to_flush(file)
-                self._copy_early(path, file)
-                if os.fstat(file).st_size < CACHED_BYTES_MAX:
+                is_read = not (self._can_clone or self._grows(path, file))
+                if is_read and os.fstat(file).st_size < CACHED_BYTES_MAX:
                     with contextlib.suppress(OSError):
                         os.sendfile(nowhere, file, 0, CACHED_BYTES_MAX)
 
-    def _copy_early(self, path: bytes, file: int) -> None:
-        row = self._index.get(path)
-        sent_bytes = row.size_bytes if row else 0
-        has_grown = os.fstat(file).st_size > max(STAGED_IN_MEMORY_BYTES_MAX, sent_bytes)
-        if has_grown and path not in self._rewritten and len(self._early) < EARLY_COPIES_MAX:
-            with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
-                early = EarlyCopy(file, f"{self._scratch}/early-{len(self._early)}")
-                stack.callback(early.close)
-                if path not in self._early and early.fill(SPARE_BYTES):
-                    self._early[path] = early
-                    stack.pop_all()
-
     def confirm_capture(self) -> bool:
-        """Return True if the parts of growing files that were copied before the freeze are unchanged.
+        """Return True if the files that were staged only at their end have not changed elsewhere.
 
         Otherwise, discard the capture.
         """
-        if wrong := [path for path, early in self._early.items() if early.is_wrong()]:
+        wrong = [path for base, path, file in self._unchecked if not base.is_start_of(file)]
+        self.compared_bytes += sum(base.row.used_bytes for base, _, _ in self._unchecked)
+        self._close_unchecked()
+        if wrong:
             self._rewritten += wrong
             self.discard_capture()
         return not wrong
 
     def capture_frozen(self) -> bool:
         """Stage the remaining changes. Return False if they are too many, or something writes."""
-        return self._capture(time.time_ns(), flushed=None)
+        began_s = time.monotonic()
+        is_staged = self._capture(time.time_ns(), flushed=None)
+        self._note_busy_file(time.monotonic() - began_s)
+        return is_staged
+
+    def _note_busy_file(self, took_s: float) -> None:
+        """Estimate the usual pause from the size of the files, so that one slow freeze is ignored."""
+        growing = {path for _, path, _ in self._unchecked}
+        sizes = {
+            entry.paths[0]: min(entry.size_bytes, entry.used_bytes)
+            for _, entry, contents, _ in self._staged
+            if entry and contents and entry.paths[0] not in growing
+        }
+        total_bytes = sum(sizes.values())
+        if total_bytes > STAGED_IN_MEMORY_BYTES_MAX and not self._can_clone:
+            self._speeds.append(total_bytes / took_s)
+            pause_ms = round(1000 * total_bytes / statistics.median_high(self._speeds))
+            largest = max(sizes, key=sizes.__getitem__)
+            self.busy_file = BusyFile(largest, sizes[largest], pause_ms)
 
     def _capture(self, instant_ns: int, flushed: dict[bytes, int] | None) -> bool:
         """Stage the changes, and check that none of those entries has changed since the instant.
@@ -227,15 +313,30 @@ class Sender:
             fits = self._in_memory_bytes + entry.size_bytes <= STAGED_IN_MEMORY_BYTES_MAX
             self._in_memory_bytes += entry.size_bytes if fits else 0
             contents = f"{self._memory if fits else self._scratch}/staged-{len(self._staged)}"
-            if not fits and (early := self._early.get(change.paths[0])):
-                if early.complete(os.fstat(file), contents):
-                    self._staged.append(_Staged(change, entry, contents))
-                    return True
-                self._rewritten.append(change.paths[0])
             with files.closing(os.open(contents, os.O_WRONLY | os.O_CREAT | os.O_EXCL)) as copy:
                 self._staged.append(_Staged(change, entry, contents))
-                files.copy_contents(file, copy, 0 if fits else SPARE_BYTES)
+                if not fits and (patch := self._stage_patch(entry.paths[0], file, copy)):
+                    self._staged[-1] = _Staged(change, entry, contents, patch)
+                else:
+                    files.copy_contents(file, copy, 0 if fits else SPARE_BYTES)
         return True
+
+    def _stage_patch(self, path: bytes, file: int, staged: int) -> Patch | None:
+        """Stage the blocks that the copy lacks. Return None if those are not known."""
+        base = self._bases.get(path)
+        if base is None or not self._is_patchable(path, base.row, os.fstat(file)):
+            return None
+        if self._grows(path, file):
+            self._unchecked.append((base, path, os.dup(file)))
+            return patches.stage_end(file, base, staged, SPARE_BYTES)
+        self.compared_bytes += base.row.used_bytes
+        patch = patches.stage_changes(file, base, staged, SPARE_BYTES)
+        has_only_grown = not patch.numbers and patch.rest == base.whole_blocks
+        if has_only_grown and path in self._rewritten:
+            self._rewritten.remove(path)  # as a log does after it has been truncated
+        elif not has_only_grown and path not in self._rewritten:
+            self._rewritten.append(path)
+        return patch
 
     def _has_later_events(self, changes: list[Change]) -> bool:
         paths = self._captured.changed | self._captured.trees
@@ -252,12 +353,12 @@ class Sender:
 
     def send_capture(self) -> None:
         """Send the staged changes, after which the copy shows their instant."""
-        for change, entry, contents in self._staged:
+        for change, entry, contents, patch in self._staged:
             if entry is None:
                 self._remove(change.paths[0])
             else:
                 with files.closing(os.open(contents or os.devnull, os.O_RDONLY)) as file:
-                    self._put(entry, file)
+                    self._put(entry, file, patch)
         self._captured = Hints()
         self._delete_staged()
 
@@ -270,10 +371,13 @@ class Sender:
         for staged in self._staged:
             if staged.contents:
                 os.unlink(staged.contents)
-        while self._early:
-            self._early.popitem()[1].close()
+        self._close_unchecked()
         self._staged = []
         self._in_memory_bytes = 0
+
+    def _close_unchecked(self) -> None:
+        while self._unchecked:
+            os.close(self._unchecked.pop()[2])
 
     def flush(self) -> None:
         """Flush the originals of what was sent, so that a power cut cannot destroy them."""
@@ -303,7 +407,7 @@ class Sender:
         row = self._index.get(parent)
         return row.is_directory if row else not parent
 
-    def _put(self, entry: Entry, file: int) -> None:
+    def _put(self, entry: Entry, file: int, patch: Patch | None = None) -> None:
         # The paths were found at different times, so one may even be below another.
         found = set(entry.paths)
         paths = [path for path in entry.paths if found.isdisjoint(ancestors(path))]
@@ -312,6 +416,8 @@ class Sender:
         entry = entry._replace(paths=paths)
         row = row_of(entry)
         base = self._base_for(entry)
+        if patch and base != self._bases[paths[0]].row:
+            raise RuntimeError("a large file was replaced while it was being copied")
         for path in paths:
             old = self._index.get(path)
             if old and old.is_directory != row.is_directory:
@@ -319,7 +425,7 @@ class Sender:
                 old = None
             if path not in self._source.volumes:
                 self.used_bytes += row.used_bytes - (old.used_bytes if old else 0)
-        row = row._replace(digest=self._sink.put(entry, file, base))
+        row = row._replace(digest=self._sink.put(entry, file, base, patch))
         for path in paths:
             self._index.put(path, row)
         self.changed_bytes += entry.size_bytes if stat.S_ISREG(entry.mode) else 0
@@ -360,6 +466,18 @@ class Sender:
                 self._source.scan_again(old)
                 self._has_renamed = True
                 return
+
+
+def _can_clone(scratch: str, volume: os.stat_result | None) -> bool:
+    """Return True if the volume's files can be cloned into the scratch directory."""
+    with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+        one, other = (
+            stack.enter_context(files.closing(os.open(scratch, os.O_TMPFILE | os.O_RDWR)))
+            for _ in range(2)
+        )
+        is_same_disk = volume is not None and volume.st_dev == os.stat(scratch).st_dev
+        return is_same_disk and files.try_to_clone(one, other)
+    return False
 
 
 def _is_busy(status: os.stat_result) -> bool:

@@ -5,17 +5,16 @@ A record is a tuple of a kind, a path and the arguments listed below. None ends 
 
 from __future__ import annotations
 
-import hashlib
-import itertools
-import marshal
 import os
 import stat
 import time
-from collections.abc import Iterator
 from typing import IO, Any
 
-from cube.volumes.mirror.files import Entry, next_data
+from cube.volumes.mirror import blocks
+from cube.volumes.mirror.blocks import DIGEST_BYTES, NO_DATA, WHOLE, Patch, block_bytes, digest_of
+from cube.volumes.mirror.files import Entry, volume_of
 from cube.volumes.mirror.index import Row, row_of
+from cube.volumes.mirror.records import InvalidRecord, read, write
 
 PUT = "put"  # an Entry, and whether it is changed in place; a sequence of Extents follows
 REMOVE = "remove"
@@ -23,70 +22,69 @@ RENAME = "rename"  # the new path
 ASK = "ask"  # a Row; the receiver replies with the digests of that version's blocks, or None
 
 LARGE_BYTES = 128 << 10  # a larger file is sent as differences, and is not sent while it is busy
-BLOCK_BYTES_MIN = 8192  # a database's page
-ZERO_PAGE = bytes(BLOCK_BYTES_MIN)
-BLOCKS_MAX = 1 << 20  # a huge file has larger blocks, so that its digests fit into memory
-DIGEST_BYTES = 16
-CACHED_DIGESTS_BYTES_MAX = 16 << 20
+CACHED_DIGESTS_BYTES_MAX = 64 << 20  # for 32 GiB of files
 CACHED_FILES_MAX = 1_000
-_FORMAT = 4  # of marshal; hosts may have different versions of Python
 
-Extent = tuple[int, bytes | int]  # an offset, and either data or a number of zeros
-
-
-def write(stream: IO[bytes], value: Any) -> int:
-    data = marshal.dumps(value, _FORMAT)
-    return stream.write(len(data).to_bytes(4) + data)
+_SPECIAL_NAMES = frozenset({b"", b".", b".."})
+_ENTRY_TYPES = [list, int, int, int, tuple, int, int, int, int, bytes, dict, int]
 
 
-def read(stream: IO[bytes]) -> Any:
-    """Return the next value. Raise EOFError if it is missing or incomplete."""
-    return marshal.loads(stream.read(int.from_bytes(stream.read(4))))
+def check_record(record: Any) -> None:
+    """Raise InvalidRecord unless the record is well formed, and stays within one volume."""
+    match record:
+        case str(kind), bytes(path), tuple(fields), bool() if kind == PUT and _is_entry(fields):
+            paths = {path, *fields[0]}
+        case str(kind), bytes(path) if kind == REMOVE:
+            paths = {path}
+        case str(kind), bytes(old), bytes(new) if kind == RENAME:
+            paths = {old, new}
+        case str(kind), bytes(path), tuple(row) if kind == ASK and _is_row(row):
+            paths = {path}
+        case _:
+            raise InvalidRecord
+    if not all(map(_is_path, paths)) or len(set(map(volume_of, paths))) > 1:
+        raise InvalidRecord
 
 
-def read_sequence(stream: IO[bytes]) -> Iterator[Any]:
-    while (value := read(stream)) is not None:
-        yield value
+def check_extent(extent: Any, size_bytes: int) -> None:
+    """Raise InvalidRecord unless the extent is well formed, and is within a file of this size."""
+    match extent:
+        case int(offset), bytes(data):
+            length = len(data)
+        case int(offset), int(zeros):
+            length = zeros
+        case _:
+            raise InvalidRecord
+    if not 0 <= offset <= offset + length <= size_bytes:
+        raise InvalidRecord
 
 
-def block_bytes(size_bytes: int) -> int:
-    return max(BLOCK_BYTES_MIN, 1 << (size_bytes // BLOCKS_MAX).bit_length())
+def described_row(value: Any) -> tuple[bytes, Row]:
+    """Return the path and the row in the receiver's description of one entry."""
+    match value:
+        case bytes(path), *row if _is_path(path) and _is_row(row):
+            return path, Row(*row)
+        case _:
+            raise InvalidRecord
 
 
-def blocks_of(file: int, size_bytes: int) -> Iterator[bytes]:
-    """Yield the blocks of a file's first `size_bytes`.
-
-    Missing bytes stand for zeros, so a hole is an empty block.
-    """
-    step = block_bytes(size_bytes)
-    data_offset = 0
-    for offset in range(0, size_bytes, step):
-        if offset + step <= data_offset:
-            yield b""
-            continue
-        block = os.pread(file, min(step, size_bytes - offset), offset)
-        if block == bytes(len(block)):
-            block = b""
-            found = next_data(file, offset + step)
-            data_offset = size_bytes if found is None else found
-        yield block
+def _is_path(path: bytes) -> bool:
+    return _SPECIAL_NAMES.isdisjoint(path.split(b"/"))
 
 
-def _extents(offset: int, block: bytes) -> Iterator[Extent]:
-    """Split a block into data and runs of zeros, so that the copy of a sparse file stays sparse."""
-    pages = (block[at : at + BLOCK_BYTES_MIN] for at in range(0, len(block), BLOCK_BYTES_MIN))
-    for is_zero, run in itertools.groupby(pages, ZERO_PAGE.startswith):
-        data = b"".join(run)
-        yield offset, len(data) if is_zero else data
-        offset += len(data)
+def _is_row(fields: Any) -> bool:
+    return len(fields) <= len(Row._fields) and {int, bool}.issuperset(map(type, fields))
 
 
-def digest_of(block: bytes) -> bytes:
-    return hashlib.sha256(block).digest()[:DIGEST_BYTES] if block else bytes(DIGEST_BYTES)
+def _is_entry(fields: tuple[Any, ...]) -> bool:
+    return list(map(type, fields)) == _ENTRY_TYPES and set(map(type, fields[0])) == {bytes}
 
 
 class RemoteCopy:
-    """The Sink for a copy on another host. A `limit_bytes_per_s` of 0 means no limit."""
+    """The Sink for a copy on another host. A `limit_bytes_per_s` of 0 means no limit.
+
+    `compared_bytes` adds up what was read of large files only to find their changes.
+    """
 
     def __init__(self, incoming: IO[bytes], outgoing: IO[bytes]) -> None:
         self._incoming = incoming
@@ -94,11 +92,12 @@ class RemoteCopy:
         self._digests: dict[tuple[bytes, Row], bytes] = {}  # of the versions sent last
         self._may_send_at_s = 0.0
         self.limit_bytes_per_s = 0
+        self.compared_bytes = 0
 
-    def put(self, entry: Entry, file: int, base: Row | None) -> int:
+    def put(self, entry: Entry, file: int, base: Row | None, patch: Patch | None) -> int:
         is_regular = stat.S_ISREG(entry.mode)
         if is_regular and entry.size_bytes >= LARGE_BYTES:
-            self._put_large(entry, file, base if base and base.size_bytes >= LARGE_BYTES else None)
+            self._put_large(entry, file, base, patch)
             return 0
         data = os.pread(file, entry.size_bytes, 0) if is_regular else b""
         digest = int.from_bytes(digest_of(data)[:8], signed=True)
@@ -110,28 +109,31 @@ class RemoteCopy:
         self._send(None)
         return digest
 
-    def _put_large(self, entry: Entry, file: int, base: Row | None) -> None:
+    def _put_large(self, entry: Entry, file: int, base: Row | None, patch: Patch | None) -> None:
         """Send a file, without the blocks that the copy has, or that can be holes."""
         path = entry.paths[0]
         step = block_bytes(entry.size_bytes)
-        old = (
-            self._digests_of(path, base) if base and block_bytes(base.size_bytes) == step else None
-        )
+        old = None
+        if base and base.size_bytes >= LARGE_BYTES and block_bytes(base.size_bytes) == step:
+            old = patch.base_digests if patch else self.digests(path, base)
+            self._digests.pop((path, base), None)
+        if base and old is not None and patch is None:
+            common = min(base.size_bytes, entry.size_bytes) // step
+            patch = Patch(list(blocks.changed_blocks(file, old, step, common)), common, old)
+            self.compared_bytes += min(common * step, entry.used_bytes)
         self._send((PUT, path, tuple(entry), old is not None))
-        new = bytearray()
-        for number, block in enumerate(blocks_of(file, entry.size_bytes)):
-            at = len(new)
-            new += digest_of(block) if base else b""
-            is_present = (
-                old[at : at + DIGEST_BYTES] == new[at:] if old and at < len(old) else not block
-            )
-            if not is_present:
-                offset = number * step
-                data = block.ljust(min(step, entry.size_bytes - offset), b"\0")
-                for extent in _extents(offset, data):
+        digests_bytes = blocks.block_count(entry.size_bytes) * DIGEST_BYTES
+        new = bytearray((old or b"")[:digests_bytes].ljust(digests_bytes, b"\0"))
+        may_change = base is not None or entry.stamp < 0  # most files never do, and need no digests
+        for number, block in blocks.blocks_of(file, entry.size_bytes, patch or WHOLE):
+            place = slice(number * DIGEST_BYTES, (number + 1) * DIGEST_BYTES)
+            digest = digest_of(block) if may_change else NO_DATA
+            if new[place] != digest or (block and not may_change):
+                new[place] = digest
+                for extent in blocks.extents_of(number, block, entry.size_bytes):
                     self._send(extent)
         self._send(None)
-        if base:
+        if may_change:
             self._remember(path, row_of(entry), bytes(new))
 
     def remove(self, path: bytes) -> None:
@@ -144,12 +146,18 @@ class RemoteCopy:
         self._send(None)
         self._outgoing.flush()
 
-    def _digests_of(self, path: bytes, row: Row) -> bytes | None:
-        if (digests := self._digests.pop((path, row), None)) is None:
-            self._send((ASK, path, tuple(row)))
-            self._outgoing.flush()
-            digests = read(self._incoming)
-        return digests
+    def digests(self, path: bytes, row: Row) -> bytes | None:
+        if (digests := self._digests.get((path, row))) is not None:
+            return digests
+        self._send((ASK, path, tuple(row)))
+        self._outgoing.flush()
+        if (answer := read(self._incoming)) is None:
+            return None
+        is_complete = len(answer) == blocks.block_count(row.size_bytes) * DIGEST_BYTES
+        if not (isinstance(answer, bytes) and is_complete):
+            raise InvalidRecord
+        self._remember(path, row, answer)
+        return answer
 
     def _remember(self, path: bytes, row: Row, digests: bytes) -> None:
         cache = self._digests

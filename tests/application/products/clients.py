@@ -28,6 +28,7 @@ from tests.faults.networked import Networked
 USER = "admin1"
 PASSWORD = "ledger-password"
 REQUEST_TIMEOUT_S = 120  # on a busy machine, a push takes half a minute
+REDIS_TIMEOUT_S = 5
 FAILURES = (OSError, subprocess.SubprocessError)  # the errors of `requests` are OSErrors too
 
 TEXT = Kind("text", has_file=False)
@@ -71,6 +72,7 @@ class Product(abc.ABC):
     parent = HERE / "products"
     run_arguments: tuple[str, ...] = ("compose.yaml",)
     has_postgres = False
+    in_memory_s = 0  # how long an acknowledged write may take to reach the disk
 
     def __init__(self, cluster: Networked, directory: Path) -> None:
         checkout = shutil.copytree(self.parent / self.project, directory / self.project)
@@ -401,9 +403,50 @@ class Django(Product):
         self._check_postgres()
 
 
+class Queue(Product):
+    """A stock Redis with a password, whose data is in its image's own volume."""
+
+    project = "queue"
+    port = 6380
+    images = (REDIS,)
+    kinds = frozenset({TEXT})
+    in_memory_s = 22
+
+    def _send(self, *command: str) -> str:
+        client = ["redis-cli", "-e", "-h", self.address, "-p", str(self.port), *command]
+        env = os.environ | {"REDISCLI_AUTH": PASSWORD}
+        with self.team.cluster.network.outside():
+            return subprocess.check_output(
+                client, env=env, text=True, stderr=subprocess.PIPE, timeout=REDIS_TIMEOUT_S
+            )
+
+    def ping(self) -> None:
+        self._send("ping")
+
+    def write(self, key: str) -> Iterator[Kind]:
+        if not self._send("rpush", "jobs", key).strip().isdecimal():
+            raise OSError("the job was not queued")
+        yield TEXT
+
+    def rows(self) -> set[tuple[Kind, str]]:
+        return {(TEXT, key) for key in self._send("lrange", "jobs", "0", "-1").split()}
+
+    def has_file(self, kind: Kind, key: str) -> bool:
+        return False
+
+    def check_integrity(self) -> None:
+        """Wait until the server has saved by itself, so that the next cut cannot lose these jobs."""
+
+        def has_saved() -> bool:
+            return "rdb_changes_since_last_save:0" in self._send("info", "persistence")
+
+        wait_for("Redis saves", has_saved, COMMAND_TIMEOUT_S)
+
+
 PRODUCTS: dict[str, type[Product]] = {
     "gitea": Gitea,
     "mediawiki": MediaWiki,
     "django": Django,
     "sqlite": GiteaWithSqlite,
+    "redis": Queue,
 }

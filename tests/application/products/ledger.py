@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+LOSS_S_MAX = 60  # the products' max_loss
 FILE_LOSS_S_MAX = 10  # beside PostgreSQL, files need no freeze, and are copied every few seconds
 
 
@@ -80,6 +81,8 @@ def check_failover(writes: Sequence[Write], cut_at: float, *, has_postgres: bool
         old = [write for write in affected if write.acked_at < cut_at - FILE_LOSS_S_MAX]
         assert not old, f"lost, although finished long before the cut: {old}"
     else:
+        old = [write for write in affected if write.acked_at < cut_at - LOSS_S_MAX]
+        assert not old, f"lost, although older than max_loss: {old}"
         _check_rows_have_files(affected)
 
 

@@ -246,7 +246,7 @@ class Scenario:
         took = f"backed up in {ended_at - began_at:.0f} s, restored in {time.time() - restored_at:.0f} s"
         writes = client.inspect(client.kept + client.unchecked)
         self.say(f"{client.name}: {took}; {_count(writes)}")
-        ledger.check_restore(writes, began_at - ROUNDING_S, ended_at)
+        ledger.check_restore(writes, began_at - ROUNDING_S - product.in_memory_s, ended_at)
         product.check_integrity()
         with self._writing(client):
             client.wait_for_writes()

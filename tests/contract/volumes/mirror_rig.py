@@ -24,7 +24,7 @@ LARGE_BYTES = 300_000
 # The command `crash_after` makes the program die at the given call that opens or changes a file.
 _PROGRAM = """
 import itertools, os, sys
-from cube.volumes.mirror import files, index, program, watcher
+from cube.volumes.mirror import files, index, program, sender, watcher
 
 def crash_after(_, count):
     calls = itertools.count()
@@ -36,6 +36,10 @@ def crash_after(_, count):
 program.Sending.crash_after = program.Receiving.crash_after = crash_after
 files.Tree.flush_file_system = lambda *_: None  # it would wait for other tests' data
 index.AUDIT_S_MIN = 60
+if os.environ.get("ALL_FILES_ARE_HUGE"):
+    sender.STAGED_IN_MEMORY_BYTES_MAX, sender.PATCHED_BYTES_MIN = 100_000, 200_000
+    sender.patches._hashes_quickly = lambda: True
+    files.try_to_clone = lambda *_: False
 watcher.WATCHES_MAX = int(sys.argv[3])
 program.main(*sys.argv[1:3])
 """
@@ -65,6 +69,8 @@ class Program:
         assert self.process.stdout is not None
         for line in filter(bytes.strip, self.process.stdout):
             reply = json.loads(line)
+            if reply.get("is_working"):
+                continue
             if reply.get("detail") == CUT_SHORT:  # the other end has crashed
                 break
             assert "result" in reply, reply
@@ -153,6 +159,7 @@ class RandomTask:
         self._root = root
         self._rng = rng
         self._mappings: list[mmap.mmap] = []
+        self.may_link = True
         self.has_linked = False
 
     def change(self, count_max: int = 12) -> None:
@@ -192,8 +199,9 @@ class RandomTask:
         new.symlink_to(self._rng.choice(NAMES))
 
     def _link(self, old: Path, new: Path) -> None:
-        os.link(old, new)
-        self.has_linked = True
+        if self.may_link:
+            os.link(old, new)
+            self.has_linked = True
 
     def _set_attributes(self, old: Path, _: Path) -> None:
         old.chmod(self._rng.choice((0o700, 0o755)))

@@ -12,7 +12,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from unittest.mock import Mock, patch
+from unittest.mock import Mock
 
 import psutil
 import pytest
@@ -96,6 +96,32 @@ def test_committed_copy_equals_the_volume_despite_floods_and_crashes(ends: Ends,
         assert describe(ends.copy) == committed
 
 
+@pytest.mark.parametrize("seed", SEEDS)
+def test_writes_through_existing_links_are_copied_without_an_audit(ends: Ends, seed: int) -> None:
+    task = RandomTask(ends.volume, random.Random(seed))
+    task.may_link = False
+    for number in range(15):
+        kept, work = (ends.volume / f"{name}{number}/inner" for name in ("kept", "work"))
+        for directory in kept, work:
+            directory.mkdir(parents=True)
+        (kept / "file").write_text("old")
+        os.link(kept / "file", work / "file")
+        let_ctimes_age()
+        ends.round()
+        (work / "file").write_text("new")
+        if number % 3 == 1:  # the directory leaves the volume, and another takes its place
+            remove(work.parent.rename(ends.volume.parent.parent / "outside"))
+            work.parent.mkdir()
+        else:
+            remove(work.parent)
+        if number % 3 == 2:
+            work.parent.touch()
+        task.change()
+        let_ctimes_age()
+        ends.round()
+        assert describe(ends.copy) == describe(ends.volume)
+
+
 def local_copy(root: Path) -> tuple[changes.Source, sender.Sender]:
     """Return what copies `volumes/db` to `staging/db` within this process."""
     for parent in "volumes", "staging":
@@ -149,11 +175,6 @@ def test_capture_without_a_freeze_shows_its_instant_or_fails(
     assert results == {False, True}
 
 
-@pytest.mark.xfail(
-    reason="subdirectories get the time of copying as their modification time",
-    raises=AssertionError,
-    strict=True,
-)
 def test_renaming_a_directory_while_it_is_copied_preserves_modification_times(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -376,35 +397,6 @@ def test_new_permissions_do_not_send_the_contents_again(ends: Ends) -> None:
         assert describe(ends.copy) == describe(ends.volume)
         ends.recover()
         ends.connect()
-
-
-@pytest.mark.parametrize("only_grows", [True, False])
-def test_freeze_copies_only_the_end_of_a_growing_file(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, only_grows: bool
-) -> None:
-    monkeypatch.setattr(sender, "STAGED_IN_MEMORY_BYTES_MAX", 0)
-    monkeypatch.setattr(sender, "_is_busy", files.is_regular)
-    monkeypatch.setattr(files, "try_to_clone", lambda *_: False)
-    _, passes = local_copy(tmp_path)
-    upload = tmp_path / "volumes/db/upload"
-    instant = b""
-    with upload.open("wb", 0) as file:
-        file.write(os.urandom(LARGE_BYTES))
-        for is_retry in [False] if only_grows else [False, True]:
-            passes.catch_up()
-            passes.prepare_freeze()
-            file.write(b"before")
-            if not only_grows:
-                os.pwrite(file.fileno(), os.urandom(8), 0)
-            with patch("os.sendfile", wraps=os.sendfile) as sendfile:
-                assert passes.capture_frozen()
-            assert sendfile.call_args.args[3] == (file.tell() if is_retry else len("before"))
-            instant = upload.read_bytes()
-            file.write(b"after")
-            assert passes.confirm_capture() == (only_grows or is_retry)
-    passes.send_capture()
-    assert (tmp_path / "staging/db/upload").read_bytes() == instant
-    assert not any(map(Path.is_file, tmp_path.iterdir()))
 
 
 def test_huge_sparse_file_stays_sparse_in_the_log_and_the_copy(ends: Ends) -> None:

@@ -29,9 +29,11 @@ def rounds_copy_nothing(patch: pytest.MonkeyPatch) -> None:
     idle = Mock(fill=AsyncMock(return_value=RoundResult(size_bytes=1)))
 
     def planted_fill(
-        loop: StandbyLoop, standby: Standby, transfer: Any, move_id: str, **options: bool
+        loop: StandbyLoop, standby: Standby, pace: Any, transfer: Any, move_id: str, **options: bool
     ) -> Any:
-        return fill(loop, standby, idle if standby.round > 3 else transfer, move_id, **options)
+        return fill(
+            loop, standby, pace, idle if standby.round > 3 else transfer, move_id, **options
+        )
 
     patch.setattr(StandbyLoop, "_fill", planted_fill)
 

@@ -55,7 +55,7 @@ from tests.support.cli.salvage import abandon_files
 from tests.support.notify.outages import CHECKED
 from tests.support.volume_operations import start
 from tests.support.volumes.freeze_budget import too_busy
-from tests.support.volumes.memory_stores import with_stock_redis
+from tests.support.volumes.memory_stores import with_unreachable_redis
 
 
 class Explaining(FakeCluster):
@@ -281,7 +281,7 @@ CASES: dict[FindingCode, tuple[Callable[[], Machine], str, str]] = {
     CODE.OUT_OF_MEMORY: (
         lambda: reported("running", oom_kills=3), "web", "web.g.0 ran out of memory: 3 processes",
     ),
-    CODE.UNPROTECTED: (with_stock_redis, "shop", "shop is not protected: queue may keep"),
+    CODE.UNPROTECTED: (with_unreachable_redis, "shop", "shop is not protected: queue may keep"),
     CODE.STANDBY_BEHIND: (shop, "shop", "the standby of volume data has a problem"),
     CODE.MAX_LOSS_UNMET: (too_busy, "db", "db cannot keep its max_loss: each copy freezes"),
     CODE.BACKUP_FAILED: (

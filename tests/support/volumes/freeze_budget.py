@@ -1,4 +1,4 @@
-"""Helpers for unit/volumes/test_freeze_budget.py, which other tests use too."""
+"""A cluster whose standby runs its rounds as the freeze budget allows."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from cube.api.slots import SlotsOfJobs
 from cube.model.findings import Finding, MaxLossUnmet, StandbyBehind
 from cube.model.job import JobSpec, VolumeOptions
 from cube.model.outcome import Done
+from cube.model.storage.standbys import BusyFile
 from cube.volumes.core.standby_rounds import round_gap_ms
 from tests.support.failovers import StandbyCluster, database
 
@@ -29,7 +30,7 @@ class Paced(StandbyCluster):
     def gap_ms(self) -> int:
         return round_gap_ms(self.state, self.volume_set(), self.standby, self.took_ms)
 
-    def rounds(self, freezes_ms: Iterable[int]) -> list[int]:
+    def rounds(self, freezes_ms: Iterable[int], busy: BusyFile | None = None) -> list[int]:
         """Run a round for each freeze, and return the age of the copy that each replaces."""
         ages_ms = []
         for freeze_ms in freezes_ms:
@@ -40,7 +41,7 @@ class Paced(StandbyCluster):
             assert record.copy is not None and self.standby.copy is not None
             ages_ms.append(self.now_ms - self.standby.copy.at_ms)
             copy = replace(record.copy, freeze_ms=freeze_ms)
-            assert self.do(replace(record, copy=copy)) == Done()
+            assert self.do(replace(record, copy=copy, busy_file=busy)) == Done()
         return ages_ms
 
     def problems(self) -> list[Finding]:

@@ -1,7 +1,9 @@
-"""Helpers for unit/data/test_memory_stores.py, which other tests use too."""
+"""Protected projects with a Redis server."""
 
 from __future__ import annotations
 
+from cube.model.commands.storage import RecordSaving
+from cube.model.task import Saving
 from tests.support.compose_cluster import LINE, ComposeCluster, service
 
 
@@ -12,5 +14,7 @@ def with_queue(image: str, **keys: object) -> ComposeCluster:
     return cluster
 
 
-def with_stock_redis() -> ComposeCluster:
-    return with_queue("redis:7")
+def with_unreachable_redis() -> ComposeCluster:
+    cluster = with_queue("redis:7")
+    cluster.do(RecordSaving(cluster.tasks_of("queue")[0].id, Saving.UNREACHABLE))
+    return cluster

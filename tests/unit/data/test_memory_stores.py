@@ -1,22 +1,26 @@
-"""Tests that Redis and Valkey count as protected only if they save their writes in time."""
+"""Tests that Redis and Valkey are made to save in time, and count as protected only then."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
-from cube.data.specs.memory_stores import unsaved_groups
+from cube.data.specs.memory_stores import groups_to_configure, groups_to_examine
+from cube.model.commands.storage import RecordSaving
+from cube.model.task import Saving
+from cube.scheduler.weakenings import of_deploy
 from tests.fakes.served import served
 from tests.support.api.forecast import three
 from tests.support.command_line import cube
 from tests.support.compose_cluster import LINE, ComposeCluster, Tree, service
 from tests.support.scheduler.project_verdicts import write
-from tests.support.volumes.memory_stores import with_queue, with_stock_redis
+from tests.support.volumes.memory_stores import with_queue
 
 
 @pytest.mark.parametrize(
-    ("image", "keys", "is_protected"),
+    ("image", "keys", "needs_no_help"),
     [
         ("redis:7-alpine", {}, False),
         ("docker.io/valkey/valkey:8", {}, False),
@@ -29,7 +33,7 @@ from tests.support.volumes.memory_stores import with_queue, with_stock_redis
         ("redis", {"command": ["--save", "900 1 20 1"]}, True),
         ("redis", {"command": "redis-server --save 60 1"}, False),
         ("redis", {"command": "redis-server --save 20 1000"}, False),
-        ("redis", {"command": ["--save", "20 1", "--save", ""]}, False),
+        ("redis", {"command": ["--save", "20 1", "--save", ""]}, True),
         ("redis", {"command": "redis-server /in/the/image.conf"}, False),
         ("redis", {"command": "redis-server /s.conf --sentinel"}, True),
         ("redis", {"command": "redis-cli monitor"}, True),
@@ -44,18 +48,25 @@ from tests.support.volumes.memory_stores import with_queue, with_stock_redis
             True,
         ),
         ("redis", {"entrypoint": "docker-entrypoint.sh"}, False),
-        ("redis", {"command": "--appendonly yes --dir /tmp"}, False),
+        ("redis", {"command": ["--requirepass", "a --appendonly yes"]}, False),
+        ("redis", {"command": ["sh", "-c", "redis-server; echo --appendonly yes"]}, False),
         ("redis", {"command": "--appendonly yes --dir /data/queue"}, True),
+        ("redis", {"command": ["sh", "-c", "redis-server", "--appendonly", "yes"]}, False),
         ("valkey/valkey-bundle", {}, False),
         ("bitnami/redis", {}, True),
         ("bitnami/redis", {"environment": {"REDIS_AOF_ENABLED": "no"}}, False),
         ("oliver006/redis_exporter", {}, True),
     ],
 )
-def test_verdict_depends_on_the_servers_options(image: str, keys: Tree, is_protected: bool) -> None:
-    [project] = with_queue(image, **keys).forecast().projects
-    assert project.is_protected == is_protected
-    assert ("appendonly" in project.fix) != is_protected
+def test_server_is_configured_unless_it_saves_in_time(
+    image: str, keys: Tree, needs_no_help: bool
+) -> None:
+    cluster = with_queue(image, **keys)
+    assert groups_to_configure(cluster.state, cluster.shop.spec) == (
+        [] if needs_no_help else ["queue"]
+    )
+    [project] = cluster.forecast().projects
+    assert project.is_protected
 
 
 @pytest.mark.parametrize(
@@ -66,20 +77,96 @@ def test_configuration_file_is_read(text: str, unsaved: list[str]) -> None:
     cluster = ComposeCluster()
     queue = service("redis", command="/r.conf", configs=[{"source": "r", "target": "/r.conf"}])
     cluster.deploy({"queue": queue}, configs={"r": {"content": text}}, **LINE)
-    assert unsaved_groups(cluster.state, cluster.shop.spec) == unsaved
+    assert groups_to_configure(cluster.state, cluster.shop.spec) == unsaved
 
 
-@pytest.mark.parametrize("is_disposable", [False, True])
-async def test_plan_warns_unless_the_server_is_a_cache(is_disposable: bool, tmp_path: Path) -> None:
-    file = write(tmp_path, {"image": "redis", "x-cube": {"disposable": is_disposable}}, LINE)
+@pytest.mark.parametrize(("command", "is_cache"), [("--save ''", True), ("--port 1", False)])
+async def test_plan_says_that_a_server_without_saving_is_a_cache(
+    command: str, is_cache: bool, tmp_path: Path
+) -> None:
+    file = write(tmp_path, {"image": "redis", "command": command}, LINE)
     async with served(three()) as api:
         result = await cube(api, "plan", file)
-    assert ("appendonly" in result.out + result.err) != is_disposable
+    assert ("is a cache" in result.err) == is_cache
+    assert "appendonly" not in result.out + result.err
 
 
-async def test_advice_converts_the_data_wherever_the_server_is_running(tmp_path: Path) -> None:
-    async with served(three()) as api:
-        before = await cube(api, "plan", write(tmp_path, {"image": "redis"}, LINE))
-    assert "first run `docker compose exec " in before.err
-    [project] = with_stock_redis().forecast().projects
-    assert "first run `cube exec shop/queue -- redis-cli config set" in project.fix
+@pytest.mark.parametrize(
+    ("saving", "fix"),
+    [
+        (Saving.UNREACHABLE, "--appendonly"),
+        (Saving.SLOW, "--appendonly"),
+        (Saving.FAILING, "cube logs shop/queue"),
+        (Saving.OFF, ""),
+    ],
+)
+def test_verdict_follows_what_the_node_has_found(saving: Saving, fix: str) -> None:
+    cluster = with_queue("redis:7")
+    [task] = cluster.tasks_of("queue")
+    cluster.do(RecordSaving(task.id, saving))
+    [project] = cluster.forecast().projects
+    assert (project.is_protected, fix in project.fix) == (not fix, True)
+    cluster.do(RecordSaving(task.id, None))
+    assert cluster.forecast().projects[0].is_protected
+
+
+def test_server_is_not_protected_until_the_cluster_can_record_its_problems() -> None:
+    cluster = with_queue("redis:7")
+    cluster.state = replace(cluster.state, level=7)
+    assert not cluster.forecast().projects[0].is_protected
+
+
+def test_server_that_saves_outside_its_volumes_is_not_protected() -> None:
+    [project] = with_queue("redis", command="--appendonly yes --dir /tmp").forecast().projects
+    assert project.fix.startswith("mount a volume at /tmp")
+
+
+@pytest.mark.parametrize(
+    ("mount", "command", "question"),
+    [
+        ("tables:/data", "--appendonly yes", ""),
+        ("tables:/data", "--save ''", "would stop saving"),
+        ("tables:/data", "--dbfilename other.rdb", "in other files"),
+        ("/srv/redis:/data", "--appendonly yes", "would ignore its data"),
+        ("/srv/redis:/data", "--loglevel debug", ""),
+    ],
+)
+def test_deploy_asks_if_the_data_cannot_be_converted(
+    mount: str, command: str, question: str
+) -> None:
+    cluster = ComposeCluster()
+    cluster.deploy({"queue": service("redis", mount)})
+    spec = cluster.command({"queue": service("redis", mount, command=command)}).spec
+    losses = of_deploy(cluster.state, spec, cluster.shop.spelling)
+    assert [question in loss for loss in losses] == ([True] if question else [])
+
+
+def test_server_on_a_tmpfs_is_not_protected() -> None:
+    cluster = ComposeCluster()
+    cluster.deploy({"queue": service("redis", "tables:/logs", tmpfs=["/data"])}, **LINE)
+    assert cluster.forecast().projects[0].fix.startswith("mount a volume at /data")
+
+
+def test_own_image_is_examined_and_counts_once_its_node_has_found_a_problem() -> None:
+    cluster = with_queue("shop-queue")
+    assert groups_to_examine(cluster.state, cluster.shop.spec) == ["queue"]
+    cluster.do(RecordSaving(cluster.tasks_of("queue")[0].id, Saving.UNREACHABLE))
+    assert "REDIS_PASSWORD" in cluster.forecast().projects[0].fix
+
+
+@pytest.mark.parametrize(
+    ("options", "has_neighbour", "follows"),
+    [({}, False, True), ({"external": True}, False, False), ({}, True, False)],
+)
+def test_disposable_service_starts_empty_on_another_host(
+    options: Tree, has_neighbour: bool, follows: bool
+) -> None:
+    cluster = ComposeCluster()
+    services = {"cache": service("redis", "tables:/data", **{"x-cube": {"disposable": True}})}
+    services |= {"web": service("web", "tables:/data")} if has_neighbour else {}
+    cluster.deploy(services, volumes={"tables": options})
+    [home] = cluster.hosts("cache")
+    cluster.down(home)
+    cluster.roll()
+    assert bool(set(cluster.hosts("cache")) - {home}) == follows
+    assert [copy.expires for copy in cluster.state.storage.set_aside] == [True] * follows

@@ -52,7 +52,7 @@ def question(
         ({"db": POSTGRES | {"volumes": [*POSTGRES["volumes"], "./app.conf:/c"]}}, LINE, [":ro"]),
         ({}, {"x-cube": {"max_loss": "1m", "failover": "manual"}}, ["remove x-cube.failover"]),
         ({}, LINE | {"volumes": {"uploads": {"x-cube": {"before": ["sync"]}}}}, ["hourly"]),
-        ({"queue": service("redis")}, LINE, ["appendonly"]),
+        ({"queue": service("redis", command="--dir /tmp")}, LINE, ["only in memory"]),
         ({"proxy": service("nginx") | PINNED}, LINE, ["proxy", "fewer than two hosts"]),
     ],
 )

@@ -97,7 +97,7 @@ NOT_FOR_APPS = """InitCluster ChangeSettings RaiseLevel StartRebalance CorrectTi
     RecordNewRepository AddNotifyTarget RemoveNotifyTarget RecordFindings RecordDelivery
     RecordRepositoryCheck AssignStandby EndStandby RecordStandbyRound FenceFailover
     LeaseAddress RecordStream ReleaseCommits StartStandbyTask RecordArchive
-    RecordSalvage
+    RecordSalvage RecordStandbyProgress RecordSaving
     AcknowledgeFailover ReportVolumes AdoptVolume AnnounceShutdown ReportImage RecordLookups"""
 
 

@@ -7,12 +7,16 @@ import re
 import pytest
 from msgspec.structs import replace
 
+from cube.data.explain.standbys import describe_pauses
+from cube.data.protection.freeze_budget import forced_age_ms
 from cube.model.findings import StandbyBehind
 from cube.model.job import JobSpec
 from cube.model.outcome import Done, Rejected
 from cube.model.restarts import AnnounceShutdown, ShutdownStep
-from cube.model.storage.operations import FailureCode
-from cube.volumes.core.standby_rounds import frozen_percent_max, unused_mounts
+from cube.model.storage.operations import FailureCode, VolumeFailure
+from cube.model.storage.standbys import ArrivingFile, BusyFile, RecordStandbyProgress
+from cube.scheduler.why.standbys import standby_warnings
+from cube.volumes.core.standby_rounds import frozen_percent_max, round_gap_ms, unused_mounts
 from tests.support.failovers import database
 from tests.support.volumes.freeze_budget import ROUND_MS, Paced, project, too_busy
 
@@ -103,3 +107,74 @@ def test_standby_keeps_its_docker_volumes_when_a_service_adds_one() -> None:
     assert isinstance(cluster.do(in_progress), Rejected)
     assert cluster.round() == Done()
     assert cluster.discarded() == set()
+
+
+def table(pause_ms: int) -> BusyFile:
+    return BusyFile("data/shop/t.ibd", 2 << 30, pause_ms)
+
+
+def is_too_busy(cluster: Paced) -> bool:
+    return bool(forced_age_ms(cluster.state, cluster.volume_set(), cluster.standby))
+
+
+def test_verdict_on_a_busy_file_comes_with_its_first_freeze_and_stays() -> None:
+    cluster = Paced(project())
+    cluster.rounds([1_400], table(1_400))
+    warning = " ".join(standby_warnings(cluster.state, cluster.now_ms))
+    for words in "about 1.4s", "data/shop/t.ibd (2 GiB)", "raise max_loss", "XFS or btrfs":
+        assert words in warning
+    for pause_ms in [1_100, 1_100, 1_100, 300, 300, 300, 1_500] * 10:
+        cluster.rounds([pause_ms], table(pause_ms))
+        assert is_too_busy(cluster)
+
+
+def test_busy_file_is_forgotten_once_the_freezes_have_been_short_for_half_an_hour() -> None:
+    cluster = Paced(project())
+    cluster.rounds([1_400], table(1_400))
+    cluster.rounds([0] * 200)
+    assert not is_too_busy(cluster)
+    assert cluster.standby.freezes.busy_file is None
+
+
+@pytest.mark.parametrize(("pause_ms", "is_mentioned"), [(200, False), (1_400, True)])
+def test_long_pauses_are_mentioned_even_if_max_loss_is_kept(
+    pause_ms: int, is_mentioned: bool
+) -> None:
+    cluster = Paced(project(max_loss_ms=600_000))
+    cluster.rounds([pause_ms], table(pause_ms))
+    assert not is_too_busy(cluster)
+    assert ("t.ibd" in describe_pauses(cluster.standby)) == is_mentioned
+
+
+@pytest.mark.parametrize(("read_mb", "gap_s"), [(60, 10), (500, 20), (5_000, 27)])
+def test_rounds_are_spaced_by_what_they_read_within_max_loss(read_mb: int, gap_s: int) -> None:
+    cluster = Paced(project())
+    cluster.rounds([0])
+    gap_ms = round_gap_ms(cluster.state, cluster.volume_set(), cluster.standby, 0, read_mb * 10**6)
+    assert gap_ms == gap_s * 1000
+
+
+def test_late_copy_names_the_file_that_is_arriving_until_its_round_ends() -> None:
+    cluster = Paced(project())
+    standby = cluster.standby
+    upload = ArrivingFile("data/film.mp4", 4 << 30, 1 << 30)
+    progress = RecordStandbyProgress(standby.id, standby.round + 1, upload)
+    cluster.now_ms += 90_000
+    cluster.do(progress)
+    warning = " ".join(standby_warnings(cluster.state, cluster.now_ms))
+    assert "b is receiving data/film.mp4 (4 GiB), 25% done" in warning
+    cluster.round()
+    cluster.do(progress)
+    assert cluster.standby.arriving is None
+
+
+@pytest.mark.parametrize(
+    ("code", "host"), [(FailureCode.NO_SPACE, "b"), (FailureCode.SOURCE_NO_SPACE, "a")]
+)
+def test_lack_of_space_names_the_host_and_the_amount(code: FailureCode, host: str) -> None:
+    cluster = Paced(project())
+    failure = VolumeFailure(code, f"{3 << 30} {1 << 30}")
+    cluster.do(replace(cluster.next_round(), copy=None, failure=failure))
+    warning = " ".join(standby_warnings(cluster.state, cluster.now_ms))
+    assert f": {host} has 1 GiB free, but needs 3 GiB" in warning
+    assert f"cube node gc {host}" in warning

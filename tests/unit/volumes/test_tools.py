@@ -90,8 +90,9 @@ def test_jobs_image_runs_without_capabilities_and_cannot_write_to_staging(purpos
         with pytest.raises(ValueError, match="image"):
             tool(purpose, image="job")
         return
-    assert purpose.mounts in (Mounts.NOTHING, Mounts.NEW_COPIES)
-    assert mountable(purpose, is_writable=True) <= {COPY}
+    assert purpose.mounts in (Mounts.NOTHING, Mounts.NEW_COPIES, Mounts.OWN_VOLUME)
+    writable = mountable(purpose, is_writable=True)
+    assert STAGED not in writable if purpose.mounts is Mounts.OWN_VOLUME else writable <= {COPY}
     assert host_config(tool(purpose, user="0:0"), is_remapped=False)["CapAdd"] == []
 
 
