@@ -16,7 +16,7 @@ from cube.cluster.proposer import Proposer
 from cube.cluster.readiness import Readiness
 from cube.cluster.silent_voters import without_quorum
 from cube.cluster.state_feed import StateFeed
-from cube.data.explain.backups import backup_warnings
+from cube.data.explain.backups import REPOSITORY_HINT, backup_warnings
 from cube.data.explain.missing_data import emptied_warnings, missing_data_warnings
 from cube.data.protection.leases import leaderless_warning
 from cube.data.volumes.claims import lost_volume_warnings
@@ -38,6 +38,7 @@ from cube.model.diagnostics.path_faults import path_warnings
 from cube.model.errors import Unavailable
 from cube.model.ids import CommandId, NodeId
 from cube.model.levels import versions
+from cube.model.network.drills import CLOSED
 from cube.model.notifications import failing_targets
 from cube.model.security.audit import AuditNote
 from cube.model.security.join_tokens import endless_token_warnings, enrolment_warnings
@@ -156,7 +157,8 @@ def _network_warnings(
 ) -> list[WarningText]:
     """Return the warnings about the tasks' network, which depend on no other part of the state."""
     state = ClusterState(nodes=nodes, settings=settings)
-    return _summaries(*without_egress(state)) or path_warnings(state)
+    faults = _summaries(*without_egress(state)) or path_warnings(state)
+    return [CLOSED, *faults] if settings.network.is_closed else faults
 
 
 def _summaries(*texts: str | None) -> list[WarningText]:
@@ -340,7 +342,9 @@ class ClusterView:
             Topic.CLOCKS: [clocks],
             Topic.RELEASES: _summaries(self._versions.of(state.nodes)),
             Topic.AGENTS: _summaries(*failing(members)),
-            Topic.CLUSTER_BACKUPS: _summaries(*failed_backups(members)),
+            Topic.CLUSTER_BACKUPS: [
+                WarningText(text, REPOSITORY_HINT) for text in failed_backups(members)
+            ],
             Topic.HISTORY: [
                 *lineage_warnings(status.lineage, members),
                 *ahead_of_leader(status, members),

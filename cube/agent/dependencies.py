@@ -15,6 +15,7 @@ from cube.gossip.randomness import RandomSource
 from cube.gossip.seal import Seal
 from cube.model.cluster import NodeFacts
 from cube.model.diagnostics.node_gc import DiskSpace
+from cube.model.ids import JobId
 from cube.model.launch import DriverInfo
 from cube.ports.clock import Clock
 from cube.ports.cluster import MemberStats
@@ -80,6 +81,8 @@ class Outside:
     launches: LaunchNetworks
     values: StoredValues
     failures: FailureStore | None = None  # None if failed attempts are not kept
+    # returns the internal groups of a job that have asked for a name outside the cluster
+    refused_groups: Callable[[JobId], set[str]] = lambda _: set()
     # start time of the most recent lease that this node saved to disk
     leased_from_ms: int | None = None
     write_lease: Callable[[int], None]  # saves a lease's start time to disk; may raise OSError

@@ -72,6 +72,7 @@ class NodeNetworking:
             on_ports_taken=base.facts_changed.set,
         )
         self._resolver = Resolver(self._loop, self._names, base.state, wanted.dns)
+        self.refused_groups = self._resolver.refused_groups
         self.identities = self._network.identities
         probe = LinuxProbe(wanted.interface, lambda: self.identities.mac_address(PROBE_ID))
         self._probes = PathProbes(

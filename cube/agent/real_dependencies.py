@@ -125,6 +125,7 @@ def make_outside(
         send_probe=send_probe,
         ports=networking.held,
         launches=networking.launches,
+        refused_groups=networking.refused_groups,
         values=base.values,
         failures=FailureFiles(base.data_dir),
         leased_from_ms=read_lease(lease_file),

@@ -50,6 +50,7 @@ from cube.volumes import backup_runners
 from cube.volumes.adapters.transfer_sockets import TransferTls
 from cube.volumes.adapters.transfers import Transfers
 from cube.volumes.context import NodeContext
+from cube.volumes.core import database_checks
 from cube.volumes.core.owners import access_failure
 from cube.volumes.failovers import FailoverRunner
 from cube.volumes.imports import ImportRunner
@@ -61,6 +62,7 @@ from cube.volumes.salvage_loop import SalvageLoop
 from cube.volumes.shutdown import OrderlyShutdown
 from cube.volumes.standby_images import fetch_image
 from cube.volumes.standby_loop import StandbyLoop
+from cube.volumes.verify_loop import VerifyLoop
 from cube.worker.image_prefetch import prefetch_image
 from cube.worker.port_checks import PortTests
 
@@ -174,7 +176,7 @@ class NodeVolumes:
     async def _run_archives(self) -> None:
         feed = self._base.feed
         await feed.caught_up.wait()
-        await until(feed, lambda state: _has_archives(state.storage.data))
+        await until(feed, _may_have_archives)
         await self.archives.loop.run()
 
     def _detaching(self, fill: Runner) -> Runner:
@@ -314,6 +316,8 @@ class NodeVolumes:
         by_name["abandoned files"] = self._salvages.run
         node.volume_watch.prepare_data = self._convert_redis_data
         by_name["Redis servers"] = RedisLoop(context, executor(outside), node.supervisor).run
+        tests = self._verify_loop(node, outside)
+        by_name |= {"restore tests": tests.run_tests, "restore test schedule": tests.run_schedule}
         by_name["database standbys"] = self._run_databases
         by_name["database archives"] = self._run_archives
         self.shutdown = OrderlyShutdown(context, node.volume_watch, node.wait_until_held)
@@ -323,6 +327,25 @@ class NodeVolumes:
             "volume tools": self._remove_leftovers(),
             **{name: keep_running(name, run) for name, run in by_name.items()},
         }
+
+    def _verify_loop(self, node: Node, outside: Outside) -> VerifyLoop:
+        def checks() -> tuple[str, ...]:
+            from cube.postgres.core.scripts import CHECK_DATA
+
+            return CHECK_DATA, database_checks.MYSQL
+
+        return VerifyLoop(
+            node=context_of(node, outside),
+            supervisor=node.supervisor,
+            disk=lambda: self.disk,
+            snapshots=self.snapshots,
+            fetch_image=lambda *arguments: self.databases.image_id(*arguments),
+            measure=outside.host.measure,
+            callers=outside.refused_groups,
+            execute=executor(outside),
+            hide=lambda task, text: outside.values.hide(task.id, text, outside.time.monotonic_ms()),
+            checks=checks,
+        )
 
     def _runners(self, node: Node, outside: Outside, standbys: StandbyLoop) -> Runners:
         pull_image = functools.partial(prefetch_image, node.id, outside.drivers, outside.values)
@@ -410,9 +433,13 @@ def _has_databases(data: dict[str, VolumeData]) -> bool:
     return any(one.is_replicated for one in data.values())
 
 
+def _may_have_archives(state: ClusterState) -> bool:
+    return bool(state.settings.volumes.repository) and _has_data_directories(state.storage.data)
+
+
 @once_per_change
-def _has_archives(data: dict[str, VolumeData]) -> bool:
-    return any(one.timeline for one in data.values())
+def _has_data_directories(data: dict[str, VolumeData]) -> bool:
+    return any(one.timeline or one.databases for one in data.values())
 
 
 def _transfer_tls(base: Base) -> TransferTls | None:

@@ -10,32 +10,40 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from cube.api.recoveries import failover_at_ms, has_failed, is_short_of_hosts, job_down
+from cube.api.recoveries import (
+    failover_at_ms,
+    has_failed,
+    is_short_of_hosts,
+    job_down,
+    replacement_of,
+)
 from cube.api.shortfalls import Gap, JobGaps, shortfall, trimmed
 from cube.api.slots import JobStatus, SlotsOfJobs, count_everywhere
+from cube.data.explain.aftermath import describe_loss, describe_remains, main_reference, project_of
 from cube.data.explain.backups import (
     BackupStatus,
     describe_backup_failure,
     repository_warnings,
     watched_volumes,
 )
+from cube.data.explain.failures import REPOSITORY_FAILURES
 from cube.data.explain.standbys import (
     StandbyStatus,
     WatchedSet,
     describe_data,
     describe_exposure,
     describe_long_freezes,
-    describe_loss,
     describe_return,
     failovers_of,
     freeze_hint,
-    present_primary,
     remaining_names,
     watched_sets,
 )
+from cube.data.explain.verifications import describe_test_failure, tests_of
 from cube.data.protection.failovers import is_gone
-from cube.data.recovery.abandoned_copies import AbandonedCopy, abandoned_copies
-from cube.data.specs.project_files import FILE_VOLUME_SUFFIX, main_volume
+from cube.data.recovery.abandoned_copies import AbandonedCopy, abandoned_copies, copies_left_by
+from cube.data.recovery.project_backups import is_project
+from cube.data.specs.project_files import FILE_VOLUME_SUFFIX
 from cube.data.volumes.claims import records_named, volume_reference
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.cluster_warnings import Topic, WarningText
@@ -66,6 +74,7 @@ from cube.model.findings import (
     NodeSilent,
     NoQuorum,
     OutOfMemory,
+    RestoreTestFailed,
     RolloutFailed,
     RolloutPaused,
     RunBlocked,
@@ -87,6 +96,7 @@ from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.reasons import NodeReason
 from cube.model.storage.operations import Abandonment, FailureCode
 from cube.model.storage.standbys import Failover
+from cube.model.storage.verifications import is_test_copy
 from cube.model.task import Task
 from cube.model.units import format_duration, format_time, listed
 from cube.model.views.volumes import FailureView
@@ -123,16 +133,6 @@ EXPECTED_TOPICS = frozenset(
     | {Topic.EMPTIED_VOLUMES}
 )
 _REPOSITORY = "repository"  # a cause that has no finding of its own
-# These failures affect the backups of all volumes alike.
-_REPOSITORY_FAILURES = (
-    FailureCode.WRONG_PASSWORD,
-    FailureCode.NO_PASSWORD,
-    FailureCode.UNREACHABLE,
-    FailureCode.REPOSITORY_FULL,
-    FailureCode.WRITE_REFUSED,
-    FailureCode.REPOSITORY_GONE,
-    FailureCode.REPOSITORY,
-)
 
 Explain = Callable[[ClusterState, str], list[Explanation]]
 Warnings = Mapping[Topic, Sequence[WarningText]]
@@ -321,7 +321,8 @@ def _of_nodes(
         jobs = bereft.get(node.id, set())
         if node.status in (NodeStatus.DOWN, NodeStatus.LEFT):
             why = describe_return(state, node.id, node.name) if node.is_left_behind else ""
-            yield NodeDown(node.name, is_short, detail=why, since_ms=node.status_at_ms)
+            replacement = replacement_of(state, node)
+            yield NodeDown(node.name, is_short, replacement, detail=why, since_ms=node.status_at_ms)
         elif node.status is NodeStatus.SUSPECT:
             why = node.display_reason if node.is_braked else ""
             is_new = not node.is_braked and now_ms - node.status_at_ms < PROBING_MS
@@ -378,6 +379,8 @@ def _of_jobs(
     for job in slots.ordered(state):
         if job.deleted or job.stopped or job.one_off is not None or job.scheduled_group:
             continue
+        if is_test_copy(job.name):
+            continue  # its test reports what matters
         for cron in job.crons:
             yield from _of_runs(state, job, cron, now_ms)
         if job.cron is not None:
@@ -509,7 +512,7 @@ def _of_backups(state: ClusterState, now_ms: int) -> Iterator[Finding]:
             why += f"; a backup has been running for {format_duration(volume.running_ms)}"
         if cause := describe_backup_failure(data, volume.node):
             why = f"{cause.why}; {why}"
-            if cause.code in _REPOSITORY_FAILURES:
+            if cause.code in REPOSITORY_FAILURES:
                 why += "".join(f"; to fix it: {line}" for line in cause.hint.splitlines()[:1])
             elif data.backup_failure and (
                 hint := freeze_hint(state, data.node_id, data.name, data.backup_failure)
@@ -529,12 +532,12 @@ def _cause_of_missed_backup(
 ) -> str:
     if failure is None or failure.code == FailureCode.NODE_DOWN:
         return _failure_of(state, node_id)
-    return _REPOSITORY if failure.code in _REPOSITORY_FAILURES else ""
+    return _REPOSITORY if failure.code in REPOSITORY_FAILURES else ""
 
 
 def _is_repository_failing(state: ClusterState) -> bool:
     failures = (volume.data.backup_failure for volume in watched_volumes(state, state.now_ms))
-    return any(failure.code in _REPOSITORY_FAILURES for failure in failures if failure)
+    return any(failure.code in REPOSITORY_FAILURES for failure in failures if failure)
 
 
 def _of_projects(state: ClusterState, whole: ClusterState) -> Iterator[Finding]:
@@ -542,6 +545,9 @@ def _of_projects(state: ClusterState, whole: ClusterState) -> Iterator[Finding]:
     for job in jobs:
         if job.spec.max_loss_ms and not job.stopped and (why := lasting_gap(whole, job)):
             yield Unprotected(job.name, detail=why)
+        decided = tests_of(state, job).decided
+        if decided and (failure := describe_test_failure(state, job.name, decided)):
+            yield RestoreTestFailed(job.name, detail=failure.why)
 
 
 def _of_standbys(state: ClusterState, now_ms: int) -> Iterator[Finding]:
@@ -618,15 +624,13 @@ def _of_failovers(state: ClusterState, now_ms: int) -> Iterator[Finding]:
     """
     known = state.notifications
     for failover in state.storage.failovers:
-        if not (names := remaining_names(failover)):
+        if not remaining_names(failover):
             continue  # a new volume may have taken the name
         how = " automatically" if failover.is_automatic else ""
-        loss = describe_loss(failover)
+        loss = describe_loss(failover, describe_remains(state, failover))
         route = f"from {failover.source_name} to {failover.target_name}"
         subject = describe_data(state, failover.names)
         why = f"{subject} moved{how} {route} at {format_time(failover.at_ms)}; {loss}"
-        name = main_volume(names)
-        volume = volume_reference(state, present_primary(state, failover, name), name)
         left = _salvageable(state, failover, now_ms)
         is_salvaged = bool(left) and all(status.is_closed for status in left)
         is_dismissible = not failover.is_acknowledged and all(status.files == 0 for status in left)
@@ -636,10 +640,16 @@ def _of_failovers(state: ClusterState, now_ms: int) -> Iterator[Finding]:
             why += f"; once {failover.source_name} works again, Cube offers to salvage new files"
         elif is_uncounted:
             why += f"; Cube is looking for new files on {failover.source_name}"
-        elif is_salvaged and not failover.had_last_copy:
-            why += "; the new files have been salvaged"
         cause = outage or NodeDown(failover.source_name).problem
-        finding = FailedOver(volume, failover.id, is_dismissible, detail=why, cause=cause)
+        finding = FailedOver(
+            main_reference(state, failover),
+            failover.id,
+            is_dismissible,
+            project=project_of(state, failover.names),
+            old_copies_of="" if outage else _owner_of_copies(state, failover),
+            detail=why,
+            cause=cause,
+        )
         key = finding.record().key
         is_recent = now_ms - failover.at_ms < ANNOUNCE_FAILOVER_MS
         is_due = (
@@ -653,15 +663,22 @@ def _of_failovers(state: ClusterState, now_ms: int) -> Iterator[Finding]:
             yield replace(finding, is_expected=True)
 
 
+def _owner_of_copies(state: ClusterState, failover: Failover) -> str:
+    """Return the argument that selects the failover's old copies, or "" if they cannot be read."""
+    copies = copies_left_by(state, failover)
+    if not copies or any(copy.status.files is None for copy in copies):
+        return ""
+    return copies[0].job if is_project(state, copies[0].job) else main_reference(state, failover)
+
+
 def _salvageable(state: ClusterState, failover: Failover, now_ms: int) -> list[Abandonment]:
     """Return the status of the copies that the failover left, except those that cannot be read."""
-    if (node := state.nodes.get(failover.source)) is None:
+    if (node := state.nodes.get(failover.source)) is None or node.is_left_behind:
         return []
     is_overdue = node.status is NodeStatus.READY and now_ms - node.status_at_ms > COUNTING_MS
     return [
         copy.status
-        for copy in abandoned_copies(state)
-        if (copy.old.node_id, copy.old.at_ms) == (node.id, failover.at_ms)
+        for copy in copies_left_by(state, failover)
         if not copy.old.name.endswith(FILE_VOLUME_SUFFIX)
         if copy.status.files is not None or not is_overdue
     ]
@@ -676,9 +693,14 @@ def _of_abandoned_files(state: ClusterState) -> Iterator[Finding]:
     for volume, copies in by_volume.items():
         count = sum(copy.status.files or 0 for copy in copies)
         nodes = sorted({state.name_of_node(copy.old.node_id) for copy in copies})
+        names = (copies[0].old.name,)
+        project = project_of(state, names)
         detail = f"a failover left {'it' if count == 1 else 'them'} on {' and '.join(nodes)}"
+        if project:
+            detail += f", in the old copy of {describe_data(state, names)}"
+        argument = copies[0].argument(state)
         cause = NodeDown(nodes[0]).problem
-        yield FilesAbandoned(volume, copies[0].argument(state), count, detail=detail, cause=cause)
+        yield FilesAbandoned(volume, argument, count, project, detail=detail, cause=cause)
 
 
 def _of_certificates(state: ClusterState, now_ms: int) -> Iterator[Finding]:

@@ -10,7 +10,9 @@ from cube.api.render import rfc3339
 from cube.api.slots import JobStatus, JobSummary
 from cube.data.explain.backups import BackupStatus, watched_volumes
 from cube.data.explain.standbys import StandbyStatus, WatchedSet, watched_members
+from cube.data.explain.verifications import summarize_tests
 from cube.data.protection.failovers import is_stranded
+from cube.data.protection.set_plans import is_single_host
 from cube.data.recovery.volume_options import is_wal_archived
 from cube.data.volumes.sets import VolumeSet, data_sets
 from cube.model.cluster import ClusterState, Job
@@ -23,14 +25,17 @@ from cube.model.lifecycle import NodeStatus
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.previews import is_preview
 from cube.model.reasons import NodeReason
+from cube.model.storage.verifications import is_test_copy
 from cube.model.views.forecast import ProjectView
 from cube.model.views.summary import ProjectSummary
 from cube.scheduler.restart import has_finished
 from cube.sites.core.certificate_status import expiry_findings
 from cube.sites.core.failing_sites import failing_site_findings
 from cube.sites.core.proxy_job import unserved_site_findings
+from cube.volumes.core.verification import describe_untested
 
 _ENDED = (JobStatus.STOPPING, JobStatus.STOPPED, JobStatus.COMPLETED)
+_SHORT = ("degraded", "unreachable", "down", "down, deploying")
 
 
 def summarize(
@@ -54,6 +59,8 @@ def summarize(
     failing = {finding.subject for finding in sites if finding.is_outage}
     misled = misled_jobs(state, _silent_nodes(state), now_ms)
     for job, slots in jobs:
+        if is_test_copy(job.name):
+            continue
         sets = data_sets(state, job)
         standbys = [watched for found in sets for watched in watched_members(state, found, now_ms)]
         copies = [watched.copy for watched in standbys if watched.copy and not watched.in_sync]
@@ -64,6 +71,8 @@ def summarize(
         if job.id in misled and word.startswith("up"):
             word = "degraded"
         data = _data(state, sets, standbys, is_protected.get(job.name), now_ms) if sets else ""
+        if sets and job.spec.has_max_loss and is_single_host(state):
+            data = "no failover"
         copied_at_ms = min((copy.at_ms for copy in copies), default=0)
         is_changing = any(
             watched.is_primary_gone or watched.status is StandbyStatus.STARTING
@@ -71,14 +80,16 @@ def summarize(
         )
         original = _previewed(state, job)
         backup, backup_at_ms = _backup(state, sets, backups) if sets else ("", 0)
+        services_up = sum(
+            serving[name] + _done(state, job, slots, name) >= counts.count
+            for name, counts in slots.groups.items()
+        )
+        is_starting = word == "starting" and services_up < len(slots.groups)
         yield ProjectSummary(
             name=job.name,
             state=word,
             services=len(slots.groups),
-            services_up=sum(
-                serving[name] + _done(state, job, slots, name) >= counts.count
-                for name, counts in slots.groups.items()
-            ),
+            services_up=services_up,
             version=job.version,
             commit=job.versions[-1].commit,
             change=describe_change(job, job.versions[-1]),
@@ -88,7 +99,9 @@ def summarize(
             copied_at=None if is_changing else rfc3339(copied_at_ms),
             backup=backup,
             backup_at=rfc3339(backup_at_ms),
+            restore_test=summarize_tests(state, job, now_ms) or describe_untested(state, job),
             preview_of=original,
+            is_short=is_starting or word in _SHORT,
             is_minor=bool(original) or (job.name == INGRESS_JOB and any(serving.values())),
         )
 

@@ -150,6 +150,12 @@ def _obstacle(state: ClusterState, job: Job, volume_set: VolumeSet) -> str:
     return f"{data} is on {host}; if that is lost, go back to a backup with {restore}"
 
 
+def replacement_of(state: ClusterState, node: Node) -> str:
+    """Return the name of a working node that has joined since this one went down, or ""."""
+    newcomers = (other for other in state.nodes.values() if other.joined_at_ms > node.status_at_ms)
+    return min((other.name for other in newcomers if not has_failed(state, other.id)), default="")
+
+
 def is_short_of_hosts(state: ClusterState) -> bool:
     """Return True if failures have left too few hosts for a failover."""
     ready = sum(node.status is NodeStatus.READY for node in state.nodes.values())

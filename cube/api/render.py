@@ -146,7 +146,9 @@ def name_of(state: ClusterState, actor: str) -> str:
     return "" if token is None else token.description
 
 
-def version_view(state: ClusterState, job: Job, version: JobVersion) -> JobVersionView:
+def version_view(
+    state: ClusterState, job: Job, version: JobVersion, data_advice: str
+) -> JobVersionView:
     return JobVersionView(
         version.version,
         rfc3339(version.created_at_ms),
@@ -162,6 +164,7 @@ def version_view(state: ClusterState, job: Job, version: JobVersion) -> JobVersi
         rollback_target=version is job.rollback_target,
         commit=version.commit,
         change=describe_change(job, version),
+        data_advice=data_advice,
     )
 
 

@@ -7,10 +7,10 @@ from collections.abc import Iterable, Iterator, Sequence
 import msgspec
 
 from cube.api.render import rfc3339
+from cube.data.explain.aftermath import describe_failover, project_of
 from cube.data.explain.failures import cannot, describe_failure, describe_missing_set_aside
 from cube.data.explain.standbys import (
     WatchedSet,
-    describe_failover,
     describe_lost_copy,
     describe_rescue,
     describe_unsuitable,
@@ -257,4 +257,5 @@ def failover_view(state: ClusterState, failover: Failover) -> FailoverView:
         acknowledged=failover.is_acknowledged,
         summary=describe_failover(state, failover),
         lossless=failover.is_lossless,
+        project=project_of(state, failover.names),
     )

@@ -54,6 +54,7 @@ from cube.api.handlers.storage import (
     snapshots,
     space,
     undo,
+    verifications,
 )
 from cube.api.handlers.tasks import exec_sessions, one_offs, stats, tasks, tunnels
 from cube.api.limits.shares import Lane
@@ -289,6 +290,11 @@ _VOLUME_DATA = (
     _route(
         "POST", "/v1/volumes/{volume}/restore", _OPERATOR, _WRITE, operations.restore_volume,
         body=operations.RestoreBody, statuses=(202,),
+    ),
+    _route("GET", "/v1/volumes/{volume}/verify", _VIEWER, _READ, verifications.show_verification),
+    _route(
+        "POST", "/v1/volumes/{volume}/verify", _DEPLOYER, _WRITE, verifications.verify_project,
+        statuses=(202,),
     ),
     _route("GET", "/v1/volumes/{volume}/failover", _VIEWER, _READ, failovers.plan_failover),
     _route(

@@ -363,6 +363,7 @@ EXAMPLES: dict[str, str] = {
         cube volume move blog_blog-db@n1 n2  # if it is on several nodes
     """,
     "volume backup": "cube volume backup shop",
+    "volume verify": "cube volume verify shop",
     "volume history": "cube volume history blog_blog-db",
     "volume restore": """
         cube volume restore shop  # the whole project

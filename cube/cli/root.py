@@ -73,8 +73,8 @@ SECTIONS: dict[str, dict[str, Entry]] = {
         "volume": Entry(
             "volumes.volume",
             "Back up, restore and move volumes",
-            "ls, history, backup, restore, move, failover, salvage, import, export, undo, cancel, "
-            "ack, recover, rm",
+            "ls, history, backup, verify, restore, move, failover, salvage, import, export, undo, "
+            "cancel, ack, recover, rm",
         ),
         "secret": Entry(
             "secret_and_config", "Manage passwords and keys for jobs", "set, ls, show, rm"

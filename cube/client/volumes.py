@@ -27,6 +27,7 @@ from cube.model.views.volumes import (
     RestorePlan,
     SalvageView,
     SetAsideView,
+    VerificationView,
     VolumeHistory,
     VolumeSpace,
 )
@@ -64,6 +65,12 @@ class VolumeClient(BaseClient):
 
     def back_up_volume(self, volume: str) -> OperationView:
         return self._write("POST", _volume(volume, "backup"), OperationView)
+
+    def verify_project(self, project: str) -> VerificationView:
+        return self._write("POST", _volume(project, "verify"), VerificationView)
+
+    def verification(self, project: str) -> VerificationView:
+        return self._get(_volume(project, "verify"), VerificationView)
 
     def plan_restore(
         self, volume: str, *, snapshot: str = "", at: str = "", node: str = "", as_name: str = ""
@@ -139,8 +146,8 @@ class VolumeClient(BaseClient):
         with contextlib.closing(connection):
             yield whole_number(response.getheader(SIZE_HEADER, "")) or 0, chunks()
 
-    def abandoned_copies(self, project_or_volume: str) -> tuple[SetAsideView, ...]:
-        return self._get(_volume(project_or_volume, "abandoned"), AbandonedCopies).items
+    def abandoned_copies(self, project_or_volume: str) -> AbandonedCopies:
+        return self._get(_volume(project_or_volume, "abandoned"), AbandonedCopies)
 
     def salvage(self, copy: str, *, is_dry_run: bool) -> SalvageView:
         """List or copy the files that only an abandoned copy has. This is safe to repeat."""

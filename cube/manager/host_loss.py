@@ -50,7 +50,7 @@ from cube.model.task import Task
 from cube.scheduler.failovers import failover_outlook, next_step
 from cube.scheduler.liveness import BRAKE_WINDOW_MS, NODE_GRACE_MS, is_mass_failure
 from cube.scheduler.reconcile import reconcile
-from cube.scheduler.restores import is_undone
+from cube.scheduler.restart import is_undone
 from cube.scheduler.standbys import next_change
 from cube.scheduler.work import WaitCause
 

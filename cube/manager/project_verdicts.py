@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from cube.data.deploys.replica_volumes import with_sharing
 from cube.data.explain.standbys import describe_long_freezes, describe_pauses, watched_members
 from cube.data.protection.failovers import is_gone, usable_copy
-from cube.data.protection.set_plans import has_spare_node, protection_of
+from cube.data.protection.set_plans import has_spare_node, is_single_host, protection_of
 from cube.data.recovery.standby_backups import backup_interval_ms
 from cube.data.recovery.volume_options import WAL_UPLOAD_MS, archives_wal
 from cube.data.specs.memory_stores import (
@@ -136,7 +136,13 @@ def verdict(
     if unsaved := unsaved_groups(state, job.spec):
         why, fix = describe_unsaved(state, job.spec, unsaved[0], job.spelling)
         return unprotected(f": {why}", fix)
-    if len(state.nodes) < 2 or not (sets := data_sets(state, job)):
+    if not (sets := data_sets(state, job)):
+        return None
+    if is_single_host(state) and job.spec.has_max_loss:
+        cost = _loss_of_only_host(state, job, sets)
+        text = f"{job.name} has no failover, because the cluster has one host: {cost}"
+        return ProjectView(job.name, False, text, "add two hosts with `cube host add`")
+    if len(state.nodes) < 2:
         return None
     advice = adviser.of(job)
     automatic = [one for one in sets if protection_of(state, one).is_automatic]
@@ -228,15 +234,32 @@ def _losses(
     return text, ""
 
 
+def _loss_of_only_host(state: ClusterState, job: Job, sets: Sequence[VolumeSet]) -> str:
+    if not state.settings.volumes.makes_backups:
+        return "losing it would cost all data, of which there are no backups"
+    by_loss: dict[int, list[VolumeSet]] = {}
+    for found in sets:
+        by_loss.setdefault(_backup_loss_ms(state, found), []).append(found)
+    losses = [
+        f"about {exact_duration(loss_ms)} of {names}" if loss_ms else f"all of {names}"
+        for loss_ms, found in sorted(by_loss.items())
+        if (names := _names(state, job, found))
+    ]
+    return f"losing it would cost {', '.join(losses) or 'no data'}, and the time for a rebuild"
+
+
+def _backup_loss_ms(state: ClusterState, volume_set: VolumeSet) -> int:
+    """Return how far the set's backups may be behind, or 0 if it has none."""
+    is_archived = archives_wal(state, volume_set)
+    return WAL_UPLOAD_MS if is_archived else backup_interval_ms(state, volume_set)
+
+
 def _loss_of_all_hosts(state: ClusterState, job: Job, sets: Sequence[VolumeSet]) -> str:
     if not state.settings.volumes.makes_backups:
         return "it has no backups"
     if without := [found for found in sets if not backup_interval_ms(state, found)]:
         return f"there are no backups of {_names(state, job, without)}"
-    loss_ms = max(
-        WAL_UPLOAD_MS if archives_wal(state, found) else backup_interval_ms(state, found)
-        for found in sets
-    )
+    loss_ms = max(_backup_loss_ms(state, found) for found in sets)
     return f"losing all hosts would cost about {exact_duration(loss_ms)}"
 
 

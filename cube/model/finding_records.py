@@ -40,6 +40,7 @@ class FindingCode(enum.StrEnum):
     MAX_LOSS_UNMET = "max_loss_unmet"
     BACKUP_FAILED = "backup_failed"
     BACKUP_LATE = "backup_late"
+    RESTORE_TEST_FAILED = "restore_test_failed"
     SITE_AT_RISK = "site_at_risk"
     DNS_FAILED = "dns_failed"
     DNS_FOREIGN = "dns_foreign"
@@ -83,6 +84,7 @@ class FindingRecord(msgspec.Struct, frozen=True):
     number: int = 0
     detail: str = ""
     cause: str = ""
+    project: str = ""
 
     @property
     def key(self) -> str:

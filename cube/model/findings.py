@@ -110,6 +110,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
             number=int(values.get("number", 0)),
             detail=values.get("detail", self.detail),
             cause=self.cause,
+            project=values.get("project", ""),
         )
 
 
@@ -188,8 +189,9 @@ class NodeDown(NodeFinding, frozen=True):
     """A node has been declared down, or has left."""
 
     code = FindingCode.NODE_DOWN
-    stored = {"number": "was_last_spare"}
+    stored = {"number": "was_last_spare", "name": "replacement"}
     was_last_spare: bool = False
+    replacement: str = ""  # a node that has joined since
 
     def summary(self) -> str:
         return f"{self.node} is down"
@@ -197,12 +199,20 @@ class NodeDown(NodeFinding, frozen=True):
     def advice(self) -> str:
         if self.detail:
             return ""
+        if self.replacement:
+            return (
+                f"{self.replacement} has joined, so remove {self.node} unless it will come back; "
+                "Cube cannot reach a removed host's data"
+            )
         risk = "; until then, Cube cannot recover from another host's failure"
         step = f"turn {self.node} back on, or add a host if it is lost"
         return step + risk if self.was_last_spare else step
 
+    def command(self) -> str:
+        return f"cube node rm {self.node}" if self.replacement else super().command()
+
     def without_quorum(self) -> Self:
-        return replace(self, detail=_NO_REPLACEMENTS)
+        return replace(self, detail=_NO_REPLACEMENTS, replacement="")
 
 
 class NodeSilent(NodeFinding, frozen=True):
@@ -480,16 +490,18 @@ class FailedOver(VolumeFinding, frozen=True):
     """A standby has taken over. The detail says what was lost."""
 
     code = FindingCode.FAILED_OVER
-    stored = {"name": "failover_id", "number": "is_dismissible"}
+    stored = {"name": "failover_id", "number": "is_dismissible", "project": "project"}
     failover_id: str
-    is_dismissible: (
-        bool  # writes were lost, and there is nothing left to do but to acknowledge that
-    )
+    is_dismissible: bool  # it is not acknowledged, and no files are left to salvage
+    project: str = ""  # set if the volumes are protected as one project
+    old_copies_of: str = ""  # the project or volume whose old copies could be deleted now
 
     def as_consequence(self) -> str:
         return self.detail
 
     def advice(self) -> str:
+        if self.is_dismissible and self.old_copies_of:
+            return "dismiss this notice, and free the old copy's space; the command offers both"
         if self.is_dismissible:
             return "dismiss this notice once you have read it"
         return "nothing" if self.is_expected else ""
@@ -499,22 +511,27 @@ class FailedOver(VolumeFinding, frozen=True):
         return self.is_dismissible
 
     def summary(self) -> str:
-        return f"volume {self.volume} failed over"
+        return f"{self.project or f'volume {self.volume}'} failed over"
 
     def command(self) -> str:
-        return f"cube volume {'ack' if self.is_dismissible else 'history'} {self.volume}"
+        if self.is_dismissible and self.old_copies_of:
+            return f"cube volume salvage {self.old_copies_of}"
+        verb = "ack" if self.is_dismissible else "history"
+        return f"cube volume {verb} {self.project or self.volume}"
 
 
 class FilesAbandoned(VolumeFinding, frozen=True):
     """A failover has left files on the old host that the volume lacks."""
 
     code = FindingCode.FILES_ABANDONED
-    stored = {"name": "project_or_volume", "number": "count"}
+    stored = {"name": "project_or_volume", "number": "count", "project": "project"}
     project_or_volume: str
     count: int
+    project: str = ""  # set if the volume is protected with its project
 
     def summary(self) -> str:
-        return f"volume {self.volume} lacks {plural(self.count, 'file')} that can be brought back"
+        owner = self.project or f"volume {self.volume}"
+        return f"{owner} lacks {plural(self.count, 'file')} that can be brought back"
 
     def advice(self) -> str:
         return "bring them back; the command lists the files before it copies them"
@@ -575,6 +592,16 @@ class BackupFailed(BackupFinding, frozen=True):
 class BackupLate(BackupFinding, frozen=True):
     code = FindingCode.BACKUP_LATE
     outcome = "is late"
+
+
+class RestoreTestFailed(JobFinding, frozen=True):
+    code = FindingCode.RESTORE_TEST_FAILED
+
+    def summary(self) -> str:
+        return f"the backup of {self.job} has failed its restore test"
+
+    def command(self) -> str:
+        return f"cube volume verify {self.job}"
 
 
 # Sites

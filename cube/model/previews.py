@@ -2,7 +2,7 @@
 
 A *preview* is a job of an application with a `previews` grant, together with its cron runs and
 one-offs, which have its name. Every other job is *production*. The application owns the name, so a
-removed preview is still one.
+removed preview is still one. The copy in a restore test is a preview too.
 """
 
 from __future__ import annotations
@@ -15,12 +15,13 @@ from cube.model.cluster import ClusterState, Job, without_ports
 from cube.model.derived import once_per_change
 from cube.model.ids import JobId
 from cube.model.security.apps import App, NameKind
+from cube.model.storage.verifications import is_test_copy
 
 PREVIEW_PRIORITY = 0  # below any that a file can give
 
 
 def is_preview(apps: dict[str, App], job: str) -> bool:
-    return NameKind.JOB.of(job) in _preview_names(apps)
+    return NameKind.JOB.of(job) in _preview_names(apps) or is_test_copy(job)
 
 
 @once_per_change
@@ -28,9 +29,17 @@ def _preview_names(apps: dict[str, App]) -> frozenset[str]:
     return frozenset(name for app in apps.values() if app.previews for name in app.owned)
 
 
-@once_per_change
-def preview_ids(apps: dict[str, App], jobs: Mapping[JobId, Job]) -> frozenset[JobId]:
+def preview_ids(state: ClusterState) -> frozenset[JobId]:
     """Return the ids of the previews' jobs, including deleted jobs that still have tasks."""
+    ids = _app_preview_ids(state.apps, state.jobs)
+    records = state.storage.verifications.values()
+    tests = (test for one in records for test in (one.running, one.last) if test)
+    copies = [test.copy_id for test in tests if test.copy_id in state.jobs]
+    return ids.union(copies) if copies else ids
+
+
+@once_per_change
+def _app_preview_ids(apps: dict[str, App], jobs: Mapping[JobId, Job]) -> frozenset[JobId]:
     if not _preview_names(apps):
         return frozenset()
     return frozenset(job.id for job in jobs.values() if is_preview(apps, job.name))
@@ -55,7 +64,7 @@ def without_preview_load(state: ClusterState) -> ClusterState:
     Use it to ask whether production has room. The scheduler stops the previews when it places the
     tasks (see cube.scheduler.placement.preempt).
     """
-    job_ids = preview_ids(state.apps, state.jobs)
+    job_ids = preview_ids(state)
     if not job_ids or isinstance(state, _ProductionState):
         return state
     reserved = state.reserved

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import deque
 from collections.abc import Callable
 
 from cube.model.cluster import ClusterState
 from cube.model.errors import Unavailable
+from cube.model.ids import JobId
 from cube.model.job import DriverName
 from cube.model.network.addressing import gateway
 from cube.model.parsing.addresses import is_node_loopback
@@ -21,6 +23,7 @@ from cube.network.network_loop import NetworkLoop
 from cube.network.upstreams import Upstreams
 
 RETRY_S = 5.0  # another program may hold the port for a while
+REFUSED_MAX = 256  # the groups whose refused queries are remembered
 
 _log = logging.getLogger(__name__)
 
@@ -47,6 +50,11 @@ class Resolver:
         self._table: tuple[NodeNetwork, NameTable] | None = None
         # why the resolver cannot listen for queries; empty if there is no problem
         self.obstacle = ""
+        self._refused: deque[tuple[JobId, str]] = deque(maxlen=REFUSED_MAX)
+
+    def refused_groups(self, job_id: JobId) -> set[str]:
+        """Return the job's internal groups that have asked for a name outside the cluster."""
+        return {group for id_, group in self._refused if id_ == job_id}
 
     async def run(self) -> None:
         """Listen on the gateway's address, and rebind whenever that address changes."""
@@ -99,6 +107,8 @@ class Resolver:
             servers = self._upstreams_of(network, table, client)
             job_id = "" if task is None else task.job_id
             public = await self._forwarder.ask(job_id, servers, packet, is_tcp=is_tcp)
+        elif (task.job_id, task.group) not in self._refused:
+            self._refused.append((task.job_id, task.group))
         if reply is Forward.UPSTREAM_FIRST and self._may_replace(public, packet, client, table):
             reply = answer(packet, client, table, is_tcp=is_tcp, is_public=False)
             if isinstance(reply, bytes):

@@ -12,6 +12,7 @@ from typing import Protocol
 
 from cube.asyncutil.loop_supervisor import LoopSupervisor
 from cube.asyncutil.timeouts import within
+from cube.data.protection.set_plans import is_streamed
 from cube.data.recovery.volume_options import WAL_UPLOAD_MS, archives_wal
 from cube.data.volumes.sets import set_of
 from cube.model.cluster import ClusterState
@@ -52,6 +53,13 @@ class WalStore(Protocol):
         """Commit, and return the position after that, or None if the server is not running.
 
         If its `activity` still equals `unless`, return the position without a commit.
+        """
+        ...
+
+    async def prepare(self) -> bool:
+        """Check a server without a stream, and make it keep its WAL until that has been uploaded.
+
+        Return False if it is not running yet.
         """
         ...
 
@@ -126,20 +134,24 @@ class ArchiveLoop:
 
     def _wanted(self, state: ClusterState) -> dict[str, object]:
         settings = state.settings.volumes
+        if not settings.makes_backups:
+            return {}
         return {
             data.name: (
                 (data.copy_id, data.timeline, settings.identity, archives_wal(state, found)),
                 (data.series, backup_owner(state, data.name)),  # a new owner needs a base backup
             )
             for data in state.storage.data.values()
-            if data.timeline and data.node_id == self.node.id and settings.makes_backups
+            if (data.timeline or data.databases) and data.node_id == self.node.id
             if (found := set_of(state, self.node.id, data.name)) is not None
+            if data.timeline or (archives_wal(state, found) and not is_streamed(state, found))
         }
 
     async def _keep_archiving(self, name: str) -> None:
         while True:
             try:
                 async with self.store(name) as store:
+                    await self._begin_timeline(name, store)
                     self._archivers[name] = _Archiver(self, name, store)
                     await self._archivers[name].run()
             except VolumeFailed as error:
@@ -147,6 +159,13 @@ class ArchiveLoop:
             finally:
                 self._archivers.pop(name, None)
             await asyncio.sleep(UPLOAD_S)
+
+    async def _begin_timeline(self, name: str, store: WalStore) -> None:
+        """Check the server of a database that no stream has given a timeline, and record one."""
+        while not self.node.state.storage.data_of(self.node.id, name).timeline:
+            if await store.prepare():
+                await self.node.is_accepted(RecordArchive(node_id=self.node.id, name=name))
+            await asyncio.sleep(STARTING_S)
 
 
 class _Archiver:
@@ -160,6 +179,7 @@ class _Archiver:
         self._timeline = state.storage.data_of(loop.node.id, name).timeline
         volume_set = set_of(state, loop.node.id, name)
         self._is_on = volume_set is not None and archives_wal(state, volume_set)
+        self._is_prepared = volume_set is None or is_streamed(state, volume_set)
         self._archive: Archive | None = None
         self._uploaded: Position | None = None
         self._uploading = asyncio.Lock()
@@ -176,6 +196,8 @@ class _Archiver:
                     tidy_at_ms = clock.monotonic_ms() + TIDY_MS
                     expired = expired_pieces(await self._read(), clock.now_ms())
                     await within(FORGET_TIMEOUT_S, self._store.forget(expired))
+                if self._is_on and not self._is_prepared:  # a restore may have reset its settings
+                    self._is_prepared = await self._store.prepare()
                 is_first = self._is_on and self._uploaded is None
                 with self._loop.reporting_stall(self._name):
                     position = await self.upload()

@@ -221,6 +221,12 @@ class _Store:
             self._segment_bytes = position.segment_bytes
             return position if position.activity == unless else await commit_marker(psql)
 
+    async def prepare(self) -> bool:
+        async with self._databases.connect(self._name) as connection:
+            if connection is not None:
+                await connection.primary.prepare_archive()
+            return connection is not None
+
     async def read(self) -> Archive:
         await self._repository().ensure()
         return await _read(self._repository(), self._owner_tag)

@@ -14,6 +14,7 @@ from cube.data.protection.set_plans import (
     borrowed_volumes,
     has_spare_node,
     has_two_hosts,
+    is_single_host,
     protecting_jobs,
     replanned,
 )
@@ -70,7 +71,8 @@ def obstacle(state: ClusterState, spec: JobSpec, spelling: Spelling) -> tuple[st
     """Return why the cluster cannot begin to protect the project, with a hint."""
     known = state.job_named(spec.name)
     is_first = spec.has_max_loss and not (known and known.spec.has_max_loss)
-    if is_first or is_newly_protected(state, spec):
+    is_backed_up = is_single_host(state) and bool(state.settings.volumes.repository)
+    if (is_first or is_newly_protected(state, spec)) and not is_backed_up:
         return lack_of_hosts(state, spec, spelling)
     return None
 
@@ -94,8 +96,8 @@ def lack_of_hosts(state: ClusterState, spec: JobSpec, spelling: Spelling) -> tup
     ]
     if not has_two_hosts(nodes):
         return (
-            f"{path}: needs a second host that runs Docker",
-            "add hosts with `cube host add`, or remove max_loss",
+            f"{path}: needs a backup repository, or a second host that runs Docker",
+            "run `cube cluster settings volume_repository=ADDRESS`, or add hosts with `cube host add`",
         )
     job = as_submitted(state, spec)
     empty = replace(state, reserved=immutables.Map(), ports=immutables.Map())
@@ -145,7 +147,7 @@ def warnings(state: ClusterState, spec: JobSpec, spelling: Spelling) -> list[str
     lines += ["; ".join(describe_unsaved(state, spec, name, spelling)) for name in unsaved]
     lines += map(describe_cache, cache_groups(state, spec))
     if spec.failover is FailoverMode.AUTOMATIC:
-        if not has_spare_node(state.nodes):
+        if not (has_spare_node(state.nodes) or is_single_host(state)):
             lines.append(describe_few_nodes(spelling))
         lines += _about_other_jobs(state, spec)
     return [f"{_key(spec, spelling)}: {line}" for line in lines]

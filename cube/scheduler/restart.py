@@ -117,6 +117,11 @@ def completed_by_itself(task: Task) -> bool:
     return task.exit_code == 0 and not stopping
 
 
+def is_undone(task: Task) -> bool:
+    """Return True if the task has completed, but the data has since lost its changes."""
+    return completed_by_itself(task) and task.stop_reason is StopReason.VOLUME_RESTORED
+
+
 def has_run_once(job: Job, tasks: Iterable[Task], version: int = 0) -> bool:
     """Return True if the slot's one-shot task has completed for `version` (0 for the newest).
 
@@ -124,10 +129,11 @@ def has_run_once(job: Job, tasks: Iterable[Task], version: int = 0) -> bool:
     rerun the previous one. Neither does a rollback after a successful migration, because tools such
     as Alembic refuse a database that is newer than their scripts. But a rollback may also return to
     a later migration than the last, whose changes a restore may have undone. That one runs again.
+    A task that was undone does not count, so the one before it stands for the restored data.
     """
-    completed = [task for task in tasks if completed_by_itself(task)]
+    completed = [task for task in tasks if completed_by_itself(task) and not is_undone(task)]
     last = max(completed, key=lambda task: (task.fence, task.created_at_ms), default=None)
-    if last is None or last.stop_reason is StopReason.VOLUME_RESTORED:
+    if last is None:
         return False
     version = version or job.version
     if up_to_date(job, last, version):
@@ -201,9 +207,10 @@ def slot_history(
                 return SlotHistory(Next.DONE, last=task)
         if last.stop_reason is StopReason.TASK_STOPPED and up_to_date(job, last, version):
             return SlotHistory(Next.OVER, last=last)
-    if not up_to_date(job, last, version):
-        if group.one_shot and has_run_once(job, ended, version):
-            return SlotHistory(Next.DONE, last=last)
+    is_outdated = not up_to_date(job, last, version)
+    if group.one_shot and (is_outdated or is_undone(last)) and has_run_once(job, ended, version):
+        return SlotHistory(Next.DONE, last=last)
+    if is_outdated:
         return SlotHistory(Next.PLACE, last=last)  # earlier failures belong to a different version
     match last.state:
         case _ if last.stop_reason in DATA_REPLACED:

@@ -7,14 +7,14 @@ from collections.abc import Mapping, Sequence
 from cube.data.protection.leases import wait_ms
 from cube.data.recovery.migrations import dependents_of
 from cube.data.volumes.task_volumes import mounted_by
-from cube.model.job import JobSpec
+from cube.model.cluster import Job
 from cube.model.lifecycle import TaskState
 from cube.model.reasons import StopReason
 from cube.model.storage.operations import OperationStep
 from cube.model.storage.requests import StartImport, StartRestore, StartUndo, new_name
 from cube.model.task import Task
 from cube.scheduler import dependencies
-from cube.scheduler.restart import completed_by_itself
+from cube.scheduler.restart import completed_by_itself, has_run_once, is_undone
 from cube.scheduler.work import WaitCause, Waiting, WorkDraft
 
 
@@ -33,7 +33,7 @@ def wait_for_restore(draft: WorkDraft, by_group: Mapping[str, Sequence[Task]]) -
         return
     stopping = [f"{task.name} to stop" for task in replaced if not task.ended]
     groups = {task.group for task in replaced}
-    migrations = _awaited_migrations(draft.job.spec, by_group)
+    migrations = _awaited_migrations(draft.job, by_group)
     requests = []
     for request in draft.requests:
         if stranded and request.group in groups:
@@ -82,19 +82,14 @@ def _is_stranded(draft: WorkDraft, task: Task) -> bool:
     return False
 
 
-def _awaited_migrations(spec: JobSpec, by_group: Mapping[str, Sequence[Task]]) -> dict[str, str]:
+def _awaited_migrations(job: Job, by_group: Mapping[str, Sequence[Task]]) -> dict[str, str]:
     """Map each group that depends on a migration which must run again to that migration."""
     awaited: dict[str, str] = {}
-    for name, group in spec.groups.items():
+    for name, group in job.spec.groups.items():
         if not (group.one_shot and group.count):
             continue
         completed = filter(completed_by_itself, by_group.get(name, ()))
         last = max(completed, key=lambda task: task.fence, default=None)
-        if last is not None and is_undone(last):
-            awaited |= dict.fromkeys(dependents_of(spec, [name]), name)
+        if last is not None and is_undone(last) and not has_run_once(job, by_group[name]):
+            awaited |= dict.fromkeys(dependents_of(job.spec, [name]), name)
     return awaited
-
-
-def is_undone(task: Task) -> bool:
-    """Return True if the task has completed, but its changes were lost, so that it must run again."""
-    return completed_by_itself(task) and task.stop_reason is StopReason.VOLUME_RESTORED

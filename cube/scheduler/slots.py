@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from cube.model.task import Task
 from cube.scheduler.failures import FAILING_WINDOW_MS, failed_since
-from cube.scheduler.restart import completed_by_itself
+from cube.scheduler.restart import completed_by_itself, is_undone
 from cube.scheduler.work import WorkDraft
 
 # keep enough failed tasks to detect two failing nodes, with five failures on each
@@ -51,21 +51,23 @@ def reap_surplus(draft: WorkDraft, slot: Slot) -> None:
     """Remove the records of excess or expired finished tasks from a slot that is still needed.
 
     The newest task and the newest successfully completed task are kept, because they show whether
-    the slot is waiting or done. Recently failed tasks are also kept.
+    the slot is waiting or done. So are the newest whose changes the data still has, and recently
+    failed tasks.
     """
     ended = slot.ended
     settings = draft.state.settings
     now_ms = draft.now_ms
     if len(ended) <= 1:
         return
-    last = ended[-1]
-    completed = next((task for task in reversed(ended) if completed_by_itself(task)), None)
+    completed = [task for task in ended if completed_by_itself(task)]
+    valid = [task for task in completed if not is_undone(task)]
+    needed = {task.id for task in (ended[-1], *completed[-1:], *valid[-1:])}
     extra = len(ended) - settings.finished_per_slot
     too_many = len(ended) - max(FAILED_PER_SLOT_MAX, settings.finished_per_slot)
     since_ms = now_ms - FAILING_WINDOW_MS
     keep_ms = settings.finished_for_ms
     for at, task in enumerate(ended):
-        if not task.released or task is completed or task is last:
+        if not task.released or task.id in needed:
             continue
         old_at_ms = _ended_at_ms(task) + keep_ms if keep_ms else None
         if at < extra or (old_at_ms is not None and old_at_ms <= now_ms):

@@ -13,7 +13,13 @@ import immutables
 from msgspec.structs import replace
 
 from cube.data.explain.standbys import describe_data
-from cube.data.protection.set_plans import has_spare_node, has_two_hosts, protection_of, replanned
+from cube.data.protection.set_plans import (
+    has_spare_node,
+    has_two_hosts,
+    is_single_host,
+    protection_of,
+    replanned,
+)
 from cube.data.recovery.standby_backups import has_hourly_backups
 from cube.data.recovery.volume_options import DEFAULT_OPTIONS, archives_wal, backup_options
 from cube.data.specs.anonymous_volumes import keeps_volume_at
@@ -46,6 +52,10 @@ from cube.scheduler.move_targets import best_target, move_obstacles
 from cube.scheduler.project_plans import describe_few_nodes, lack_of_hosts, with_spec
 
 _ADD_HOST = "to avoid that, first add a host that can run its services"
+_ONLY_COPY = (
+    "its data is only on one host; run `cube cluster settings volume_repository=ADDRESS`, or add "
+    "hosts with `cube host add`"
+)
 _NO_REPLAY = "could then be restored only to the times of its backups, instead of to any second"
 
 
@@ -95,7 +105,10 @@ def _of_volumes(
     names_by_loss: dict[str, list[str]] = {}
     for record, old, new in zip(records, before, after, strict=True):
         losses = []
-        if effect := _effect_on_failover(record.name, old.protection, new.protection):
+        effect = _effect_on_failover(record.name, old.protection, new.protection)
+        if is_single_host(state):
+            effect = _effect_on_backups(old, new)
+        if effect:
             losses.append(f"{effect}; {_remedy(deployed, job, record, spelling)}")
         # A file that turns off a volume's own backups has answered the question.
         is_answered = not (is_rollback or spec.volumes.get(record.name, DEFAULT_OPTIONS).backup_ms)
@@ -190,6 +203,15 @@ def _effect_on_failover(volume: str, old: ProtectedSet, new: ProtectedSet) -> st
     return ""
 
 
+def _effect_on_backups(old: _Safeguards, new: _Safeguards) -> str:
+    """Say what a volume on a single host loses together with its `max_loss`."""
+    if new.protection.members or not new.backup_ms:
+        return ""
+    if old.archives_wal:
+        return _NO_REPLAY
+    return "would be backed up daily instead of hourly" if old.is_hourly else ""
+
+
 def _remedy(deployed: ClusterState, job: Job, record: Volume, spelling: Spelling) -> str:
     """Name the edit that would keep the volume's protection."""
     spec = deployed.jobs[job.id].spec
@@ -240,6 +262,8 @@ def _of_groups(state: ClusterState, job: Job, spec: JobSpec, spelling: Spelling)
 
 
 def _pinned_groups(state: ClusterState, spec: JobSpec) -> set[str]:
+    if is_single_host(state):
+        return set()
     protected = (name for name, part in parts_of(spec).items() if part.max_loss_ms)
     return {name for name in protected if not _has_two_hosts(state, [spec.groups[name]])}
 
@@ -294,7 +318,7 @@ def _of_other_jobs(state: ClusterState, spec: JobSpec) -> Iterator[str]:
 
 def _hindrance(state: ClusterState, spec: JobSpec, part: Part, volume_set: VolumeSet) -> str:
     """Say why these groups would end the set's automatic failover, and what to change."""
-    if not protection_of(state, volume_set).standbys:
+    if is_single_host(state) or not protection_of(state, volume_set).standbys:
         return ""
     guest = part.groups[0]
     for name in sorted(set(part.volumes) - set(volume_set.names)):
@@ -356,7 +380,7 @@ def of_removal(state: ClusterState, node: Node) -> Iterator[str]:
 
 def of_settings(state: ClusterState) -> dict[str, str]:
     """Map each setting that protects data now to what would be lost if it were turned off."""
-    sets = [volume_set for _, volume_set in _protected_sets(state)]
+    sets = [set_or_alone(state, one.primary, one.members[0]) for one in state.storage.protected]
     streamed = [standby.volume for standby in state.storage.standbys if standby.stream]
     backed_up = [
         name for found in sets if backup_options(state, found).backup_ms for name in found.names
@@ -386,6 +410,9 @@ def lasting_gap(state: ClusterState, job: Job) -> str:
     """Say why a job with `max_loss` is unprotected although no standby has a fault, or return ""."""
     if unsaved := unsaved_groups(state, job.spec):
         return "; ".join(describe_unsaved(state, job.spec, unsaved[0], job.spelling))
+    if is_single_host(state):
+        is_off = not state.settings.volumes.repository
+        return _ONLY_COPY if is_off else ""
     if job.spec.failover is FailoverMode.MANUAL:
         return ""
     if not has_spare_node(state.nodes):

@@ -45,6 +45,12 @@ from cube.model.storage.streams import (
     StartStandbyTask,
     StreamCommand,
 )
+from cube.model.storage.verifications import (
+    EndVerification,
+    StartTestCopy,
+    StartVerification,
+    VerifyCommand,
+)
 from cube.model.storage.volumes import RelocateVolume
 from cube.model.units import format_size
 from cube.statemachine import specs
@@ -81,6 +87,7 @@ from cube.statemachine.handlers import (
     tasks,
     timekeeping,
     trust,
+    verifications,
     volume_contents,
     volume_operations,
 )
@@ -177,6 +184,7 @@ _ClusterCommand = (
     | AcknowledgeFailover
     | RecordSalvage
     | LeaseAddress
+    | VerifyCommand
 )
 
 
@@ -293,6 +301,8 @@ def _dispatch_cluster_command(draft: Draft, body: _ClusterCommand) -> Outcome:
             return failovers.change(draft, body)
         case StartProjectOperation():
             return project_operations.start(draft, body)
+        case StartVerification() | StartTestCopy() | EndVerification():
+            return verifications.change(draft, body)
         case LeaseAddress():
             return floating.lease(draft, body)
         case c.LockOut():

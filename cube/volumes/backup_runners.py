@@ -9,9 +9,9 @@ from functools import partial
 
 import msgspec
 
-from cube.data.protection.set_plans import protection_of
+from cube.data.protection.set_plans import is_streamed
 from cube.data.recovery.project_backups import are_all_copied, is_replayable, may_copy
-from cube.data.recovery.volume_options import backup_options, before_commands
+from cube.data.recovery.volume_options import backup_options, before_commands, is_lone_database
 from cube.data.volumes.sets import VolumeSet, set_of, set_or_alone, tasks_of_set
 from cube.model.cluster import ClusterState
 from cube.model.errors import DriverFailed, VolumeFailed
@@ -77,7 +77,7 @@ async def back_up(
     volumes = _current_copies(state, volume_set)
     async with contextlib.AsyncExitStack() as stack:
         copy = None
-        if base_backup is not None and protection_of(state, volume_set).is_lone_database:
+        if base_backup is not None and _has_base_backups(state, volume_set):
             copy = await stack.enter_async_context(base_backup(volume_set.named_volumes[0]))
         is_base = copy is not None and is_replayable(state, volume_set)
         if copy is None:
@@ -93,6 +93,12 @@ async def back_up(
         await operation.wait_until(partial(are_all_copied, request))
         await extend(request.volume, record.snapshot)
     return record
+
+
+def _has_base_backups(state: ClusterState, volume_set: VolumeSet) -> bool:
+    """Return True if the set is a database whose server has been found suitable, or is streamed."""
+    has_timeline = bool(state.storage.data_of(*volume_set.key).timeline)
+    return is_lone_database(state, volume_set) and (has_timeline or is_streamed(state, volume_set))
 
 
 async def back_up_standby(

@@ -80,8 +80,8 @@ class BackupScheduleLoop:
         """Check the repository, restore one backup as a trial, and then delete old backups.
 
         Nothing is deleted if the repository is damaged, because the old backups may be the only
-        readable ones. If only the trial's own files cannot be restored, other volumes' backups
-        still expire.
+        readable ones. If only a trial or a project's restore test has failed, other volumes'
+        backups still expire.
         """
         state = self._node.state
         stage = CheckStage.CHECK
@@ -98,11 +98,14 @@ class BackupScheduleLoop:
                 failure = await self._try_restore(repository, trial.snapshot)
             if missing := schedule.missing_backup(state, backups):
                 raise VolumeFailed(FailureCode.NO_DATA, missing)
+            failed = {
+                name for name, is_good in schedule.tested_volumes(state).items() if not is_good
+            }
             if trial is not None and failure is not None:
-                failed = trial.snapshot.series.keys()
-                backups = [other for other in backups if failed.isdisjoint(other.snapshot.series)]
+                failed.update(trial.snapshot.series)
             else:
                 stage = CheckStage.PRUNE
+            backups = [other for other in backups if failed.isdisjoint(other.snapshot.series)]
             await repository.forget(expired_backups(self._node.state, backups))
             await repository.prune()
         except VolumeFailed as error:

@@ -85,7 +85,7 @@ class RedisLoop:
             await asyncio.sleep(delay_s)
             with contextlib.suppress(DriverFailed):  # such as in an image without a shell
                 result = await self._execute(task, ("sh", "-c", scripts.DETECT), COMMAND_TIMEOUT_MS)
-                if result.exit_code == 0:
+                if result.output.strip() == scripts.FOUND.encode():
                     return True
         return False
 

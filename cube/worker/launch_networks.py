@@ -14,6 +14,7 @@ from cube.model.ids import NodeId
 from cube.model.job import DockerOptions, DriverName
 from cube.model.launch import Launch
 from cube.model.network.addressing import MeshKind, gateway, task_address
+from cube.model.network.drills import OPEN_COMMAND, way_out
 from cube.model.network.service_names import NoAddress
 from cube.model.parsing.addresses import is_host_ipv4, join_address
 from cube.model.task import Task
@@ -100,6 +101,7 @@ class LaunchNetworks:
         launch = self.complete(self._with_services(launch))
         if not launch.dns_search:
             launch = msgspec.structs.replace(launch, dns_search=self._search_domains())
+        self._check_has_no_way_out(launch)
         if wants_network and launch.network is None:
             self._check_may_use_bridge(launch)
         if launch.network is not None and launch.network.address and self._loop is not None:
@@ -123,6 +125,22 @@ class LaunchNetworks:
                     "placement constraint for the node that has it"
                 )
                 raise DriverFailed(PORT_TAKEN, message, transient=False)
+
+    def _check_has_no_way_out(self, launch: Launch) -> None:
+        """Raise DriverFailed if this is a drill, and the task could reach the outside."""
+        state = self._states.state
+        if not state.settings.network.is_closed:
+            return
+        task = state.tasks.get(launch.task_id)
+        group = None if task is None else state.group_of(task)
+        has_address = launch.network is not None and bool(launch.network.address)
+        why = "it has been removed" if group is None else way_out(group, has_address=has_address)
+        if why:
+            message = (
+                f"a drill does not start a task that could reach the outside, and {why}; "
+                f"to allow that for all tasks, run {OPEN_COMMAND}, and cube restart {launch.job}"
+            )
+            raise DriverFailed("not_allowed", message, transient=False)
 
     def _check_may_use_bridge(self, launch: Launch) -> None:
         """Raise DriverFailed unless a container without an address may use the default bridge.

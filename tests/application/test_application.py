@@ -121,6 +121,8 @@ def back_up_and_read_with_plain_restic(team: Team, s3: S3Server) -> None:
 
     wait_for("the scheduled backups have ended", is_idle, COMMAND_TIMEOUT_S)
     team.cube("volume", "backup", "notes")
+    tested = team.cube("volume", "verify", "notes")
+    assert "the database in db has passed" in tested and "warning" not in tested
     wait_for(
         "the cluster has saved itself",
         lambda: all(f"cluster-{part}:" in restic("snapshots") for part in ("state", "images")),
@@ -175,6 +177,7 @@ def roll_back_a_failing_migration(team: Team) -> None:
     migration.unlink()
     assert "rolled back" in output
     assert "no_such_function" in output
+    assert "notes/migrate has run since" in output
     new = [task for task in team.tasks("migrate") if task["id"] not in before]
     assert [(task["state"], task["attempt"]) for task in new] == [("failed", 1)]
     assert team.get_json(PRODUCTION_PORT, "/")["release"] == "2"

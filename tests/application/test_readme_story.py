@@ -401,6 +401,9 @@ def rehearse(reader: Reader, ledger: set[str]) -> None:
     query = ("exec", "notes/db", "--", "psql", "-U", "notes", "-Atc", "select key from notes")
     assert ledger <= set(laptop.cube("--context", copy, *query).split())
     assert "original cluster still responds" in laptop.cube(*command, "--yes", code=5)
+    assert re.search(
+        r"network_outbound +off", laptop.cube("--context", copy, "cluster", "settings")
+    )
     assert sorted(reader.run("cube node ls -o name").split()) == ["h1", "h2", "h3"]
     assert address not in reader.name_server.lookup(SITE)
     logged = laptop.ssh_log.read_text() + spare.run("journalctl").stdout

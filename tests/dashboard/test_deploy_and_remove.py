@@ -63,7 +63,7 @@ async def test_file_is_deployed_after_its_plan_and_the_job_can_be_purged(tmp_pat
         (tmp_path / "wiki.toml").write_text(WIKI_TOML)
         await page.get_by_label("Or upload one").set_input_files(tmp_path / "wiki.toml")
         await show.click()
-        losses = plan.get_by_label("What would be lost")
+        losses = plan.get_by_label("What is at risk")
         await expect(losses).to_contain_text("this run removes group web")
         await expect(losses).to_contain_text("db has volume wiki_data at /data, but would have no")
         await expect(deploy).to_be_disabled()

@@ -76,5 +76,11 @@ async def test_dashboard_formats_events_and_diffs_and_ansi_text_and_warnings(
         for found, (_, wanted_pieces) in zip(pieces, TEXTS, strict=True):
             assert [(piece["text"], piece["look"]) for piece in found] == wanted_pieces
 
+        shown = {"status": {"quorum": True}, "jobs": [{}], "found": [], "isLive": True}
+        short = [{"name": "shop", "state": "down, deploying"}]
+        overviews = ([shown | {"short": projects}] for projects in ([], short))
+        headlines = await _call(page, "lib/attention.js", "headline", *overviews)
+        assert headlines == ["All is well.", "shop is down, deploying."]
+
         [[leaderless]] = await _call(page, "lib/attention.js", "attention", [LEADERLESS])
         assert (leaderless["look"], leaderless["detail"]) == ("bad", "not responding: n2, n3")

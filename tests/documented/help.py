@@ -42,6 +42,7 @@ NOT_RUN = {
     "cube volume salvage": "needs a failover",
     "cube volume ack": "needs a failover",
     "cube volume failover": "needs a node that is lost",
+    "cube volume verify": "needs a repository",
     "cube volume backup": "needs a repository",
     "cube volume cancel": "needs a running operation",
     "cube volume history": "needs a repository",

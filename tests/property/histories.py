@@ -49,6 +49,7 @@ from cube.model.security.trust import GossipKey, RevokeTokens, TokenRecord, Toke
 from cube.model.storage import operations as v
 from cube.model.storage import standbys as sb
 from cube.model.storage import streams
+from cube.model.storage import verifications as vf
 from cube.model.storage.requests import StartProjectOperation, StartVolumeOperation
 from cube.model.storage.stored_values import StoredKind
 from cube.model.storage.volumes import RelocateVolume
@@ -450,6 +451,11 @@ def volume_bodies() -> st.SearchStrategy[c.Body]:
         st.builds(sb.EndStandby, OPERATIONS),
         st.builds(sb.RecordStandbyRound, id=OPERATIONS, round=st.integers(0, 2)),
         st.builds(sb.RecordStandbyProgress, OPERATIONS, st.integers(0, 2), st.none()),
+        st.builds(vf.StartVerification, st.just("web"), st.just("0123abcd"), NODES),
+        st.builds(vf.StartTestCopy, st.just("web"), st.just("0123abcd"), st.integers(0, 2)),
+        st.builds(
+            vf.EndVerification, st.just("web"), st.just("0123abcd"), st.just(vf.VerifyResult())
+        ),
         st.builds(RecordSaving, st.just(TaskId("none")), st.sampled_from(Saving)),
         st.builds(sb.FenceFailover, term=st.just(1), id=OPERATIONS, silent_ms=st.integers(-1, 1)),
         st.builds(sb.AcknowledgeFailover, OPERATIONS),

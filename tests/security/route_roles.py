@@ -78,6 +78,7 @@ GET /v1/volumes
 GET /v1/nodes/{node}/volume-space
 GET /v1/volumes/set-aside
 GET /v1/volumes/{volume}/history
+GET /v1/volumes/{volume}/verify
 GET /v1/volumes/{volume}/move
 GET /v1/volumes/{volume}/restore
 GET /v1/volumes/{volume}/failover
@@ -114,6 +115,7 @@ POST /v1/jobs/{job}/restart
 POST /v1/jobs/{job}/rollback
 POST /v1/jobs/{job}/stop
 POST /v1/volumes/{volume}/backup
+POST /v1/volumes/{volume}/verify
 POST /v1/jobs/{job}/start
 POST /v1/jobs/{job}/run
 POST /v1/deployments/{deployment}/promote

@@ -91,6 +91,7 @@ class Servers(Volumes):
         self.processes: list[Process] = []
         self.faults: dict[tuple[str, str], ServerFault] = {}  # of primaries, by host and volume
         self.new_record: Callable[[], int] = itertools.count().__next__
+        self.committed_ms: dict[int, int] = {}  # by record, on the clock of the server's host
         cluster.main.call_soon(self._tick)
 
     @property
@@ -185,6 +186,7 @@ class Servers(Volumes):
         if primary.host.disk.is_broken or not self.works(primary):
             return
         primary.change(wal=(*primary.files.wal, self.new_record()))
+        self.committed_ms[primary.files.wal[-1]] = primary.host.clock.now_ms()
         wal = primary.files.wal
         if primary.is_waiting:
             wal = wal[: primary.flushed(primary.files.waits_for, self.now_s) or 0]

@@ -1,7 +1,7 @@
 """Runs the `cube` command as a script would: without a terminal or colours, and in UTC.
 
 Commands run in the test process, which is a hundred times cheaper than starting a new process.
-Tests that need a terminal or signals must start a real process.
+Tests that need a real terminal or signals must start a real process.
 """
 
 from __future__ import annotations
@@ -38,7 +38,11 @@ class Done(NamedTuple):
 
 
 async def cube(
-    api: Served, *args: str | Path, stdin: str | bytes = b"", cwd: Path = ROOT, **env: str
+    api: Served,
+    *args: str | Path,
+    stdin: str | bytes | TerminalInput = b"",
+    cwd: Path = ROOT,
+    **env: str,
 ) -> Done:
     """Run a `cube` command against the API server `api`.
 
@@ -52,16 +56,21 @@ async def cube(
     )
 
 
-def cube_alone(*args: str | Path, stdin: str | bytes = b"", cwd: Path = ROOT, **env: str) -> Done:
+def cube_alone(
+    *args: str | Path, stdin: str | bytes | TerminalInput = b"", cwd: Path = ROOT, **env: str
+) -> Done:
     """Run a `cube` command with no cluster address, unless the arguments or `env` provide one."""
     with contextlib.ExitStack() as stack:
         # Use real files instead of StringIO, because some commands pass them to subprocesses.
         stdin_file, out, err = (
             stack.enter_context(tempfile.TemporaryFile("w+", encoding="utf-8")) for _ in range(3)
         )
-        stdin_file.buffer.write(stdin if isinstance(stdin, bytes) else stdin.encode())
-        stdin_file.seek(0)
-        stack.enter_context(mock.patch.object(sys, "stdin", stdin_file))
+        if isinstance(stdin, TerminalInput):
+            stack.enter_context(mock.patch.object(sys, "stdin", stdin))
+        else:
+            stdin_file.buffer.write(stdin if isinstance(stdin, bytes) else stdin.encode())
+            stdin_file.seek(0)
+            stack.enter_context(mock.patch.object(sys, "stdin", stdin_file))
         stack.enter_context(contextlib.redirect_stdout(out))
         stack.enter_context(contextlib.redirect_stderr(err))
         arguments = [str(arg) for arg in args]

@@ -24,10 +24,11 @@ from cube.host.file_disk import FileDisk, sync_path, write_atomically
 from cube.host.system_clock import SystemClock
 from cube.model.cluster import ClusterState
 from cube.model.commands import Body, CreateToken
-from cube.model.commands.cluster import ChangeSettings
+from cube.model.commands.cluster import ChangeSettings, RaiseLevel
 from cube.model.encoding.saved_state import SavedHeader, check_signature
 from cube.model.errors import BadPacket, TooOld
 from cube.model.ids import ClusterId, NodeId
+from cube.model.levels import LEVEL_0_7
 from cube.model.paths import OPERATOR_TOKEN_FILE
 from cube.model.security.rotation import RotationPhase
 from cube.model.security.trust import (
@@ -143,6 +144,7 @@ def restore(
     *,
     is_insecure: bool,
     is_forced: bool,
+    is_drill: bool = False,
 ) -> Path | None:
     """Set up `data_dir` as a new node that is the only voter of the restored cluster.
 
@@ -166,6 +168,7 @@ def restore(
         _issue_certificate(disk, saved.state, keys, node_id, names)
         more = () if is_insecure else _create_operator_token(disk, saved.state)
         more += (*_stop_backups(saved.state), *_stop_attracting_visitors(saved.state))
+        more += _close_network(saved.state) if is_drill else _open_network(saved.state)
         _make_raft(data_dir, saved.state, raft_address, more)
         record = NodeRecord(
             node_id=node_id,
@@ -294,6 +297,20 @@ def _stop_attracting_visitors(state: ClusterState) -> tuple[Body, ...]:
     dns = msgspec.structs.replace(before.dns, provider="")
     after = msgspec.structs.replace(before, address="", dns=dns)
     return () if after == before else (ChangeSettings(ingress=after),)
+
+
+def _close_network(state: ClusterState) -> tuple[Body, ...]:
+    """Keep the tasks from reaching the outside, and raise the feature level if that needs it."""
+    close = ChangeSettings(network=msgspec.structs.replace(state.settings.network, is_closed=True))
+    if state.level >= LEVEL_0_7:
+        return (close,)
+    return ChangeSettings(hold_level=False), RaiseLevel(LEVEL_0_7), close
+
+
+def _open_network(state: ClusterState) -> tuple[Body, ...]:
+    """Give the tasks their way out, in case a drill saved the state."""
+    network = msgspec.structs.replace(state.settings.network, is_closed=False)
+    return () if network == state.settings.network else (ChangeSettings(network=network),)
 
 
 def _make_raft(

@@ -69,6 +69,7 @@ _OPEN_TO_APPS = """
     PATCH /v2/{name}/blobs/uploads/{upload}, PUT /v2/{name}/blobs/uploads/{upload},
     DELETE /v2/{name}/blobs/uploads/{upload}, GET /v1/tasks/{task}/ports/{port},
     POST /v1/volumes/{volume}/backup, GET /v1/volumes/{volume}/history,
+    GET /v1/volumes/{volume}/verify, POST /v1/volumes/{volume}/verify,
     GET /v1/volume-operations/{operation}, GET /v1/dns, DELETE /v1/nodes/{node}/volumes/{name}
 """
 APP_ROUTES = frozenset(route.strip() for route in _OPEN_TO_APPS.split(","))
@@ -141,7 +142,7 @@ def view_for(state: ClusterState, app: str) -> ClusterState:
         ports=_where_nested(state.ports, lambda _, id_: id_ in tasks),
         ending=_where_nested(state.ending, lambda id_, _: id_ in tasks),
         volumes=volumes,
-        storage=_storage_of(state.storage, keys),
+        storage=_storage_of(state.storage, keys, owned),
         stored=_where(state.stored, lambda _, value: f"{value.kind.value}={value.name}" in usable),
         repositories=_where(state.repositories, lambda name, _: NameKind.IMAGE.of(name) in usable),
         lookups=_where(state.lookups, lambda host, _: host in hosts),
@@ -150,8 +151,8 @@ def view_for(state: ClusterState, app: str) -> ClusterState:
     )
 
 
-def _storage_of(storage: Storage, keys: set[str]) -> Storage:
-    """Return the records that concern only the volumes with these data keys."""
+def _storage_of(storage: Storage, keys: set[str], owned: set[str]) -> Storage:
+    """Return the records that concern only the volumes with these data keys, or the owned jobs."""
 
     def are_own(node_id: NodeId, names: tuple[str, ...]) -> bool:
         return own(node_id, names) == names
@@ -171,6 +172,11 @@ def _storage_of(storage: Storage, keys: set[str]) -> Storage:
         protected=tuple(found for found in sets if found.members),
         data={key: one for key, one in storage.data.items() if key in keys},
         standbys=tuple(one for one in storage.standbys if are_own(one.source, one.names)),
+        verifications={
+            name: one
+            for name, one in storage.verifications.items()
+            if NameKind.JOB.of(name) in owned
+        },
         failovers=tuple(one for one in storage.failovers if are_own(one.target, one.names)),
         operations=tuple(
             one

@@ -18,7 +18,7 @@ from cube.cli.job_state import from_cluster, has_checks, rollout_summary, spec_o
 from cube.cli.next_runs import next_run, note_schedules
 from cube.cli.output import Style, age, note, out, table
 from cube.cli.problems import print_problems, print_with_problems
-from cube.cli.waiting.failures import failure_hints
+from cube.cli.waiting.failures import failure_hints, note_data_advice
 from cube.client.client import Client
 from cube.model.units import format_size, plural
 from cube.model.views.jobs import GroupCounts, JobView, RunView
@@ -74,6 +74,7 @@ def _print_cluster(settings: Settings, client: Client) -> None:
         out()
     found = client.attention()
     print_problems(found)
+    is_all_up = not any(project.is_short and not project.is_minor for project in summary.projects)
     if not summary.projects:
         example = first_job([node.drivers for node in nodes])
         note(f"nothing is deployed yet. next: cube run compose.yaml   {example}")
@@ -81,7 +82,7 @@ def _print_cluster(settings: Settings, client: Client) -> None:
         print_verdict(client)
     elif summary.risks:
         out("\n".join(map(clean, summary.risks)))
-    elif ready == len(nodes) and all(finding.expected for finding in found.items):
+    elif ready == len(nodes) and is_all_up and all(finding.expected for finding in found.items):
         out("nothing needs your attention")
 
 
@@ -99,6 +100,8 @@ def _print_projects(style: Style, projects: Sequence[ProjectSummary], *, is_wide
     for project in shown:
         if project.is_rollback:
             out(clean(f"{project.name} v{project.version}: {project.change}"))
+        if project.restore_test:
+            out(clean(f"{project.name}: {project.restore_test}"))
 
 
 def _project_row(style: Style, project: ProjectSummary) -> list[str]:
@@ -143,6 +146,7 @@ def _print_rollout(client: Client, job: JobView) -> None:
     if newest.rolls_back and not spelling_of(job).is_compose:
         hint = failure_hints(job.name, newest.rolls_back, client.tasks(job.name))[0]
         out(f"v{newest.rolls_back} failed and was rolled back to v{newest.from_version}: {hint}")
+    note_data_advice(newest)
     if summary := rollout_summary(newest):
         out(summary)
 

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from cube.cli.exits import clean
 from cube.cli.job_state import ENDED, display_state, exits_cleanly, serves
+from cube.cli.output import note
 from cube.client.client import Client
 from cube.client.errors import ClientError
 from cube.model.views.jobs import DeploymentView
@@ -73,6 +74,11 @@ def _culprit(tasks: Sequence[TaskView]) -> TaskView | None:
         if (task.restarts or not (task.state in ENDED or serves(task))) and not exits_cleanly(task)
     ]
     return max(waiting, key=lambda task: (task.restarts, task.id), default=None)
+
+
+def note_data_advice(deployment: DeploymentView) -> None:
+    if deployment.data_advice:
+        note(f"warning: {clean(deployment.data_advice)}")
 
 
 def logs_command(job: str, version: int) -> str:

@@ -32,7 +32,13 @@ from cube.cli.job_state import (
     update_s,
 )
 from cube.cli.output import note
-from cube.cli.waiting.failures import describe_failures, last_output, logs_command, why_failed
+from cube.cli.waiting.failures import (
+    describe_failures,
+    last_output,
+    logs_command,
+    note_data_advice,
+    why_failed,
+)
 from cube.cli.waiting.progress import Display, Lines, steps_of
 from cube.client.client import Client
 from cube.client.clustertime import now
@@ -191,6 +197,8 @@ class Watch:
                 # keep waiting, because the version may still become healthy and the leader will
                 # detect that
                 return False
+        self._display.pause()
+        note_data_advice(deployment)
         raise self._deployment_error(deployment, tasks)
 
     def _is_retrying(self) -> bool:

@@ -6,7 +6,11 @@ import enum
 
 import msgspec
 
-from cube.data.explain.failures import describe_failure
+from cube.data.explain.failures import (
+    REPOSITORY_FAILURES,
+    describe_background_failure,
+    describe_failure,
+)
 from cube.data.protection.set_plans import is_disposable
 from cube.data.recovery.volume_options import DEFAULT_OPTIONS, backup_options
 from cube.data.volumes.claims import NAMES_SHOWN_MAX, all_volumes
@@ -14,6 +18,7 @@ from cube.data.volumes.sets import set_or_alone
 from cube.model.cluster import ClusterState
 from cube.model.cluster_warnings import WarningText
 from cube.model.ids import NodeId
+from cube.model.lifecycle import NodeStatus
 from cube.model.storage.operations import CheckStage, FailureCode, VolumeData
 from cube.model.storage.repository import CREDENTIALS_SECRET, PASSWORD_SECRET
 from cube.model.storage.requests import OperationKind
@@ -32,6 +37,10 @@ READ_ONLY = WarningText(
     "backups are paused, as in any restored cluster",
     "once no other cluster uses the repository, "
     "take it over with cube cluster settings volume_backups=on",
+)
+REPOSITORY_HINT = (
+    "check the storage, volume_repository in cube cluster settings, and the secrets "
+    f"{CREDENTIALS_SECRET} and {PASSWORD_SECRET}; Cube tries again by itself"
 )
 
 _STAGES = {
@@ -186,7 +195,7 @@ def _failure(volume: WatchedVolume, now_ms: int) -> WarningText:
     failure = describe_backup_failure(data, volume.node)
     assert failure is not None
     hint = f"to retry, run cube volume backup {data.name}"
-    if failure.code == FailureCode.REPOSITORY_GONE:
+    if failure.code in REPOSITORY_FAILURES:
         hint = failure.hint
     last = "it has no backup"
     if data.backup is not None:
@@ -195,6 +204,18 @@ def _failure(volume: WatchedVolume, now_ms: int) -> WarningText:
         f"the backup of volume {data.name} on {volume.node} failed: {failure.why}",
         f"{last}; {hint}",
     )
+
+
+def checking_node(state: ClusterState) -> NodeId | None:
+    """Return the node that checks the repository: the first ready one that has backed up a volume."""
+    able = [
+        node.id
+        for data in state.storage.data.values()
+        if data.backup is not None
+        and (node := state.nodes.get(data.node_id)) is not None
+        and node.status is NodeStatus.READY
+    ]
+    return min(able, default=None)
 
 
 def repository_warnings(state: ClusterState) -> list[WarningText]:
@@ -215,10 +236,16 @@ def repository_warnings(state: ClusterState) -> list[WarningText]:
         )
     check = state.storage.check
     if check is not None and check.failure is not None:
-        why = describe_failure(check.failure, OperationKind.RESTORE, check.volume, "the node").why
+        node = state.name_of_node(checker) if (checker := checking_node(state)) else "NODE"
+        why, hint = describe_background_failure(check.failure, check.volume, node)
         is_trial = check.stage is CheckStage.RESTORE and check.volume
         of_volume = f" of volume {check.volume}" if is_trial else ""
-        warnings.append(WarningText(f"{_STAGES[check.stage]}{of_volume} failed: {why}"))
+        warnings.append(
+            WarningText(
+                f"{_STAGES[check.stage]}{of_volume} failed: {why}",
+                f"{hint}; Cube tries again by itself",
+            )
+        )
     if state.settings.volumes.is_password_unsaved:
         warnings.append(
             WarningText(

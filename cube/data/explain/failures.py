@@ -8,6 +8,16 @@ from cube.model.storage.requests import UPGRADE_KINDS, OperationKind
 from cube.model.units import format_duration, format_size, format_time, whole_number
 from cube.model.views.volumes import FailureView, SetAsideView
 
+# These failures affect the backups of all volumes alike.
+REPOSITORY_FAILURES = (
+    FailureCode.WRONG_PASSWORD,
+    FailureCode.NO_PASSWORD,
+    FailureCode.UNREACHABLE,
+    FailureCode.REPOSITORY_FULL,
+    FailureCode.WRITE_REFUSED,
+    FailureCode.REPOSITORY_GONE,
+    FailureCode.REPOSITORY,
+)
 _VERBS = {
     OperationKind.MOVE: "move",
     OperationKind.BACKUP: "back up",
@@ -98,7 +108,8 @@ _TEXTS = {
     ),
     FailureCode.UNREACHABLE: (
         "the repository cannot be reached: {detail}",
-        "check volume_repository in cube cluster settings, and the network of {node}",
+        "check that the storage is up, that volume_repository in cube cluster settings is right, "
+        "and that {node} can reach it",
     ),
     FailureCode.REPOSITORY_FULL: (
         "the repository is full: {detail}",
@@ -116,6 +127,18 @@ _TEXTS = {
     FailureCode.REPOSITORY: (
         "the repository failed: {detail}",
         "check volume_repository in cube cluster settings, and the secret backup/credentials",
+    ),
+    FailureCode.NO_BACKUP: ("there is no complete backup yet", "cube volume backup {name}"),
+    FailureCode.NO_MEMORY: ("{node} has too little free memory for a copy", "{again}"),
+    FailureCode.GAVE_WAY: ("{node} was needed for production", "{again}"),
+    FailureCode.SERVICE_FAILED: (
+        "it does not start with the restored data: {detail}",
+        "{again}    (while it runs, cube logs shows the output of the copy that it names)",
+    ),
+    FailureCode.DAMAGED: (
+        "the database's own check has found damage: {detail}",
+        "check and repair the running database, which probably has it too; then:\n"
+        "cube volume backup {name}\n{again}",
     ),
     FailureCode.NEEDS_UPGRADE: (
         "{detail}\n"
@@ -258,6 +281,12 @@ def describe_command_failure(
     values = {"name": name, "node": node, "again": again, "detail": _detail(failure)}
     why, hint = _TEXTS[failure.code]
     return why.format_map(values), hint.format_map(values)
+
+
+def describe_background_failure(failure: VolumeFailure, name: str, node: str) -> tuple[str, str]:
+    """Return why work that Cube repeats by itself failed on `node`, and what to do, in one line."""
+    why, hint = describe_command_failure(failure, name, node, "wait for the next attempt")
+    return why, " ".join(hint.partition("\n")[0].split())
 
 
 def describe_round_failure(failure: VolumeFailure, name: str, node: str) -> tuple[str, str]:

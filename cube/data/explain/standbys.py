@@ -20,7 +20,12 @@ from cube.data.protection.failovers import (
     usable_copy,
 )
 from cube.data.protection.freeze_budget import BUDGET_PERCENT, NOTICEABLE_PAUSE_MS, forced_age_ms
-from cube.data.protection.set_plans import FAILOVER_NODES_MIN, has_spare_node, protection_of
+from cube.data.protection.set_plans import (
+    FAILOVER_NODES_MIN,
+    has_spare_node,
+    is_single_host,
+    protection_of,
+)
 from cube.data.protection.standby_tasks import database_task
 from cube.data.specs.plan import database_of
 from cube.data.specs.project_files import main_volume
@@ -144,7 +149,8 @@ def watched_set(
     standby = state.storage.standby_of_any(node_id, selected.names)
     protection = protection_of(state, volume_set)
     is_used = not all(job.deleted for job in jobs_of_set(state, volume_set))
-    if standby is None and not (protection.standbys and is_used and node_id in state.nodes):
+    is_needed = bool(protection.standbys) and is_used and node_id in state.nodes
+    if standby is None and (not is_needed or is_single_host(state)):
         return None
     copy = usable_copy(state, selected)
     return WatchedSet(
@@ -473,33 +479,3 @@ def present_primary(state: ClusterState, failover: Failover, name: str) -> NodeI
     nodes = {record.node_id for record in records_named(state, name)}
     primaries = (one for one in nodes if state.storage.data_of(one, name).series == series)
     return min(primaries, default=failover.target)
-
-
-def describe_loss(failover: Failover) -> str:
-    """Describe the writes that a failover gave up, and where they may still be."""
-    source = failover.source_name
-    since = format_time(failover.good_until_ms)
-    if failover.is_lossless:
-        return "no acknowledged commit was lost, because the standby was in sync"
-    if failover.had_last_copy:
-        return f"nothing was lost, because {source} sent a last copy when it shut down at {since}"
-    kept = (
-        f"no commit in {', '.join(failover.in_sync)} was lost; other " if failover.in_sync else ""
-    )
-    if failover.stopped_by_ms:
-        span = f"between {since} and {format_time(failover.stopped_by_ms)}"
-        return f"{kept}writes {span} were abandoned; {source} may still have them"
-    return (
-        f"{kept}writes after {since} were abandoned, but {source} may still have them; contact was lost "
-        f"by {format_time(failover.last_seen_ms)}, and the old tasks may have kept writing after "
-        "that"
-    )
-
-
-def describe_failover(state: ClusterState, failover: Failover) -> str:
-    """Describe a finished failover and its loss in one line."""
-    how = " automatically" if failover.is_automatic else ""
-    return (
-        f"{describe_data(state, failover.names)} failed over{how} from {failover.source_name} to "
-        f"{failover.target_name} at {format_time(failover.at_ms)}: {describe_loss(failover)}"
-    )

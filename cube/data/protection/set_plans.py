@@ -20,6 +20,7 @@ from cube.model.job import DriverName, FailoverMode
 from cube.model.lifecycle import NodeStatus
 from cube.model.security.apps import NameKind
 from cube.model.storage.protected_sets import ProtectedSet
+from cube.model.storage.verifications import is_test_volume
 from cube.model.storage.volumes import Volume
 
 FAILOVER_NODES_MIN = 3  # the nodes that remain after a failure must be a quorum
@@ -29,6 +30,11 @@ def protection_of(state: ClusterState, volume_set: VolumeSet) -> ProtectedSet:
     """Return the set's stored record, or one without members if it is not protected."""
     by_volume = _by_volume(state.storage.protected)
     return by_volume.get(volume_set.key, ProtectedSet())
+
+
+def is_streamed(state: ClusterState, volume_set: VolumeSet) -> bool:
+    """Return True if the set has a database whose standby is to be a streaming one."""
+    return bool(protection_of(state, volume_set).streamed)
 
 
 @once_per_change
@@ -143,6 +149,11 @@ def has_two_hosts(nodes: Iterable[Node]) -> bool:
     return any(host != first for host in hosts)
 
 
+def is_single_host(state: ClusterState) -> bool:
+    """Return True if no set can have a standby, so that only backups protect it."""
+    return not has_two_hosts(state.nodes.values())
+
+
 def protecting_jobs(state: ClusterState, volume_set: VolumeSet) -> list[Job]:
     """Return the set's jobs other than its guests, or [] unless each of them protects it."""
     jobs = jobs_of_set(state, volume_set)
@@ -175,7 +186,7 @@ def borrowed_volumes(state: ClusterState, job: str, names: Iterable[str]) -> lis
 def is_disposable(state: ClusterState, volume: str) -> bool:
     """Return True if the volume was created for a preview."""
     app = app_of(state.apps, NameKind.VOLUME.of(volume))
-    return bool(app) and state.apps[app].is_disposable(volume)
+    return is_test_volume(volume) or (bool(app) and state.apps[app].is_disposable(volume))
 
 
 def is_disposable_set(state: ClusterState, volume_set: VolumeSet) -> bool:

@@ -9,6 +9,7 @@ from cube.data.volumes.claims import records_named, volume_reference
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.model.storage.operations import Abandonment, SetAsideCopy, VolumeData
+from cube.model.storage.standbys import Failover
 
 
 class AbandonedCopy(msgspec.Struct, frozen=True):
@@ -52,6 +53,15 @@ def as_abandoned(state: ClusterState, old: SetAsideCopy) -> AbandonedCopy | None
 def abandoned_copies(state: ClusterState) -> list[AbandonedCopy]:
     """Return the copies newest first, so that the latest version of each file is salvaged."""
     return [copy for old in reversed(state.storage.set_aside) if (copy := as_abandoned(state, old))]
+
+
+def copies_left_by(state: ClusterState, failover: Failover) -> list[AbandonedCopy]:
+    return [
+        copy
+        for copy in abandoned_copies(state)
+        if (copy.old.node_id, copy.old.at_ms) == (failover.source, failover.at_ms)
+        if copy.old.name in failover.names
+    ]
 
 
 def find_unsalvaged(state: ClusterState, node_id: NodeId, engine_name: str) -> AbandonedCopy | None:

@@ -7,25 +7,102 @@ migration changes its own volumes, and those of every service that does not wait
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from cube.model.cluster import ClusterState, Job, JobVersion, MigrationRank
 from cube.model.job import JobSpec
+from cube.model.levels import LEVEL_0_7
 from cube.model.lifecycle import TaskState
+from cube.model.reasons import StopReason
 from cube.model.storage.volumes import Volume
 from cube.model.task import Task
 
 
-def migrations_since(state: ClusterState, project: str, at_ms: int) -> set[str]:
-    """Return the migrations that have completed since that time."""
-    if (job := state.job_named(project)) is None:
-        return set()
-    return {name for name, group in job.spec.groups.items() if group.one_shot} & {
-        task.group
+class Rewind(NamedTuple):
+    """The ended tasks whose migrations a job's data loses, and the groups that must restart."""
+
+    undone: list[Task]
+    restarted: set[str]
+
+
+def rewind_of(
+    state: ClusterState, job: Job, at_ms: int, volumes: Collection[Volume] | None = None
+) -> Rewind:
+    """Return the effect on a job if these volumes go back to `at_ms`, or by default its project.
+
+    A whole project restarts all of its tasks, to clear their caches.
+    """
+    undone = _undone_tasks(state, job, at_ms)
+    if volumes is None:
+        return Rewind(undone, {task.group for task in state.tasks_of_job(job.id)})
+    undone = [task for task in undone if may_have_changed(job, task, volumes)]
+    # A migration that is still running may have lost the first part of its work.
+    restarted = migrations_of(job.spec, volumes)
+    for task in undone:
+        restarted |= dependents_of(_spec(job, task), [task.group])
+    return Rewind(undone, restarted)
+
+
+def _undone_tasks(state: ClusterState, job: Job, at_ms: int) -> list[Task]:
+    """Return the ended tasks of the migrations that the data lacked at that time.
+
+    A group's earlier versions stay valid, unless Cube cannot tell which of them are earlier.
+    """
+    ended = [task for task in state.tasks_of_job(job.id) if task.ended and _is_migration(job, task)]
+    later = [task for task in ended if task.finished_at_ms > at_ms]
+    completed = [task for task in later if task.state is TaskState.COMPLETED]
+    if state.level < LEVEL_0_7:
+        groups = {task.group for task in completed if task.group in job.spec.groups}
+        return [task for task in ended if task.group in groups]
+    # The current version's failure stands, because it would only damage the data again.
+    replaced = [
+        task
+        for task in later
+        if _has_begun(task) and not job.same_container(task.group, task.version, job.version)
+    ]
+    runs = {(task.group, task.version) for task in (*completed, *replaced)}
+    unranked = {group for group, _ in runs if not _is_ranked(job, group)}
+    return [task for task in ended if (task.group, task.version) in runs or task.group in unranked]
+
+
+def migrations_after(state: ClusterState, job: Job, version: int) -> list[Task]:
+    """Return the tasks of later versions whose changes to the data `version` does not expect."""
+    return [
+        task
         for task in state.tasks_of_job(job.id)
-        if task.state is TaskState.COMPLETED and task.finished_at_ms > at_ms
-    }
+        if task.version > version and _is_migration(job, task) and _has_begun(task)
+        if task.stop_reason is not StopReason.VOLUME_RESTORED
+        if not job.same_but_restarted(task.group, task.version, version)
+    ]
+
+
+def _has_begun(task: Task) -> bool:
+    """Return True if the task's program may have run."""
+    if task.state in (TaskState.STARTING, TaskState.LOST):
+        return True
+    return bool(task.started_at_ms) or task.exit_code is not None or task.attempt > 1
+
+
+def _is_migration(job: Job, task: Task) -> bool:
+    group = _spec(job, task).groups.get(task.group)
+    return group is not None and group.one_shot
+
+
+def _spec(job: Job, task: Task) -> JobSpec:
+    """Return the job's newest spec, or the task's own if its group has been removed."""
+    own = None if task.group in job.spec.groups else job.spec_of(task.version)
+    return own or job.spec
+
+
+def _is_ranked(job: Job, name: str) -> bool:
+    return all(_rank(entry, name) for entry in job.versions if name in entry.spec.groups)
+
+
+def may_have_changed(job: Job, task: Task, volumes: Iterable[Volume]) -> bool:
+    """Return True if the task is a migration that may change any of these volumes."""
+    return task.group in migrations_of(_spec(job, task), volumes)
 
 
 def migrations_of(spec: JobSpec, volumes: Iterable[Volume]) -> set[str]:
@@ -100,10 +177,3 @@ def dependents_of(spec: JobSpec, names: Collection[str]) -> set[str]:
         dependents |= found
         pending += found
     return dependents
-
-
-def describe_rerun(project: str, name: str) -> str:
-    return (
-        f"{project}/{name} has run since then, and will run again; services that depend on it "
-        "are stopped until it completes; to undo its changes, deploy the earlier version first"
-    )

@@ -79,6 +79,22 @@ def written_originals(state: ClusterState, spec: JobSpec) -> list[Volume]:
     ]
 
 
+def risks_of_copy(state: ClusterState, spec: JobSpec) -> list[str]:
+    """Return the harm that `spec` could do, if it starts a project that was restored from another."""
+    records = () if state.job_named(spec.name) else project_records(state, spec.name)
+    original = next((record.copied_from[0] for record in records if record.copied_from), "")
+    if not original:
+        return []
+    risks = [
+        f"{spec.name} has a copy of {original}'s data, so it may mail or charge {original}'s "
+        "customers again, and change other systems; to avoid that, give it no real credentials, or "
+        "make all its networks internal"
+    ]
+    if any(group.ingress for group in spec.groups.values()):
+        risks.append("its sites would serve that data to visitors; to avoid that, remove them")
+    return risks
+
+
 def is_replayable(state: ClusterState, volume_set: VolumeSet) -> bool:
     """Return True if the set is a database that can be recovered to any instant."""
     data = state.storage.data_of(*volume_set.key)

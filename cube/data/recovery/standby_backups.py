@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cube.data.protection.set_plans import protection_of
-from cube.data.recovery.volume_options import backup_options, before_commands
+from cube.data.recovery.volume_options import backup_options, before_commands, is_lone_database
 from cube.data.volumes.sets import VolumeSet
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
@@ -16,12 +16,12 @@ HOURLY_MS = 3_600_000
 def backup_node(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> NodeId:
     """Return the node of the set's standby if that is up to date, or else the set's own node.
 
-    A `before` command can only run on the set's own node.
+    A `before` command and a database's base backup can only run on the set's own node.
     """
     standby = state.storage.standby_of(*volume_set.key)
     if standby is None or standby.copy is None or standby.stream:
         return volume_set.node_id
-    if before_commands(state, volume_set):
+    if before_commands(state, volume_set) or is_lone_database(state, volume_set):
         return volume_set.node_id
     node = state.nodes.get(standby.target)
     late_ms = MISSED_ROUNDS_MAX * protection_of(state, volume_set).interval_ms
@@ -37,10 +37,11 @@ def backup_node(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> Node
 
 
 def has_hourly_backups(state: ClusterState, volume_set: VolumeSet) -> bool:
-    """Return True if the set's standby can make its backups, and its file names no other interval."""
+    """Return True if the set is copied in rounds, and its file names no other interval."""
     protection = protection_of(state, volume_set)
     is_default = not backup_options(state, volume_set).has_backup_interval
-    is_copied = bool(protection.copied) and not protection.streamed
+    has_database = bool(protection.streamed) or is_lone_database(state, volume_set)
+    is_copied = bool(protection.copied) and not has_database
     return is_default and is_copied and not before_commands(state, volume_set)
 
 

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from cube.data.protection.set_plans import is_expendable, protecting_jobs, protection_of
-from cube.data.specs.plan import parts_of
+from cube.data.specs.plan import asks_for_stream, parts_of
 from cube.data.volumes.sets import VolumeSet, jobs_of_set, set_or_alone, tasks_of_set
 from cube.model.cluster import ClusterState, Job
 from cube.model.derived import once_per_object
 from cube.model.job import JobSpec, VolumeOptions
+from cube.model.levels import LEVEL_0_7
 from cube.model.storage.operations import VolumeData
 from cube.model.storage.volumes import volumes_of
 from cube.model.task import Task
@@ -106,7 +107,15 @@ def _pause_max_ms(of_job: list[VolumeOptions]) -> int:
 def archives_wal(state: ClusterState, volume_set: VolumeSet) -> bool:
     """Return True if the set is a database whose backups allow a restore to any second."""
     is_backed_up = bool(backup_options(state, volume_set).backup_ms)
-    return is_backed_up and protection_of(state, volume_set).is_lone_database
+    return is_backed_up and is_lone_database(state, volume_set)
+
+
+def is_lone_database(state: ClusterState, volume_set: VolumeSet) -> bool:
+    """Return True if the set is one database that is streamed, or would be with three nodes."""
+    protection = protection_of(state, volume_set)
+    if protection.streamed or len(protection.copied) != 1 or state.level < LEVEL_0_7:
+        return protection.is_lone_database
+    return any(asks_for_stream(job, volume_set.name) for job in jobs_of_set(state, volume_set))
 
 
 def is_wal_archived(state: ClusterState, data: VolumeData) -> bool:

@@ -24,10 +24,14 @@ def data_names(state: ClusterState, job: Job, volumes: Iterable[str]) -> str:
     return listed(names, NAMES_SHOWN_MAX)
 
 
-def data_label(state: ClusterState, volumes: tuple[str, ...]) -> str:
-    """Return `wiki (images, ./data)` if the volumes are protected as one project, or else ""."""
+def protected_owner(state: ClusterState, volumes: tuple[str, ...]) -> Job | None:
+    """Return the volumes' job if they are protected as one project."""
     owners = {record.job for volume in volumes for record in records_named(state, volume)}
     job = state.job_named(min(owners)) if len(owners) == 1 else None
-    if job is None or not job.spec.max_loss_ms:
-        return ""
-    return f"{job.name} ({data_names(state, job, volumes)})"
+    return job if job and job.spec.max_loss_ms else None
+
+
+def data_label(state: ClusterState, volumes: tuple[str, ...]) -> str:
+    """Return `wiki (images, ./data)` if the volumes are protected as one project, or else ""."""
+    job = protected_owner(state, volumes)
+    return f"{job.name} ({data_names(state, job, volumes)})" if job else ""

@@ -13,6 +13,7 @@ from cube.model.job import DriverName, GroupSpec, JobType
 from cube.model.lifecycle import PARTITIONED, TaskState
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.reasons import StopReason
+from cube.model.storage.verifications import is_test_copy
 from cube.model.storage.volumes import Volume, is_host_directory, volumes_of
 from cube.model.task import Task
 
@@ -77,6 +78,8 @@ def may_keep_data(state: ClusterState, task: Task) -> bool:
     job = state.jobs.get(task.job_id)
     group = state.group_of(task)
     if job is None or group is None or job.deleted or job.name == INGRESS_JOB:
+        return False
+    if is_test_copy(job.name):
         return False
     return job.spec.type in (JobType.SERVICE, JobType.SYSTEM) and not group.disposable
 

@@ -19,11 +19,13 @@ from cube.model.images.references import pinned
 from cube.model.job import PIDS_MAX, PIDS_UNLIMITED, UNMASKED_PATHS, DockerOptions, MountType
 from cube.model.launch import Launch
 from cube.model.security import privileges as allowed
+from cube.model.storage.verifications import is_test_copy
 from cube.model.storage.volumes import plain_path
 
 CPU_PERIOD_US = 100_000  # the kernel's default CPU period
 CPU_QUOTA_US_MIN = 1_000  # the kernel's minimum CPU quota, equal to 10 millicores
 CPU_SHARES_PER_CORE = 1024
+OOM_SCORE_ADJ_MAX = 1_000
 CPU_SHARES_MIN, CPU_SHARES_MAX = 2, 262_144  # the range of CPU shares that the kernel accepts
 # the engine's minimum memory limit, which also applies to memory reservations
 MEMORY_BYTES_MIN = 6 << 20
@@ -244,6 +246,8 @@ def _capabilities(options: DockerOptions) -> dict[str, object]:
 
 def _limits(launch: Launch, settings: DockerSettings) -> dict[str, object]:
     limits: dict[str, object] = {}
+    if is_test_copy(launch.job):
+        limits["OomScoreAdj"] = OOM_SCORE_ADJ_MAX  # the kernel kills it before any other task
     if launch.cpu_milli:
         shares = launch.cpu_milli * CPU_SHARES_PER_CORE // 1000
         limits["CpuShares"] = min(max(CPU_SHARES_MIN, shares), CPU_SHARES_MAX)

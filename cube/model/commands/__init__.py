@@ -116,6 +116,7 @@ from cube.model.storage.standbys import (
     RecordStandbyRound,
 )
 from cube.model.storage.streams import RecordArchive, RecordStream, ReleaseCommits, StartStandbyTask
+from cube.model.storage.verifications import VerifyCommand
 from cube.model.storage.volumes import RelocateVolume
 
 __all__ = [
@@ -235,6 +236,7 @@ Body = (
     | ClaimRepository
     | RecordNewRepository
     | RecordRepositoryCheck
+    | VerifyCommand
     | SubmitJob
     | ScaleJob
     | AutoscaleGroup

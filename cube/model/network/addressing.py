@@ -111,6 +111,7 @@ class NetworkSettings(msgspec.Struct, frozen=True):
     enabled: bool = False
     range: str = ""
     transport: Transport = Transport.WIREGUARD
+    is_closed: bool = False  # True in a drill; see cube.model.network.drills
 
 
 class KeptAddress(msgspec.Struct, frozen=True, gc=False):

@@ -118,6 +118,12 @@ class FailureCode(enum.StrEnum):
     BAD_ARCHIVE = "bad_archive"  # the output of tar, or nothing if the archive is truncated
     UPLOAD_BROKEN = "upload_broken"
     OTHER_PART = "other_part"  # the name of the project's volume whose operation failed
+    # These are for restore tests.
+    NO_BACKUP = "no_backup"
+    NO_MEMORY = "no_memory"
+    GAVE_WAY = "gave_way"
+    SERVICE_FAILED = "service_failed"  # the message of the copy's task
+    DAMAGED = "damaged"  # the output of a database's own check
     # These are for major upgrades.
     NEEDS_UPGRADE = "needs_upgrade"  # "DATA_MAJOR IMAGE_MAJOR BYTES"; the user has not agreed yet
     UNTRUSTED_ROLES = "untrusted_roles"  # their names or OIDs, separated by commas
@@ -251,7 +257,7 @@ class VolumeData(Copy, frozen=True, kw_only=True):
     - `is_unchanged`: True if it holds only a project's files (see cube.data.protection.unchanged_files).
     - `is_replicated`: True while its database may have Cube's settings for a streaming standby.
     - `timeline`: an id of the database's history, which changes when a restore, import or undo
-      replaces the data. It is empty if the volume has never had a streaming standby.
+      replaces the data. It is empty if the volume has had neither a stream nor a WAL archive.
     - `archive_failure`: why the database's WAL is not being uploaded, or None.
     - `databases`: the data directories that the node last found in the Docker volume.
     """

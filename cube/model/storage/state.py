@@ -29,6 +29,7 @@ from cube.model.storage.requests import (
 )
 from cube.model.storage.standbys import DiscardedCopy, Failover, SetStandbys, Standby
 from cube.model.storage.streams import ServerFault
+from cube.model.storage.verifications import RestoreTest, Verification
 
 R = TypeVar("R", bound=StartVolumeOperation)
 
@@ -49,10 +50,18 @@ class Storage(msgspec.Struct, frozen=True, kw_only=True):
     discarded: tuple[DiscardedCopy, ...] = ()  # oldest first
     failovers: tuple[Failover, ...] = ()  # oldest first
     clock_jumps: ClockJumps = ClockJumps()
+    verifications: dict[str, Verification] = {}  # by project, sorted
 
     def data_of(self, node_id: NodeId, name: str) -> VolumeData:
         stored = self.data.get(data_key(node_id, name))
         return stored or VolumeData(node_id=node_id, name=name, series=node_id)
+
+    def verification_of(self, project: str) -> Verification:
+        return self.verifications.get(project, Verification())
+
+    def running_tests(self) -> list[tuple[str, RestoreTest]]:
+        """Return each running restore test with the name of its project."""
+        return [(name, one.running) for name, one in self.verifications.items() if one.running]
 
     def copies(self) -> list[VolumeData | SetAsideCopy]:
         """Return the records of the current Docker volumes, then those of the set-aside ones."""

@@ -144,7 +144,10 @@ class StartStandbyTask(msgspec.Struct, frozen=True, kw_only=True, tag="stream_ta
 
 
 class RecordArchive(msgspec.Struct, frozen=True, kw_only=True, tag="stream_archive"):
-    """A primary's command to set VolumeData.archive_failure."""
+    """A primary's command to set VolumeData.archive_failure.
+
+    For a database that has neither a stream nor a timeline, it is the verdict on the server.
+    """
 
     node_id: NodeId
     name: str

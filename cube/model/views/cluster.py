@@ -172,6 +172,7 @@ class SettingsView(msgspec.Struct, frozen=True):
     dns_zone: str = ""  # the zone in which the sites' records follow the nodes
     dns_ttl: str = "1m"
     dashboard_site: str = ""  # the host name of the dashboard; empty if it has none
+    network_outbound: bool = True  # False in a drill, whose tasks reach nothing outside the cluster
     losses: dict[str, str] = {}  # by setting: what protected data would lose if it were turned off
 
 

@@ -129,7 +129,7 @@ class PreparedJob(msgspec.Struct, frozen=True, kw_only=True):
     job: JobView | None = None
     # evidence that the submitted job only happens to have the same name
     signs_of_other_job: tuple[str, ...] = ()
-    # the edits, data and protection that submitting would discard
+    # the edits, data and protection that submitting would discard, and the harm that a copy could do
     losses: tuple[str, ...] = ()
     # the builds that would run again, although they were rolled back
     rolled_back: tuple[str, ...] = ()

@@ -122,7 +122,8 @@ class JobVersionView(msgspec.Struct, frozen=True):
     description of the submitter's token. `exposes` describes what a rollback to the version would
     make public, and `reverts` the secrets, logins and protection that it would undo. `rollback_target`
     marks the version that a rollback restores by default. `commit` is the Git commit of its files, and
-    `change` sums up how it differs from the version before.
+    `change` sums up how it differs from the version before. `data_advice` says how to undo the
+    migrations that have run since.
     """
 
     version: int
@@ -139,6 +140,7 @@ class JobVersionView(msgspec.Struct, frozen=True):
     rollback_target: bool = False
     commit: str = ""
     change: str = ""
+    data_advice: str = ""
 
 
 class DeploymentGroupView(msgspec.Struct, frozen=True, kw_only=True):
@@ -164,6 +166,7 @@ class DeploymentView(msgspec.Struct, frozen=True, kw_only=True):
     gets new containers. `rolls_back` is the version that this deployment reverts.
     `awaits_promotion` is true if all canaries are healthy and need manual promotion.
     `resumes` is true if it is paused only until its new tasks with data have become healthy.
+    `data_advice` says how to undo a migration that the failed version has run.
     """
 
     id: str
@@ -179,3 +182,4 @@ class DeploymentView(msgspec.Struct, frozen=True, kw_only=True):
     rolls_back: int | None = None
     resumes: bool = False
     awaits_promotion: bool = False
+    data_advice: str = ""

@@ -82,6 +82,7 @@ class FailoverView(msgspec.Struct, frozen=True, kw_only=True):
     `last_seen` is no earlier than the last contact with the old node. `stopped_by` is when its tasks
     had certainly stopped, or null if one of them had no lease. `summary` says all this in words.
     A `lossless` failover gave up no acknowledged commit, and is acknowledged from the start.
+    `project` is set if the volumes are protected as one project.
     """
 
     id: str
@@ -96,6 +97,7 @@ class FailoverView(msgspec.Struct, frozen=True, kw_only=True):
     acknowledged: bool
     summary: str
     lossless: bool = False
+    project: str = ""
 
 
 class Acknowledged(msgspec.Struct, frozen=True, kw_only=True):
@@ -297,7 +299,10 @@ class SetAsideView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AbandonedCopies(msgspec.Struct, frozen=True):
+    """Abandoned copies, and the failovers that can be acknowledged once they are salvaged."""
+
     items: tuple[SetAsideView, ...]
+    notices: tuple[FailoverView, ...] = ()
 
 
 class TimeRange(msgspec.Struct, frozen=True):
@@ -356,7 +361,8 @@ class RestorePlan(msgspec.Struct, frozen=True, kw_only=True):
     `source` is the node that holds the current data, and `target` is the node to restore to. If
     `set_aside` names old data, that is copied instead, and `backup.at` is when it was set aside.
     If `until` is set, a database's WAL is replayed up to that time. For a whole `project`,
-    `source` and `target` may list several nodes.
+    `source` and `target` may list several nodes. `other_tasks` do not mount the volumes, but must
+    also serve before the project is back.
     """
 
     volumes: tuple[str, ...]
@@ -371,6 +377,7 @@ class RestorePlan(msgspec.Struct, frozen=True, kw_only=True):
     set_aside: str = ""
     until: str | None = None
     project: str = ""
+    other_tasks: tuple[str, ...] = ()
 
 
 class FailoverPlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -398,6 +405,7 @@ class ReplacePlan(msgspec.Struct, frozen=True, kw_only=True):
 
     `reference` names exactly what was planned. `tasks` lists the tasks that restart on `target`.
     `consequences` holds the sentences to show before asking, and is empty if no data is replaced.
+    For `other_tasks`, see RestorePlan.
     """
 
     volumes: tuple[str, ...]
@@ -405,6 +413,7 @@ class ReplacePlan(msgspec.Struct, frozen=True, kw_only=True):
     target: str
     tasks: tuple[str, ...]
     consequences: tuple[str, ...]
+    other_tasks: tuple[str, ...] = ()
 
 
 class ComposeVolume(msgspec.Struct, frozen=True, kw_only=True):
@@ -444,3 +453,25 @@ class TakeoverView(msgspec.Struct, frozen=True, kw_only=True):
 class ComposeVolumes(msgspec.Struct, frozen=True, kw_only=True):
     node: str
     items: tuple[ComposeVolume, ...]
+
+
+class VerificationView(msgspec.Struct, frozen=True, kw_only=True):
+    """A test of a project's backup, in a temporary job named `copy`.
+
+    - `status`: `restoring` or `starting` while it runs; then `passed`, `failed`, or `skipped` if
+      it has ended without a verdict on the backup.
+    - `checked`: the services whose databases have passed their own checks.
+    - `untested`: a sentence for each service that could not run in the copy.
+    """
+
+    id: str
+    project: str
+    copy: str
+    node: str
+    status: str
+    started_at: str | None
+    duration: float
+    backup_at: str | None
+    checked: tuple[str, ...]
+    untested: tuple[str, ...]
+    failure: FailureView | None

@@ -251,7 +251,8 @@ class _JobPartBuilder:
         if group.ingress or is_behind_proxy(self._job, name):
             networks = (*networks, ingress_network(self._job.name, name))
         links = tuple([(alias, target.lower()) for target, alias in name_pairs(group.links)])
-        client = DnsClient(self._job.id, name, networks, is_internal=group.internal, links=links)
+        is_internal = group.internal or self._state.settings.network.is_closed
+        client = DnsClient(self._job.id, name, networks, is_internal=is_internal, links=links)
         unready: list[_Backend] = []
         hostnames: dict[str, tuple[str, ...]] = {}
         backends: list[_Backend] = []

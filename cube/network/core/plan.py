@@ -185,7 +185,8 @@ class Planner:
             networks = self._ingress_networks if family[0].name == INGRESS_JOB else ()
             kept = self._kept.of.get(family[0].name, ()) if family[0].listed else ()
             tasks = [state.tasks_by_job.get(job.id) for job in family]
-            key = (*family, *tasks, networks, kept, state.volumes.get(family[0].id))
+            volumes = state.volumes.get(family[0].id)
+            key = (*family, *tasks, networks, kept, volumes, state.settings.network.is_closed)
             before = previous.get(family[0].id)
             if (
                 before is not None

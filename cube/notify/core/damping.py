@@ -67,6 +67,7 @@ DELAYS_MS = {
     FindingCode.MAX_LOSS_UNMET: 600_000,
     FindingCode.BACKUP_FAILED: 60_000,
     FindingCode.BACKUP_LATE: 60_000,
+    FindingCode.RESTORE_TEST_FAILED: 0,
     FindingCode.DNS_FAILED: 60_000,
     FindingCode.DNS_FOREIGN: 600_000,
     FindingCode.CERTIFICATE: 600_000,  # DNS records for a new site take a while
@@ -318,7 +319,8 @@ def _recorded(finding: Finding, level: int) -> FindingRecord:
     """Return the finding as the log holds it. A code that some node lacks becomes a warning."""
     if SINCE.get(f"FindingCode.{finding.code.name}", 0) > level:
         finding = ClusterWarning(finding.problem, finding.summary(), detail=finding.explanation())
-    return finding.shortened(DETAIL_CHARS_MAX).record()
+    record = finding.shortened(DETAIL_CHARS_MAX).record()
+    return replace(record, project="") if SINCE["FindingRecord.project"] > level else record
 
 
 def _admitted(

@@ -257,10 +257,20 @@ class PsqlPrimary:
     async def _repair_files(self) -> None:
         if await self._shell.run(scripts.ADMIT, self._hba_file, scripts.RULES):
             await self.psql.run("select pg_reload_conf();")
+        await self._add_defaults(*_DEFAULTS)
+
+    async def prepare_archive(self) -> None:
+        """Check that base backups need no standby's role, and keep recent WAL for the uploads."""
+        if await self._shell.run(scripts.TRY_REPLICATION):
+            detail = "a pg_hba.conf without a line for local replication"
+            raise VolumeFailed(FailureCode.UNSAFE_SETTING, detail)
+        await self._add_defaults("wal_keep_size")
+
+    async def _add_defaults(self, *names: str) -> None:
         configured = (await self.psql.run(_CONFIGURED)).splitlines()
-        for name, value in _DEFAULTS.items():
+        for name in names:
             if name.encode() not in configured:
-                await self._configure(name, value)
+                await self._configure(name, _DEFAULTS[name])
 
     async def _configure(self, name: str, value: str) -> None:
         """Change one of the server's settings, or reset it if the value is empty."""

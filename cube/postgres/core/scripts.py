@@ -8,6 +8,7 @@ from __future__ import annotations
 from cube.model.sessions import INTERRUPTIBLE
 from cube.model.storage.streams import LAST_ERROR, LOG_PIPE, RUN_DIRECTORY
 from cube.postgres.core.commits import BULK_STALL_MS, PREFIX
+from cube.volumes.core.database_checks import DAMAGED
 
 ROLE = "cube_standby"
 LABEL = "cube_backup"  # of Cube's base backups
@@ -111,6 +112,26 @@ $as_owner psql -Xw replication=true </dev/null 2>/dev/null || [ -z "$password" ]
 $as_owner psql -Xqw -v ON_ERROR_STOP=1 -o /dev/null -d replication=true \\
     -c "CREATE_REPLICATION_SLOT $1 TEMPORARY PHYSICAL RESERVE_WAL" \\
     -c '\\! pg_basebackup -w -D - -F tar -X fetch -c fast --no-manifest -l {LABEL} || kill $PPID'
+"""
+# See cube.volumes.core.database_checks. pg_amcheck exits with 2 for damage. Without it, a dump at
+# least reads every row.
+CHECK_DATA = f"""{_LOGIN}
+$as_owner psql -Xw -d template1 </dev/null >/dev/null 2>&1 || exit 1
+report=$($as_owner pg_amcheck -w --all --install-missing --maintenance-db=template1 2>&1)
+case $? in
+0) exit 0 ;;
+2) ;;
+*) command -v pg_dumpall >/dev/null || exit 1
+    report=$($as_owner pg_dumpall -w -l template1 2>&1 >/dev/null) && exit 0 ;;
+esac
+printf '%s\\n' "$report" | while read -r line; do
+    case $line in *'warning: skipping'*) ;; *) printf '%s\\n' "$line" ;; esac
+done | head -n 3
+exit {DAMAGED}
+"""
+# Print a word if the superuser may not make a base backup.
+TRY_REPLICATION = f"""{_LOGIN}
+case $($as_owner psql -Xw replication=true </dev/null 2>&1) in *pg_hba.conf*) echo refused ;; esac
 """
 # Replace the setting $1 with the text $2, in a server that does not allow ALTER SYSTEM.
 CONFIGURE = f'{INTERRUPTIBLE}{_REWRITE}rewrite "$PGDATA/postgresql.auto.conf" "$1 = *" "$2"'

@@ -66,7 +66,7 @@ class Reservation(msgspec.Struct, frozen=True):
 
 def may_preempt(state: ClusterState) -> bool:
     """Return True if a plan may preempt tasks, or must respect a reservation."""
-    return bool(state.settings.preemption or state.preempted or preview_ids(state.apps, state.jobs))
+    return bool(state.settings.preemption or state.preempted or preview_ids(state))
 
 
 def _may_use_priority(state: ClusterState, job: Job) -> bool:
@@ -80,7 +80,7 @@ def _may_use_priority(state: ClusterState, job: Job) -> bool:
 
 def giving_way(state: ClusterState, job: Job, tasks: Iterable[Task]) -> list[Task]:
     """Return tasks from `tasks` that may all be preempted when the job needs their room."""
-    previews = preview_ids(state.apps, state.jobs)
+    previews = preview_ids(state)
     if job.id in previews:
         return []
     priority_max = job.spec.priority - PRIORITY_GAP_MIN if _may_use_priority(state, job) else 0
@@ -99,7 +99,7 @@ def giving_way(state: ClusterState, job: Job, tasks: Iterable[Task]) -> list[Tas
 
 def _reserved_priority(state: ClusterState, job: Job, victims: Iterable[Task]) -> int:
     """Return the priority of the job's reservation. Production never waits for a preview's stop."""
-    previews = preview_ids(state.apps, state.jobs)
+    previews = preview_ids(state)
     are_previews = all(task.job_id in previews for task in victims)
     return PREVIEW_PRIORITY if are_previews else job.spec.priority
 
@@ -165,7 +165,7 @@ class Preemption:
         self._now_ms = now_ms
         self._free = free
         self._order = order
-        self._previews = preview_ids(state.apps, state.jobs)
+        self._previews = preview_ids(state)
         self._examined = 0
         self._chosen: set[TaskId] = set()
         # resources freed by preempted tasks, minus those allocated to the tasks that displace them

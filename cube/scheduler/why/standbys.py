@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
+from cube.data.explain.aftermath import describe_failover, main_reference, project_of
 from cube.data.explain.failures import describe_failure
 from cube.data.explain.standbys import (
     WatchedSet,
     describe_copy,
     describe_data,
-    describe_failover,
     describe_fault,
     describe_problem,
     describe_return,
-    present_primary,
-    remaining_names,
     watched_sets,
 )
 from cube.data.protection.failovers import is_gone, is_last_copy
-from cube.data.specs.project_files import main_volume
-from cube.data.volumes.claims import WARNINGS_MAX, volume_reference
+from cube.data.volumes.claims import WARNINGS_MAX
 from cube.data.volumes.sets import slots_in_use
 from cube.model.cluster import ClusterState, Node
 from cube.model.storage.operations import OperationStep, VolumeOperation
@@ -235,8 +232,7 @@ def standby_warnings(state: ClusterState, now_ms: int) -> list[str]:
     ]
     unseen = [one for one in state.storage.failovers if not one.is_acknowledged]
     for failover in unseen[-WARNINGS_MAX:]:
-        name = main_volume(remaining_names(failover) or failover.names)
-        reference = volume_reference(state, present_primary(state, failover, name), name)
+        reference = project_of(state, failover.names) or main_reference(state, failover)
         warnings.append(
             f"{describe_failover(state, failover)}; to dismiss this: cube volume ack {reference}"
         )

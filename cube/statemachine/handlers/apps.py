@@ -43,6 +43,7 @@ from cube.model.security.apps import (
 )
 from cube.model.security.trust import TokenRole
 from cube.model.storage.requests import StartBackup, StartProjectOperation, written_names
+from cube.model.storage.verifications import StartVerification
 from cube.model.units import listed
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
@@ -198,6 +199,8 @@ def _changed_names(draft: Draft, body: c.Body, app: str) -> list[str] | None:
             return [NameKind(body.kind.value).of(body.name)]
         case c.PushImage() | c.RemoveImage():
             return [NameKind.IMAGE.of(body.repository)]
+        case StartVerification():
+            return [NameKind.JOB.of(body.project)]
         case StartProjectOperation():
             parts = [_changed_names(draft, part, app) for part in body.parts]
             return None if None in parts else [name for names in parts for name in names or ()]
@@ -375,6 +378,19 @@ def own_volume(draft: Draft, job: str, volume: str, *, is_assigned: bool) -> Non
     """Give a job's volume to the job's application, if it has one with room for it."""
     if app := owner_of(draft.apps, NameKind.JOB.of(job)):
         _ = _own(draft, app, [NameKind.VOLUME.of(volume)], is_assigned=is_assigned)
+
+
+def own_copy(draft: Draft, project: str, copy: str) -> Rejected | None:
+    """Give a project's test copy to the project's application, whose limits then apply to it."""
+    app = owner_of(draft.apps, NameKind.JOB.of(project))
+    return _own(draft, app, [NameKind.JOB.of(copy)]) if app else None
+
+
+def release_copy(draft: Draft, copy: str) -> None:
+    """Release the names of a test copy and of its volumes."""
+    if app := owner_of(draft.apps, NameKind.JOB.of(copy)):
+        names = {name for name in draft.apps[app].owned if has_prefix(copy, name)}
+        _ = _put(draft, app, _released(draft.apps[app], names))
 
 
 def _own(draft: Draft, app: str, names: list[str], *, is_assigned: bool = False) -> Rejected | None:

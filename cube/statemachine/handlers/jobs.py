@@ -14,6 +14,7 @@ from cube.model.network.ingress import INGRESS_JOB
 from cube.model.outcome import Done, JobAccepted, Outcome, Rejected, RejectReason
 from cube.model.previews import is_preview
 from cube.model.reasons import StopReason
+from cube.model.storage.verifications import is_test_copy
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import (
     cycles,
@@ -48,6 +49,8 @@ def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
     refusal = _version_refusal(body.spec.name, job, body.expected_version)
     if refusal is not None:
         return refusal
+    if is_test_copy(body.spec.name):
+        return Rejected(RejectReason.REFUSED, "this name is reserved for Cube's restore tests")
     if is_preview(draft.apps, body.spec.name):
         body = msgspec.structs.replace(body, spec=as_preview(body.spec))
     _take_ports(draft, body.spec)

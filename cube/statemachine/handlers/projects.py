@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from cube.data.specs.databases import likely_databases, postgres_major
 from cube.data.specs.plan import is_joined, parts_of, streamed_volume
-from cube.data.volumes.sets import set_or_alone
+from cube.data.volumes.sets import VolumeSet, set_or_alone
 from cube.model.cluster import Job
 from cube.model.ids import JobId
 from cube.model.storage.operations import (
@@ -18,7 +18,7 @@ from cube.model.storage.operations import (
 )
 from cube.model.storage.standbys import Standby
 from cube.model.storage.streams import ProjectDatabase, Stream
-from cube.model.storage.volumes import volumes_of
+from cube.model.storage.volumes import Volume, volumes_of
 from cube.statemachine.draft import Draft
 
 # These refusals last until the user changes the server.
@@ -90,21 +90,35 @@ def note_verdict(draft: Draft, standby: Standby, stream: Stream) -> None:
         refusal = VolumeFailure(FailureCode.DATA_OUTSIDE, stream.database.beside)
     if refusal is not None and refusal.code not in _UNSUITABLE:
         return
-    for record in set_or_alone(draft.base, *standby.key).records:
-        job = draft.job(record.job_id)
-        if job is None or record.name not in standby.names:
-            continue
-        if streamed_volume(job, record.group) != record.name:
-            continue
-        if (known := job.databases.get(record.group)) is None or not known.version:
-            found = ProjectDatabase(
-                volume=record.name,
-                is_anonymous=bool(record.target),
-                version=stream.checked_version,
-                refusal=None if standby.has_own_copy else refusal,
-            )
-            if _is_current(job, record.group, found):
-                draft.put_job(replace(job, databases=job.databases | {record.group: found}), "")
+    records = set_or_alone(draft.base, *standby.key).records
+    for record in (record for record in records if record.name in standby.names):
+        _put_verdict(
+            draft, record, stream.checked_version, None if standby.has_own_copy else refusal
+        )
+
+
+def refuse_database(draft: Draft, volume_set: VolumeSet, failure: VolumeFailure) -> bool:
+    """Join a database to its project's other data if its WAL cannot be archived. Return True if so."""
+    if failure.code not in _UNSUITABLE:
+        return False
+    jobs = ((draft.job(record.job_id), record) for record in volume_set.records)
+    changes = [_put_verdict(draft, record, job.version, failure) for job, record in jobs if job]
+    return any(changes)
+
+
+def _put_verdict(draft: Draft, record: Volume, version: int, refusal: VolumeFailure | None) -> bool:
+    """Record the first verdict on the server of a job's version. Return True if this is that."""
+    job = draft.job(record.job_id)
+    if job is None or streamed_volume(job, record.group) != record.name:
+        return False
+    known = job.databases.get(record.group)
+    found = ProjectDatabase(
+        volume=record.name, is_anonymous=record.is_anonymous, version=version, refusal=refusal
+    )
+    if (known and known.version) or not _is_current(job, record.group, found):
+        return False
+    draft.put_job(replace(job, databases=job.databases | {record.group: found}), "")
+    return True
 
 
 def is_spool(draft: Draft, emptied: VolumeData) -> bool:

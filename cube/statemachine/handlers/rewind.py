@@ -5,12 +5,10 @@ The scheduler starts their replacements in the right order; see cube.scheduler.r
 
 from __future__ import annotations
 
-from collections.abc import Container
-
 from msgspec.structs import replace
 
 from cube.data.protection.failovers import lossless_volumes, usable_copy
-from cube.data.recovery.migrations import dependents_of, migrations_of, migrations_since
+from cube.data.recovery.migrations import Rewind, rewind_of
 from cube.data.volumes.sets import VolumeSet, jobs_of_set, set_or_alone
 from cube.model.cluster import ClusterState, Job
 from cube.model.levels import LEVEL_0_7
@@ -25,8 +23,7 @@ from cube.statemachine.handlers.tasks import set_desired
 def rewind(draft: Draft, operation: VolumeOperation, backup: BackupRecord | None) -> None:
     """Rerun the migrations that the operation's data lacks, and restart what depends on them.
 
-    `backup` is the one that a restore has read. An operation on a whole project restarts all of its
-    tasks, to clear their caches.
+    `backup` is the one that a restore has read.
     """
     state = draft.base
     request = operation.request
@@ -37,15 +34,8 @@ def rewind(draft: Draft, operation: VolumeOperation, backup: BackupRecord | None
     names = set(request.names).difference(lossless_volumes(state, operation))
     volumes = [record for record in volume_set.records if record.name in names]
     for job in jobs_of_set(state, volume_set):
-        undone = migrations_since(state, job.name, at_ms)
-        if job.name == request.project:
-            restarted = {task.group for task in state.tasks_of_job(job.id)}
-        else:
-            # A migration that is still running may have lost the first part of its work.
-            affected = migrations_of(job.spec, volumes)
-            undone &= affected
-            restarted = affected | dependents_of(job.spec, undone)
-        _restart(draft, job, restarted, undone)
+        is_whole = job.name == request.project
+        _restart(draft, job, rewind_of(state, job, at_ms, None if is_whole else volumes))
 
 
 def _instant_ms(
@@ -72,11 +62,12 @@ def _instant_ms(
             return None
 
 
-def _restart(draft: Draft, job: Job, restarted: Container[str], undone: Container[str]) -> None:
-    """Stop the tasks of the `restarted` groups, and void the results of the `undone` migrations."""
+def _restart(draft: Draft, job: Job, effect: Rewind) -> None:
+    """Stop the tasks of the restarted groups, and void the results of the undone migrations."""
     reason = StopReason.VOLUME_RESTORED
+    undone = {task.id for task in effect.undone}
     for task in draft.tasks_of_job(job.id):
-        if task.ended and task.group in undone and task.desired is not Desired.REMOVE:
+        if task.id in undone and task.desired is not Desired.REMOVE:
             draft.put_task(replace(task, desired=Desired.STOP, desired_reason=reason), "desired")
-        elif not task.ended and task.group in restarted:
+        elif not task.ended and task.group in effect.restarted:
             set_desired(draft, task, Desired.STOP, reason)

@@ -9,9 +9,11 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from cube.data.protection.standby_tasks import standby_spec
+from cube.data.recovery.volume_options import archives_wal
 from cube.data.specs.plan import streamed_volume
-from cube.data.volumes.sets import set_of
+from cube.data.volumes.sets import set_of, set_or_alone
 from cube.model import commands as c
+from cube.model.levels import LEVEL_0_7
 from cube.model.lifecycle import Desired, NodeStatus
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.reasons import StopReason
@@ -84,9 +86,16 @@ def _release(draft: Draft, body: ReleaseCommits) -> Outcome:
 
 def _record_archive(draft: Draft, body: RecordArchive) -> Outcome:
     data = draft.storage.data_of(body.node_id, body.name)
+    failure = _shortened(body.failure)
     if not data.timeline:
-        return Rejected(RejectReason.NOT_FOUND, f"the node has no database in {body.name}")
-    put_data(draft, replace(data, archive_failure=_shortened(body.failure)))
+        volume_set = set_or_alone(draft.base, body.node_id, body.name)
+        if draft.level < LEVEL_0_7 or not archives_wal(draft.base, volume_set):
+            return Rejected(RejectReason.NOT_FOUND, f"the node has no database in {body.name}")
+        if failure is None:
+            data = replace(data, timeline=f"{draft.index}")
+        elif projects.refuse_database(draft, volume_set, failure):
+            failure = None  # it is now backed up with the project's other data
+    put_data(draft, replace(data, archive_failure=failure))
     return Done()
 
 

@@ -43,6 +43,7 @@ from cube.model.storage.standbys import Failover, Standby, StandbyCopy
 from cube.model.storage.state import Storage
 from cube.model.storage.stored_values import Stored, StoredVersion
 from cube.model.storage.streams import Stream
+from cube.model.storage.verifications import RestoreTest, Verification, VerifyResult
 from cube.model.storage.volumes import Volume
 from cube.model.task import HistoryEntry, NextImage, Task
 from cube.model.units import format_duration
@@ -51,11 +52,13 @@ from cube.statemachine.draft import Draft
 
 # Fields that record when something happened.
 STAMPS: dict[type, tuple[str, ...]] = {
+    RestoreTest: ("started_at_ms", "ended_at_ms"),
     BackupRecord: ("at_ms",),
     CaRotation: ("begun_at_ms",),
     Deployment: ("created_at_ms", "status_at_ms", "clock_at_ms"),
     Enrolled: ("at_ms",),
     Failover: ("at_ms",),
+    VerifyResult: ("backup_at_ms",),
     Forgotten: ("at_ms",),
     HistoryEntry: ("at_ms",),
     Job: ("created_at_ms", "modified_at_ms"),
@@ -103,6 +106,7 @@ LOWER_BOUNDS: dict[type, tuple[str, ...]] = {
 }
 # Fields whose nested values contain timestamps or deadlines.
 PARTS: dict[type, tuple[str, ...]] = {
+    RestoreTest: ("result",),
     ClockJumps: ("skip",),
     CronState: ("runs",),
     Job: ("versions", "deployments", "cron", "schedules", "forgotten"),
@@ -118,10 +122,12 @@ PARTS: dict[type, tuple[str, ...]] = {
         "standbys",
         "failovers",
         "clock_jumps",
+        "verifications",
     ),
     Stored: ("versions",),
     Task: ("history", "next_image"),
     TrustState: ("tokens", "join_tokens", "rotation"),
+    Verification: ("running", "decided", "skipped"),
     VolumeData: ("backup",),
 }
 _TIMES = {

@@ -7,8 +7,8 @@ import re
 import msgspec
 
 from cube.data.deploys.major_upgrades import upgrade_tasks
+from cube.data.explain.aftermath import describe_loss
 from cube.data.explain.backups import READ_ONLY
-from cube.data.explain.standbys import describe_loss
 from cube.data.protection.failovers import (
     can_switch_over,
     copy_ids,
@@ -36,6 +36,7 @@ from cube.model.cluster import ClusterState, Node
 from cube.model.diagnostics.explain import Obstacle
 from cube.model.ids import NodeId
 from cube.model.job import JobType
+from cube.model.levels import LEVEL_0_7
 from cube.model.lifecycle import Desired, NodeStatus, TaskState
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.previews import room_for
@@ -598,6 +599,7 @@ def _replace_copy(
         end_reuse(draft, name)
     if request.kind not in (OperationKind.MOVE, OperationKind.FAILOVER):
         keep_moved_copies(draft, name)
+    if not _continues_wal(draft.base, request, name):
         old = msgspec.structs.replace(old, timeline=old.timeline and request.id)
     if _relocates(request):
         # A later task that mounts this name on the source must not find the outdated data.
@@ -637,6 +639,15 @@ def _replace_copy(
         abandoned=abandonment(draft, operation, old),
     )
     set_aside(draft, aside)
+
+
+def _continues_wal(state: ClusterState, request: StartVolumeOperation, name: str) -> bool:
+    """Return True if the WAL of the new copy cannot contradict that which has been archived."""
+    if request.kind is not OperationKind.FAILOVER:
+        return request.kind is OperationKind.MOVE
+    # A promotion begins one of PostgreSQL's timelines. A copy from a round reuses the old offsets.
+    standby = state.storage.standby_of(request.source, name)
+    return state.level < LEVEL_0_7 or bool(standby and standby.stream)
 
 
 def _known_contents(

@@ -4,15 +4,30 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from cube.data.recovery.project_backups import backups_of, is_replayable, scheduled_with
+from cube.data.explain.backups import checking_node
+from cube.data.explain.failures import REPOSITORY_FAILURES
+from cube.data.protection.set_plans import is_single_host
+from cube.data.recovery.project_backups import (
+    backups_of,
+    is_replayable,
+    project_records,
+    scheduled_with,
+)
 from cube.data.recovery.standby_backups import HOURLY_MS, backup_node, has_hourly_backups
 from cube.data.recovery.volume_options import backup_options
 from cube.data.volumes.sets import VolumeSet, active_backups, owners_of_set, sets_on
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
-from cube.model.lifecycle import NodeStatus
-from cube.model.storage.operations import id_from_seed
+from cube.model.storage.operations import (
+    CheckStage,
+    FailureCode,
+    RepositoryCheck,
+    VolumeData,
+    id_from_seed,
+)
+from cube.model.storage.repository import CREDENTIALS_SECRET
 from cube.model.storage.requests import StartProjectOperation, StartVolumeOperation
+from cube.model.storage.stored_values import StoredKind, StoredRef
 from cube.ports.volume_backups import StoredBackup
 from cube.statemachine.handlers.project_operations import refusal
 
@@ -20,11 +35,20 @@ MINUTE_MS = 60_000
 NEW_VOLUME_MS = 5 * MINUTE_MS  # a new volume gets this long to be filled before its first backup
 RETRY_MS_MIN = MINUTE_MS  # doubles with each further failure
 RETRY_MS_MAX = 60 * MINUTE_MS
+OUTAGE_RETRY_MS_MAX = 5 * MINUTE_MS  # an attempt that cannot open the repository freezes no task
 PROJECT_ATTEMPTS_MAX = 2  # after this many failures, a set is backed up without its project
 TURN_MS = 30_000
 NODE_BACKUPS_MAX = 8  # with this many running, a node starts no scheduled backup
 CHECK_INTERVAL_MS = 7 * 24 * 60 * MINUTE_MS
-CHECK_RETRY_MS = 6 * 60 * MINUTE_MS
+TESTED_MS = 2 * CHECK_INTERVAL_MS  # for this long, a restore test stands in for the trial
+CHECK_RETRY_MS = 6 * 60 * MINUTE_MS  # after a failure that may be in the backups themselves
+# With these failures, the repository cannot be opened.
+_OUTAGES = (
+    FailureCode.UNREACHABLE,
+    FailureCode.REPOSITORY_GONE,
+    FailureCode.WRONG_PASSWORD,
+    FailureCode.NO_PASSWORD,
+)
 
 
 def due_at_ms(state: ClusterState, volume_set: VolumeSet) -> int | None:
@@ -41,17 +65,29 @@ def due_at_ms(state: ClusterState, volume_set: VolumeSet) -> int | None:
         first_ms if data.backup is None else data.backup.at_ms + interval_ms for data in volumes
     )
     failed = max(volumes, key=lambda data: data.backup_failures)
-    if not failed.backup_failures:
-        return due_ms
+    return _retry_at_ms(failed, due_ms) if failed.backup_failures else due_ms
+
+
+def _retry_at_ms(failed: VolumeData, due_ms: int) -> int:
+    """Return when to repeat a failed backup, whose schedule has the next one at `due_ms`.
+
+    A failure is shown until a backup succeeds, so one of the repository does not wait for that time.
+    """
+    code = failed.backup_failure.code if failed.backup_failure else None
+    most_ms = OUTAGE_RETRY_MS_MAX if code in _OUTAGES else RETRY_MS_MAX
     doublings = min(failed.backup_failures - 1, RETRY_MS_MAX.bit_length())
-    return max(due_ms, failed.backup_tried_at_ms + min(RETRY_MS_MIN << doublings, RETRY_MS_MAX))
+    retry_ms = failed.backup_tried_at_ms + min(RETRY_MS_MIN << doublings, most_ms)
+    return retry_ms if code in REPOSITORY_FAILURES else max(due_ms, retry_ms)
 
 
 def _needs_hourly_backup(state: ClusterState, volume_set: VolumeSet) -> bool:
     """Return True if the project may have changed since the set's backup, and its standby is ready.
 
     A database is restored to the instant of the files, so its commits need a newer instant too.
+    On a single host, no standby tells whether the data has changed.
     """
+    if is_single_host(state):
+        return has_hourly_backups(state, volume_set)
     node_id = volume_set.node_id
     standby = state.storage.standby_of(node_id, volume_set.name)
     backups = [state.storage.data_of(node_id, name).backup for name in volume_set.names]
@@ -98,7 +134,7 @@ def command_for(
     """Return the command that backs up the set, together with its project if that is possible."""
     project, sets = scheduled_with(state, due)
     if _needs_hourly_backup(state, due):  # the databases' WAL is in the repository already
-        sets = [found for found in sets if backup_node(state, found, state.now_ms) != found.node_id]
+        sets = [found for found in sets if _joins_hourly_backup(state, found)]
     failures = state.storage.data_of(due.node_id, due.named_volumes[0]).backup_failures
     whole = StartProjectOperation(
         project, tuple(backups_of(sets, id_from_seed(id_), is_scheduled=True))
@@ -108,25 +144,31 @@ def command_for(
     return backups_of([due], id_, is_scheduled=True)[0]
 
 
-def is_check_due(state: ClusterState, node_id: NodeId, now_ms: int) -> bool:
-    """Return True if a repository check is due and this node should run it.
+def _joins_hourly_backup(state: ClusterState, volume_set: VolumeSet) -> bool:
+    if is_single_host(state):
+        return has_hourly_backups(state, volume_set)
+    return backup_node(state, volume_set, state.now_ms) != volume_set.node_id
 
-    Of the ready nodes that have backed up a volume, the one with the lowest id runs the check.
-    """
-    storage = state.storage
+
+def is_check_due(state: ClusterState, node_id: NodeId, now_ms: int) -> bool:
+    """Return True if a repository check is due and this node should run it."""
     last = state.storage.check
-    if last is not None:
-        wait_ms = CHECK_INTERVAL_MS if last.failure is None else CHECK_RETRY_MS
-        if now_ms < last.at_ms + wait_ms:
-            return False
-    able = [
-        node.id
-        for data in storage.data.values()
-        if data.backup is not None
-        and (node := state.nodes.get(data.node_id)) is not None
-        and node.status is NodeStatus.READY
-    ]
-    return state.settings.volumes.makes_backups and node_id == min(able, default=None)
+    if last is not None and now_ms < last.at_ms + _check_wait_ms(state, last):
+        return False
+    return state.settings.volumes.makes_backups and node_id == checking_node(state)
+
+
+def _check_wait_ms(state: ClusterState, last: RepositoryCheck) -> int:
+    """Return the time from the last check to the next. The loop adds a delay of its own."""
+    if last.failure is None:
+        return CHECK_INTERVAL_MS
+    code = last.failure.code
+    is_unwritable = code in (FailureCode.REPOSITORY_FULL, FailureCode.WRITE_REFUSED)
+    if code in _OUTAGES or (is_unwritable and last.stage is CheckStage.CHECK):
+        return 0
+    login = state.stored.get(StoredRef(StoredKind.SECRET, CREDENTIALS_SECRET).key)
+    has_new_login = login is not None and login.newest.created_at_ms > last.at_ms
+    return 0 if has_new_login else CHECK_RETRY_MS
 
 
 def series_of(state: ClusterState, volume_set: VolumeSet) -> dict[str, str]:
@@ -135,15 +177,28 @@ def series_of(state: ClusterState, volume_set: VolumeSet) -> dict[str, str]:
     return {name: data_of(volume_set.node_id, name).series for name in volume_set.named_volumes}
 
 
+def tested_volumes(state: ClusterState) -> dict[str, bool]:
+    """Map the volumes of the projects with a recent restore test to whether that has passed."""
+    return {
+        record.name: not tests.has_failed
+        for project, tests in state.storage.verifications.items()
+        if tests.decided and state.now_ms < tests.decided.ended_at_ms + TESTED_MS
+        for record in project_records(state, project)
+    }
+
+
 def trial_backup(state: ClusterState, backups: Sequence[StoredBackup]) -> StoredBackup | None:
     """Choose the backup for the trial restore. Volumes take turns, each with its newest backup.
 
     `backups` is sorted oldest first. After a failed check, the same volume is tried again, so that
-    another volume's trial cannot hide the failure.
+    another volume's trial cannot hide the failure. Projects with a recent restore test need none.
     """
+    tested = tested_volumes(state)
     newest = {pair: backup for backup in backups for pair in backup.snapshot.series.items()}
     known = sorted(
-        (data.name, data.series) for data in state.storage.data.values() if data.backup is not None
+        (data.name, data.series)
+        for data in state.storage.data.values()
+        if data.backup is not None and data.name not in tested
     )
     chosen = {min(newest[pair].snapshot.series): newest[pair] for pair in known if pair in newest}
     check = state.storage.check

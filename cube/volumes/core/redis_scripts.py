@@ -23,18 +23,19 @@ SAVE_SHARE_MAX = 4  # a snapshot may take a quarter of max_loss
 QUERY = "config get save\ninfo persistence"
 _USUAL_CONFIGS = ("/usr/local/etc/redis/redis.conf", "/etc/redis/redis.conf")
 
-# This succeeds if the container runs a server, and nothing else but shells and an init.
-DETECT = """
-code=1
+FOUND = "found"
+# This prints FOUND if the container runs a server, and nothing else but shells and an init.
+DETECT = f"""
+answer=
 for file in /proc/[0-9]*/comm; do
     read -r name <"$file" || continue
     case $name in
-    redis-server | valkey-server) code=0 ;;
+    redis-server | valkey-server) answer={FOUND} ;;
     sh | bash | dash | tini | *-init) ;;
     *) exit 1 ;;
     esac
 done 2>/dev/null
-exit $code
+echo $answer
 """
 
 # Arguments: the client's option for the address, its value, the commands, and then the places where

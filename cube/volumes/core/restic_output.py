@@ -35,6 +35,11 @@ _URL_LOGIN = re.compile(r"(?<=://)[^/\s]*@")
 _URL_QUERY = re.compile(r"(://[^\s?\"]*)\?[^\s\"]*")  # a URL's query may contain a signature
 _ADVICE = re.compile(r"Is there a repository at the following location\?.*", re.DOTALL)
 _STACK_FRAME = re.compile(r"\t.*|(github\.com/|main\.|runtime\.|golang\.org/)\S*")
+# what restic and its libraries put before the cause: their own calls, and the request that failed
+_CALLS = re.compile(
+    rf"(\w+\(<[^>]*>[^)]*\) {RETRY} after \S+|unable to open config file:|Stat:|client\.\w+:"
+    r'|(Head|Get|Put|Post|Delete) "[^"]*":(?= dial tcp)) '
+)
 _PATTERNS = {
     FailureCode.WRONG_PASSWORD: r"wrong password or no key found",
     FailureCode.REPOSITORY_FULL: (
@@ -213,7 +218,7 @@ def failure_of(text: str, secrets: Iterable[str]) -> VolumeFailure:
     lines = [line for line in text.split("\n") if line.strip() and not _STACK_FRAME.fullmatch(line)]
     # The last line that shows the cause says more than a summary such as "There were 3 errors".
     causes = [line for line in lines if _code_of(line) is code is not FailureCode.REPOSITORY]
-    words = " ".join(causes[-1:] or lines[-3:]).replace("Fatal: ", "").split()
+    words = _CALLS.sub("", " ".join(causes[-1:] or lines[-3:])).replace("Fatal: ", "").split()
     detail = "".join(char for char in " ".join(words) if char.isprintable())
     return VolumeFailure(code, detail[-DETAIL_CHARS_MAX:])
 

@@ -34,6 +34,7 @@ from cube.model.parsing.addresses import join_address
 from cube.model.security.apps import NODE_IMAGES, App, NameKind, owner_of
 from cube.model.storage.operations import ANONYMOUS_NAME
 from cube.model.storage.stored_values import KIND_OF_MOUNT, StoredKind, StoredRef, refs_in_tasks
+from cube.model.storage.verifications import is_test_copy
 from cube.model.task import Task
 
 EVERYWHERE = ("0.0.0.0", "::")
@@ -168,12 +169,13 @@ def with_app_limits(launch: Launch, apps: dict[str, App]) -> Launch:
             for volume in volumes
             if not (launch.copy_of(volume).target or apps[app].may_use(NameKind.VOLUME.of(volume)))
         }
+    may_have_labels = not app or apps[app].may_use(NameKind.ALLOW.of("labels"))
     must_prove_access = bool(app) and not apps[app].may_use(NODE_IMAGES)
     return msgspec.structs.replace(
         launch,
         app=app,
         must_prove_access=must_prove_access,
-        clears_image_labels=bool(app) and not apps[app].may_use(NameKind.ALLOW.of("labels")),
+        clears_image_labels=is_test_copy(launch.job) or not may_have_labels,
         volume_claims=claims,
     )
 

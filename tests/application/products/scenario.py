@@ -240,6 +240,8 @@ class Scenario:
             product.team.cube("volume", "backup", product.project)
             ended_at = time.time()
             client.wait_for_writes()
+        tested = product.team.cube("volume", "verify", product.project)
+        self.say(f"{client.name}: {'; '.join(tested.splitlines()[2:])}")
         restored_at = time.time()
         product.team.cube("volume", "restore", product.project, "--yes")
         product.wait_until_up()

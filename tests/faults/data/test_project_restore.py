@@ -110,7 +110,7 @@ def test_rows_and_files_agree_after_a_copy_a_restore_and_the_loss_of_all_hosts(
 
         cube("volume", "restore", "bank", *at, "--as", "staging")
         (tmp_path / "uploads/logo").write_text("\0new")
-        cube("run", "compose.yaml", "--project", "staging")
+        cube("run", "--yes", "compose.yaml", "--project", "staging")
         saved = found_at_start(bank, "staging")
         assert saved[1] == {"first"}
         assert cube("exec", "staging.web.0", "--", "cat", "/uploads/logo") == "\0new"

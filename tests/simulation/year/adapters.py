@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import dataclasses
 import datetime
+import itertools
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from types import SimpleNamespace
 from typing import Any, NamedTuple, cast
@@ -30,7 +31,9 @@ from cube.ports.volume_backups import StagedCopy, StoredBackup
 from cube.postgres import databases, wal_archives
 from cube.postgres.core import recovery, scripts, upgrades
 from cube.postgres.core.archive import Position
+from cube.statemachine.handlers import verifications
 from cube.volumes.adapters.toolbox import VOLUMES, Tool, ToolMount, ToolResult
+from cube.volumes.core import verification
 from cube.volumes.core.restic_listing import ListedSnapshot
 from cube.volumes.core.restic_output import BackupList
 from cube.volumes.core.salvage import Differences, Entry, Selection, select
@@ -173,8 +176,12 @@ class Tools:
     def _replay(self, data: Data, archive: Data, *, target: str) -> ToolResult:
         assert data.database and archive.database
         target_ms = round(datetime.datetime.fromisoformat(target).timestamp() * 1000)
-        writes = self.world.ledger.writes
-        wal = tuple(one for one in archive.database.wal if writes[one].wall_ms <= target_ms)
+        times_ms = self.world.committed_ms
+        # A commit from before the base backup has ended is replayed whatever its time.
+        base = len(data.database.wal)
+        later = archive.database.wal[base:]
+        replayed = itertools.takewhile(lambda one: times_ms.get(one, 0) <= target_ms, later)
+        wal = (*archive.database.wal[:base], *replayed)
         if wal == archive.database.wal or wal[: len(data.database.wal)] != data.database.wal:
             return ToolResult(1, stderr=b"FATAL: recovery ended before the target was reached")
         data.database = DataDirectory(wal, data.database.major, is_shut_down=True)
@@ -354,6 +361,9 @@ class Primary(FakePrimary):
     async def open(self, *, is_exclusive: bool = True) -> bool:
         return await super().open()
 
+    async def prepare_archive(self) -> None:
+        await self._server()
+
     async def size_bytes(self) -> int:
         return WRITE_BYTES
 
@@ -417,6 +427,8 @@ def _replica(shell: Shell, _database: object, *, name: str, password: str, **_: 
 
 def replace_adapters(patch: pytest.MonkeyPatch) -> None:
     """Replace the adapters that the services import, as opposed to those that they are given."""
+    patch.setattr(verifications, "in_mesh", lambda *_: True)  # the simulated tasks send no packets
+    patch.setattr(verification, "spare_memory_bytes", lambda _: 1 << 40)
     patch.setattr(agent_volumes, "_transfer_tls", lambda _: None)
     patch.setattr(databases, "TaskShell", Shell)
     patch.setattr(databases, "PsqlPrimary", lambda shell, _: Primary(*shell.place))

@@ -184,4 +184,6 @@ class Observer:
         if late or not project.has_line:
             return late
         promise = await self.promise()
+        if len(self._cluster.hosts) == 1 and promise.verdict.startswith("shop has no failover"):
+            return []
         return [] if promise.is_protected else [promise.verdict or "there is no verdict"]

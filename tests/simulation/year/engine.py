@@ -15,6 +15,7 @@ from cube.model.launch import Launch
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage import operations
 from cube.model.storage.operations import Contents
+from cube.model.storage.verifications import is_test_copy, is_test_volume
 from cube.ports.volumes import AnonymousVolume, FoundVolume
 from tests.fakes.driver import FakeAttempt
 from tests.simulation.cluster import Cluster
@@ -90,12 +91,16 @@ class Machines(Servers):
 
     def in_use(self, host: Host) -> dict[str, Data]:
         launches = (attempt.launch for attempt in host.running().values())
-        return {name: self.on(host)[name] for one in launches for name in volumes_at(one).values()}
+        names = (name for launch in launches for name in volumes_at(launch).values())
+        return {name: self.on(host)[name] for name in names if name in self.on(host)}
 
     def check_expendable(self, host: Host, data: Data) -> None:
         self.ledger.on_destroyed(host, data)
 
     def on_task(self, host: Host, event: str, launch: Launch) -> None:
+        if is_test_copy(launch.job):
+            self._check_copy(host, launch)
+            return
         if event != "started":
             if not launch.entrypoint:
                 self.shut_down(launch)
@@ -109,6 +114,16 @@ class Machines(Servers):
             data = self.on(host).setdefault(engine_name, Data())
             if not launch.entrypoint:  # Cube's own tasks replace it, and run no program
                 self._open(host, launch, path, data)
+
+    def _check_copy(self, host: Host, launch: Launch) -> None:
+        """Require that a restore test has only whole copies of its own, and no ports or lease."""
+        self.cluster.counts["checked: a task of a restore test"] += 1
+        if launch.ports or launch.lease:
+            self.violate(f"{launch.task_name} has a port or a lease")
+        for mount in launch.mounts:
+            data = self.on(host).get(launch.copy_of(mount.source).engine_name)
+            if not is_test_volume(mount.source) or (data and data.lineage and not data.is_whole):
+                self.violate(f"{launch.task_name} mounts {mount.source}, which is no whole copy")
 
     def _check_image(self, launch: Launch) -> None:
         """Require that a task has the release which the team built for its revision of the file."""
@@ -152,7 +167,7 @@ class Machines(Servers):
 
     def step(self, program: Program) -> bool:
         """Let the program work for a moment, and return True if it has finished."""
-        if program.launch.job == STAGING:
+        if program.launch.job == STAGING or is_test_copy(program.launch.job):
             return False
         program.steps += 1
         self._check_lease(program)

@@ -36,6 +36,15 @@ ADVICE_S = 25.0  # how often the team looks at `cube status` while something is 
 DIG_AFTER_S = 180.0
 RECOVERY_S = 900.0
 REPLACED_SHARE = 0.15  # of the hosts that die in a drill
+ONE_HOST_SHARE = 0.25  # of the seeds, whose project begins on a single host
+ON_ONE_HOST = (
+    Team.deploy_a_release,
+    Team.back_up,
+    Team.verify_the_backup,
+    Team.restore_the_project,
+    Team.restore_a_volume,
+    Team.reboot,
+)
 DEPLOYS = (Team.deploy_a_release, Team.roll_back, Team.scale_the_workers)
 
 
@@ -73,20 +82,42 @@ class Year:
             self._cluster.counts[f"known: {known}"] += 1
 
     async def live(self, rng: random.Random, months: int) -> None:
+        size = len(self._cluster.hosts)
+        alone = random.Random(f"year/{self._cluster.seed}/alone")
+        is_alone = alone.random() < ONE_HOST_SHARE
+        if is_alone:
+            self._cluster.resize(1)
         await form(self._cluster)
         first = Project(
-            has_line=rng.random() < 0.6,
+            has_line=rng.random() < 0.6 or is_alone,
             names_forum=rng.random() < 0.5,
             backs_up_uploads=rng.random() < 0.7,
             is_built=rng.random() < 0.6,
         )
         await self._team.set_up(first)
+        if is_alone:
+            await self._begin_on_one_host(alone, size)
         for month in range(1, months + 1):
             await self._skip_to_next_month()
             for number in range(EVENTS_PER_MONTH):
                 self._team.rng = random.Random(f"year/{self._cluster.seed}/{month}/{number}")
                 await self._event(month, self._team.rng)
             await self._require(self._disagreements, RECOVERY_S, "the nodes do not agree")
+
+    async def _begin_on_one_host(self, rng: random.Random, size: int) -> None:
+        """Spend a month on one host, and require that more hosts bring protection by themselves."""
+        self._team.rng = rng
+        await self._skip_to_next_month()
+        for action in rng.choices(ON_ONE_HOST, k=EVENTS_PER_MONTH):
+            self._ledger.event = _name(action)
+            self._cluster.note(f"on one host: {_name(action)}")
+            self._cluster.counts[f"on one host: {_name(action)}"] += 1
+            await self._change(action, await self._observer.deployed())
+            await self._recover()
+        for _ in range(1, size):
+            self._cluster.start(self._cluster.add_host())
+        await self._require(self._disagreements, RECOVERY_S, "the new hosts do not join")
+        await self._recover()
 
     async def _skip_to_next_month(self) -> None:
         self._cluster.note("a month passes")

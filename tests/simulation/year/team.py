@@ -33,6 +33,7 @@ RUN_S = 10.0  # long enough for a scheduled service to run
 _REWINDS = {"restore": RESTORE, "undo": UNDO, "failover": FAILOVER}
 _PROBLEM = re.compile(r"^! .*|^ +try: .*|; fix: .*", re.MULTILINE)
 _NEXT_STEP = re.compile(r"^next: .*", re.MULTILINE)
+_DISMISSAL = re.compile(r"^to dismiss the failover's notice: (.*)", re.MULTILINE)
 _LOST_VOLUME = re.compile(r"lost with the former node .*\n +try: (cube .*?)  ")
 _LAST_VERSION_FAILED = re.compile(
     r"^shop .* (v\d+), (?s:.*)^! shop \1 failed.*\n.*deploy again", re.MULTILINE
@@ -176,6 +177,12 @@ class Team:
     async def back_up(self, _project: Project) -> None:
         await self.cube(f"volume backup {self.rng.choice(('shop', 'shop', 'shop_tables'))}")
 
+    async def verify_the_backup(self, _project: Project) -> None:
+        result = await self.cube("volume verify shop")
+        self._cluster.counts[f"team: a restore test exits with {result.code}"] += 1
+        if "has failed its test" in result.output:
+            self.failures.append(result.output)
+
     async def restore_the_project(self, _project: Project) -> None:
         await self.cube("volume restore shop")
 
@@ -246,6 +253,8 @@ class Team:
         result = await self.cube(command.removeprefix("cube "))
         if result.code == USAGE:
             self._world.violate(f"Cube suggests `{command}`, which is invalid: {result.output}")
+        for offer in _DISMISSAL.findall(result.output):  # on a terminal, this is a question
+            await self._obey(offer)
         return result
 
 
@@ -289,6 +298,7 @@ def actions_for(project: Project, earlier: Collection[Action]) -> dict[Action, f
         Team.try_out_in_staging: 1.5,
         Team.mount_uploads_elsewhere: 1,
         Team.back_up: 2,
+        Team.verify_the_backup: 2,
         Team.restore_the_project: 2,
         Team.restore_a_volume: 1,
         Team.undo: 2 * (any(action in earlier for action in undoable)),

@@ -90,7 +90,7 @@ class Laptop:
             open(terminal, "rb") as stdin,
             self._network.outside(),
         ):
-            keys.write(b"y\n")
+            keys.write(b"y\n" * 3)  # cube volume salvage has three questions
             done = subprocess.run(
                 ["bash", "-o", "pipefail", "-c", line],
                 cwd=directory,

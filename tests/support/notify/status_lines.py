@@ -56,6 +56,7 @@ from tests.support.notify.outages import CHECKED
 from tests.support.volume_operations import start
 from tests.support.volumes.freeze_budget import too_busy
 from tests.support.volumes.memory_stores import with_unreachable_redis
+from tests.support.volumes.restore_tests import with_damaged_database
 
 
 class Explaining(FakeCluster):
@@ -289,6 +290,9 @@ CASES: dict[FindingCode, tuple[Callable[[], Machine], str, str]] = {
         "the backup of volume data failed",
     ),
     CODE.BACKUP_LATE: (without_backup, "shop", "the backup of volume data is late"),
+    CODE.RESTORE_TEST_FAILED: (
+        with_damaged_database, "shop", "the backup of shop has failed its restore test",
+    ),
     CODE.FLOATING_ADDRESS: (without_holder, "web", "no node can hold the floating address"),
     CODE.DNS_FAILED: (
         lambda: with_records(DnsName(failure=DnsFailure(DnsError.DENIED))), "web",

@@ -36,7 +36,9 @@ class Inbox:
 
 
 @contextlib.contextmanager
-def webhook(host: str = "127.0.0.1", tls: ssl.SSLContext | None = None) -> Iterator[Inbox]:
+def webhook(
+    host: str = "127.0.0.1", tls: ssl.SSLContext | None = None, port: int = 0
+) -> Iterator[Inbox]:
     inbox = Inbox()
 
     class Handler(BaseHTTPRequestHandler):
@@ -56,7 +58,7 @@ def webhook(host: str = "127.0.0.1", tls: ssl.SSLContext | None = None) -> Itera
 
         def log_message(self, *_: object) -> None: ...
 
-    with ThreadingHTTPServer((host, 0), Handler) as server:
+    with ThreadingHTTPServer((host, port), Handler) as server:
         if tls is not None:
             server.socket = tls.wrap_socket(server.socket, server_side=True)
         inbox.port = server.server_port

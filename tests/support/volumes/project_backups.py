@@ -57,6 +57,8 @@ def shop(*more: str, name: str = "shop", **options: VolumeOptions) -> JobSpec:
 class Shop(Cluster):
     """A project on "a". Its files were backed up 20 s after `origin_ms`, and its WAL reaches 50 s."""
 
+    api_node = "b"
+
     def __init__(self, spec: JobSpec | None = None) -> None:
         super().__init__("a", "b", "c")
         self.do(c.ChangeSettings(volumes=VolumeSettings(repository="/backups")))
@@ -79,7 +81,7 @@ class Shop(Cluster):
 
     @contextlib.asynccontextmanager
     async def api(self) -> AsyncIterator[Served]:
-        async with served(self, "b") as api:
+        async with served(self, self.api_node) as api:
             ordered = sorted(self.backups, key=lambda backup: backup.at_ms)
             api.shared.volumes = FakeLocalVolumes(backups=ordered)
             yield api

@@ -37,6 +37,12 @@ from cube.model.storage.operations import (
     VolumeSettings,
     engine_name,
 )
+from cube.model.storage.verifications import (
+    EndVerification,
+    RestoreTest,
+    Verification,
+    VerifyResult,
+)
 from cube.model.views.volumes import ComposeVolume
 from cube.ports.log import Progress
 from cube.ports.volumes import CopyProgress, VolumeSnapshot
@@ -183,6 +189,8 @@ STORY: list[Any] = [
     ("GET", "/v1/volumes/blog_db/restore?at=2100-01-01T00:00:00Z"),
     ("POST", "/v1/volumes/blog_db/restore", {"snapshot": "5f1c09ab"}), lambda api: finish_restore(api),
     ("GET", "/v1/volumes/blog_db/history"), ("GET", "/v1/volumes/set-aside"),
+    lambda api: with_restore_test(api), ("POST", "/v1/volumes/blog/verify"),
+    lambda api: finish_restore_test(api), ("GET", "/v1/volumes/blog/verify"),
     ("GET", "/v1/volumes/blog_db/move?node=n2"), ("POST", "/v1/volumes/blog_db/move", {"node": "n2"}),
     lambda api: with_lost_home(api), ("GET", "/v1/volumes/mail_db/failover"),
     ("POST", "/v1/volumes/mail_db/failover"), lambda api: finish_failover(api.world),
@@ -258,6 +266,21 @@ def with_backups(api: Served) -> None:
     backup = VolumeSnapshot(id=8 * "5f1c09ab", at_ms=START_MS, series={"blog_db": n1})
     copied = CopyProgress(12 << 20, 48 << 20)
     api.shared.volumes = FakeLocalVolumes({"blog_db": 48 << 20}, copied=copied, backups=[backup])
+
+
+def with_restore_test(api: Served) -> None:
+    """Pretend that a test is running, because this cluster has no network that could isolate one."""
+    state = api.world.state
+    test = RestoreTest(id="0123abcd", node_id=state.node_names["n1"], started_at_ms=state.now_ms)
+    storage = msgspec.structs.replace(
+        state.storage, verifications={"blog": Verification(running=test)}
+    )
+    api.world.state = msgspec.structs.replace(state, storage=storage)
+
+
+def finish_restore_test(api: Served) -> None:
+    result = VerifyResult(backup_at_ms=START_MS, checked=("db",))
+    api.world.do(EndVerification("blog", "0123abcd", result))
 
 
 def with_lost_home(api: Served) -> None:

@@ -38,6 +38,7 @@ DEFAULTS = {
     "volume_bandwidth": "0",
     "volume_password_saved": True,
     "volume_backups": True,
+    "network_outbound": True,
     "losses": {},
 }
 
@@ -115,6 +116,7 @@ async def test_address_range_can_be_chosen_when_enabling_the_task_network() -> N
         {"finished_beyond": -1},
         {"finished_beyond": True},
         {"network": "on"},
+        {"network_outbound": False},
         {"network_range": "192.168.0.0/16"},
         {"network_transport": "ipsec"},
         {"ingress_email": "nobody"},
@@ -190,7 +192,8 @@ async def test_cluster_settings_command_can_show_change_and_validate_settings() 
         assert (await cube(api, "cluster settings")).out.split() == [
             "SETTING", "VALUE", "policy", "spread", "preemption", "on", "rebalance", "off",
             "finished_per_slot", "5", "finished_for", "0s", "finished_beyond", "10m",
-            "network", "off", "network_range", "-", "network_transport", "wireguard", "ingress_email", "-",
+            "network", "off", "network_range", "-", "network_transport", "wireguard",
+            "network_outbound", "on", "ingress_email", "-",
             "ingress_acme", DEFAULTS["ingress_acme"], "ingress_acme_ca", "-",
             "ingress_image", "caddy:2", "ingress_trusted_proxies", "-", "ingress_address", "-",
             "dns_provider", "off", "dns_zone", "-", "dns_ttl", "1m",

@@ -52,6 +52,17 @@ def test_summary_says_whether_the_project_is_up_and_protected(
     assert (found.state, found.data, found.backup) == (state, data, data and "none")
 
 
+def test_project_that_is_down_for_a_deploy_is_not_passed_over() -> None:
+    cluster = protected()
+    assert not summary_of(cluster).is_short
+    cluster.do(c.RestartJob("shop"))
+    while cluster.tasks_of("db") and cluster.tasks_of("web"):
+        cluster.now_ms += 1_000
+        cluster.plan()
+    found = summary_of(cluster)
+    assert (found.state, found.is_short) == ("down, deploying", True)
+
+
 def test_project_on_a_silent_host_is_not_called_up() -> None:
     cluster = protected()
     cluster.do(c.SetNodeStatus(cluster.term, cluster.tasks_of()[0].node_id, NodeStatus.SUSPECT, ""))

@@ -82,7 +82,7 @@ DOES_NOT_ASK = {
         dns ls, notify ls, task show, token ls, top, ui, version, volume history, volume ls, why""",
     "it only adds, and refuses to overwrite": """
         agent, agent install, cluster join-token, cluster new-secret, debug bundle, dev, job trigger,
-        notify add, notify test, token create, volume backup""",
+        notify add, notify test, token create, volume backup, volume verify""",
     "it refuses a directory that has data, or with --force moves the data aside": """
         cluster restore, raft snapshot restore""",
     # `secret set` asks before it replaces the password of the backup repository.
@@ -152,6 +152,7 @@ HARMLESS_ROUTES = """
     PATCH /v2/{name}/blobs/uploads/{upload}, PUT /v2/{name}/blobs/uploads/{upload},
     DELETE /v2/{name}/blobs/uploads/{upload}, POST /v1/volumes/{volume}/move,
     POST /v1/volumes/{volume}/backup, POST /v1/volume-operations/{operation}/cancel,
+    POST /v1/volumes/{volume}/verify,
     POST /v1/volumes/{volume}/ack, POST /v1/volumes/{volume}/salvage, POST /v1/volumes/{volume}/export"""
 
 

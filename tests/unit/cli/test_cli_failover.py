@@ -226,20 +226,10 @@ async def test_failover_states_the_loss_and_is_shown_until_acknowledged(api: Ser
     history = (await cube(api, "volume history data")).out
     for text in (done.err, warning(world), given_up.detail, events, history):
         assert f"writes after {second} were abandoned" in text
-        assert "n2 may still have them" in text
+        assert ("n2 may still have them" in text) == (text is not events)  # an event is for ever
     assert (await cube(api, "volume ack data")).code == 0
     assert "abandoned" not in warning(world)
     assert finding(world, FindingCode.FAILED_OVER) is None
-
-
-def test_failover_of_leased_tasks_names_the_last_second_that_may_be_lost() -> None:
-    world = shop(max_loss_ms=90_000)
-    copy_to_n1(world)
-    world.now_ms += 60_000
-    fail_over(world)
-    (failover,) = world.state.storage.failovers
-    first, last = format_time(failover.good_until_ms), format_time(failover.stopped_by_ms)
-    assert f"writes between {first} and {last} were abandoned" in warning(world)
 
 
 def test_status_gives_the_cause_of_a_failed_failover() -> None:

@@ -42,7 +42,7 @@ cluster settings | cluster new-secret
 context ls | context show | context use - | context rm nix
 volume history nix | volume move nix n2 | volume backup nix | volume restore nix | volume cancel nix
 volume salvage nix | volume failover nix | volume ack nix | volume undo nix | volume import nix /nix/none
-volume ls | image ls | image show nix
+volume verify nix | volume ls | image ls | image show nix
 stop shop --detach | rm shop --detach | rm nix
 version | ui
 """.strip()

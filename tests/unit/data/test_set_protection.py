@@ -103,7 +103,7 @@ def test_application_cannot_start_a_standby_of_a_volume_that_is_only_granted_to_
 def test_only_the_first_deploy_needs_a_second_host_with_docker(changes: dict[str, object]) -> None:
     cluster = Cluster("a", facts("b", **changes))
     refusal = obstacle(cluster.state, database(), Spelling())
-    assert "volumes.data.max_loss: needs a second host" in str(refusal)
+    assert "volumes.data.max_loss: needs a backup repository, or a second host" in str(refusal)
     cluster.submit(database())
     assert obstacle(cluster.state, database(image="newer"), Spelling()) is None
 

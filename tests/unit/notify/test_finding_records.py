@@ -23,6 +23,8 @@ CASES = [
     (f.FailoverPossible("db@n1", "f1"), "failover_possible/db@n1", "f1", 0),
     (f.FilesAbandoned("db", "shop", 3), "files_abandoned/db", "shop", 3),
     (f.FailedOver("db", "f1", is_dismissible=True), "failed_over/db.f1", "f1", 1),
+    (f.FailedOver("db", "f1", False, project="shop"), "failed_over/db.f1", "f1", 0),
+    (f.NodeDown("n1", replacement="n4"), "node/n1", "n4", 0),
     (f.StandbyBehind("db", is_out_of_sync=True), "standby_behind/db", "", 1),
     (f.BackupLate("db"), "backup/db", "", 0),
     (f.SiteDown("shop", "a.org", 2), "site_down/shop", "a.org", 2),
@@ -69,6 +71,15 @@ def test_new_code_is_announced_as_a_warning_during_an_upgrade_and_not_again_afte
     words = f.describe(f.from_record(record))
     assert (words.summary, words.detail) == ("shop v3 is paused", "it is slow")
     assert_stays_open(record, paused)
+
+
+@pytest.mark.parametrize(("level", "summary"), [(7, "volume db"), (8, "shop")])
+def test_project_is_recorded_only_once_every_node_can_read_it(level: int, summary: str) -> None:
+    finding = f.FailedOver("db", "f1", is_dismissible=False, project="shop")
+    change = Damper().step(NO_NOTIFICATIONS, [finding], 0, 0, {}, level=level)
+    assert change is not None
+    assert f.from_record(change.opened[0]).summary() == f"{summary} failed over"
+    assert_stays_open(change.opened[0], finding)
 
 
 def test_hidden_finding_is_neither_announced_nor_resolved() -> None:

@@ -43,6 +43,8 @@ class Store:
         self.clock, self.chain = VirtualClock(), f"{timeline}.7"
         self.segment, self.commits = 1, 0
         self.kept_segments = 1
+        self.is_prepared = False
+        self.refusal: FailureCode | None = None
         self.is_busy, self.is_down, self.is_locked = True, False, False
         self.flush: Callable[[str], Awaitable[bool]]
         self.bases: list[Base] = []
@@ -59,6 +61,12 @@ class Store:
             files=tuple(f"00000001{self.segment - n:016X}" for n in range(self.kept_segments)),
             activity=str(self.commits),
         )
+
+    async def prepare(self) -> bool:
+        if self.refusal:
+            raise VolumeFailed(self.refusal)
+        self.is_prepared = True
+        return True
 
     async def read(self) -> Archive:
         return Archive(tuple(self.bases), tuple(self.pieces))

@@ -83,7 +83,7 @@ FIELDS: dict[Any, tuple[str, str]] = {
     s.Placement: ("", "policy spread_over max_per_node constraints affinities"),
 }
 FOR_APPS = """SubmitJob ScaleJob RestartJob RollBackJob SteerDeployment StopJob StartJob TriggerJob
-    StartOneOff PurgeJob StartBackup StartProjectOperation
+    StartOneOff PurgeJob StartBackup StartProjectOperation StartVerification
     DeleteJob RestartTask StopTask NoteExec StoreVersion RemoveStored PushImage RemoveImage Noop"""
 NOT_FOR_APPS = """InitCluster ChangeSettings RaiseLevel StartRebalance CorrectTime RegisterNode
     StartMove StartRestore StartClone StartFailover StartImport StartUndo StartCheck StartUpgrade
@@ -97,7 +97,7 @@ NOT_FOR_APPS = """InitCluster ChangeSettings RaiseLevel StartRebalance CorrectTi
     RecordNewRepository AddNotifyTarget RemoveNotifyTarget RecordFindings RecordDelivery
     RecordRepositoryCheck AssignStandby EndStandby RecordStandbyRound FenceFailover
     LeaseAddress RecordStream ReleaseCommits StartStandbyTask RecordArchive
-    RecordSalvage RecordStandbyProgress RecordSaving
+    RecordSalvage RecordStandbyProgress RecordSaving StartTestCopy EndVerification
     AcknowledgeFailover ReportVolumes AdoptVolume AnnounceShutdown ReportImage RecordLookups"""
 
 

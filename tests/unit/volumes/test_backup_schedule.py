@@ -28,7 +28,9 @@ from cube.model.storage.operations import (
     VolumeFailure,
     VolumeSettings,
 )
+from cube.model.storage.repository import CREDENTIALS_SECRET
 from cube.model.storage.requests import UPGRADE_KINDS, OperationKind
+from cube.model.storage.stored_values import StoredKind
 from cube.ports.volume_backups import StoredBackup
 from cube.ports.volumes import VolumeSnapshot
 from cube.volumes import backup_runners
@@ -77,13 +79,53 @@ def test_backup_is_due_after_its_interval_and_again_in_a_new_repository() -> Non
     assert id_ not in [one.id for one in cluster.state.storage.active()]
 
 
-def test_retry_delay_doubles_up_to_its_limit() -> None:
+@pytest.mark.parametrize(
+    ("code", "expected"),
+    [
+        (FailureCode.FREEZE_TOO_LONG, [1, 2, 4, 8, 16, 32, 60, 60]),
+        (FailureCode.UNREACHABLE, [1, 2, 4, 5, 5, 5, 5, 5]),
+    ],
+)
+def test_retry_delay_doubles_up_to_its_limit(code: FailureCode, expected: list[int]) -> None:
     cluster = running(spec("data", data=VolumeOptions(backup_ms=1)))
     minutes = []
     for _ in range(8):
-        back_up(cluster, FAILURE)
+        back_up(cluster, VolumeFailure(code))
         minutes.append((due_in_ms(cluster) or 0) // MINUTE_MS)
-    assert minutes == [1, 2, 4, 8, 16, 32, 60, 60]
+    assert minutes == expected
+
+
+@pytest.mark.parametrize(
+    ("code", "is_soon"), [(FailureCode.UNREACHABLE, True), (FailureCode.CANCELLED, False)]
+)
+def test_extra_backup_is_repeated_if_the_repository_failed(
+    code: FailureCode, is_soon: bool
+) -> None:
+    cluster = running(spec("data"))
+    back_up(cluster)
+    back_up(cluster, VolumeFailure(code))
+    assert ((due_in_ms(cluster) or 0) <= MINUTE_MS) == is_soon
+
+
+@pytest.mark.parametrize(
+    ("code", "stage", "is_due"),
+    [
+        (FailureCode.UNREACHABLE, CheckStage.PRUNE, True),
+        (FailureCode.WRITE_REFUSED, CheckStage.CHECK, True),
+        (FailureCode.WRITE_REFUSED, CheckStage.PRUNE, False),
+        (FailureCode.REPOSITORY, CheckStage.CHECK, False),
+    ],
+)
+def test_check_that_could_not_use_the_repository_does_not_wait_for_hours(
+    code: FailureCode, stage: CheckStage, is_due: bool
+) -> None:
+    cluster = running(spec("data"))
+    back_up(cluster)
+    cluster.do(RecordRepositoryCheck(repository=ADDRESS, stage=stage, failure=VolumeFailure(code)))
+    assert schedule.is_check_due(cluster.state, A, cluster.state.now_ms) == is_due
+    cluster.now_ms += MINUTE_MS
+    cluster.do(c.StoreVersion(StoredKind.SECRET, CREDENTIALS_SECRET, b"sealed value", 3, bytes(32)))
+    assert schedule.is_check_due(cluster.state, A, cluster.state.now_ms)
 
 
 @pytest.mark.parametrize(
@@ -101,7 +143,11 @@ def test_node_starts_its_own_due_backup_unless_an_operation_runs(kind: Operation
 
 
 @pytest.mark.parametrize(
-    ("failure", "wait_ms"), [(None, schedule.CHECK_INTERVAL_MS), (FAILURE, schedule.CHECK_RETRY_MS)]
+    ("failure", "wait_ms"),
+    [
+        (None, schedule.CHECK_INTERVAL_MS),
+        (VolumeFailure(FailureCode.REPOSITORY), schedule.CHECK_RETRY_MS),
+    ],
 )
 def test_one_node_checks_the_repository_once_it_has_a_backup(
     failure: VolumeFailure | None, wait_ms: int

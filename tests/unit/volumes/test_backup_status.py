@@ -156,10 +156,20 @@ def test_status_warns_about_a_failed_trial_restore_and_an_unsaved_password() -> 
     failure = VolumeFailure(FailureCode.REPOSITORY, "bad pack")
     cluster.do(RecordRepositoryCheck(repository=ADDRESS, volume="data", failure=failure))
     trial, password = warned(cluster, 0).splitlines()
-    assert (
-        trial == "the weekly trial restore of volume data failed: the repository failed: bad pack"
+    assert trial.startswith(
+        "the weekly trial restore of volume data failed: the repository failed: bad pack; check "
     )
     assert password.endswith("volume_password_saved=on")
+
+
+@pytest.mark.parametrize("is_weekly", [False, True])
+def test_unreachable_repository_is_reported_with_advice(is_weekly: bool) -> None:
+    cluster = running(spec("data"))
+    failure = VolumeFailure(FailureCode.UNREACHABLE, "connection refused")
+    back_up(cluster, None if is_weekly else failure)
+    cluster.do(RecordRepositoryCheck(repository=ADDRESS, failure=failure if is_weekly else None))
+    assert "check that the storage is up" in warned(cluster, 0)
+    assert "that a can reach it" in warned(cluster, 0)
 
 
 def test_metrics_report_a_late_backup() -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
@@ -234,6 +236,22 @@ async def test_copy_never_writes_to_a_volume_with_a_fixed_name(fixed: str, copy:
         assert isinstance(outcome, Rejected) and f"from {fixed} to {copy}" in outcome.message
         cluster.submit(shop(copy, name="test"))
     assert data_on(cluster, "a", copy).must_exist
+
+
+async def test_only_the_first_deploy_of_a_copy_asks_about_the_originals_customers(
+    tmp_path: Path,
+) -> None:
+    cluster = Shop()
+    await cluster.begin("restore shop --as test -y")
+    cluster.finish()
+    (tmp_path / "compose.yaml").write_text("services: {cache: {image: cache}}")
+    async with cluster.api() as api:
+        run = partial(cube, api, "run", "--detach", "compose.yaml", "--project", cwd=tmp_path)
+        asked = await run("test")
+        assert (asked.code, cluster.state.job_named("test")) == (2, None)
+        assert "deploy project test" in asked.err and "mail or charge shop's customers" in asked.err
+        for words in (("other",), ("test", "--yes"), ("test",)):
+            assert (await run(*words)).code == 0
 
 
 async def test_copy_warns_of_a_host_directory_that_it_would_share() -> None:

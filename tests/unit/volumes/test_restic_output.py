@@ -53,12 +53,20 @@ def test_failed_writes_are_reported_with_the_cause_in_the_retry_line() -> None:
     # This is what restic 0.14 prints when the disk of `rclone serve s3` is full.
     lock = "Save(<lock/86744991ec>) returned error, retrying after 552ms: client.PutObject: "
     failure = output.failure_of(f"{lock}Internal Error\nunable to create lock in backend", ())
-    assert (failure.code.value, failure.detail) == ("write_refused", f"{lock}Internal Error")
+    assert (failure.code.value, failure.detail) == ("write_refused", "Internal Error")
     assert output.is_refused_lock(f"{lock}Internal Error")
     assert not output.is_refused_lock(f"{lock}connection reset by peer")
     assert not output.is_refused_lock(f"{RETRY}Internal Error")
     locked = "unable to create lock in backend: repository is already locked by PID 1"
     assert output.failure_of(locked, ()).code is FailureCode.REPOSITORY
+
+
+@pytest.mark.parametrize(
+    "call", [CONFIG, "Load(<key/ab>, 0, 0) returned error, retrying after 1s: "]
+)
+def test_detail_is_the_cause_without_the_calls_that_led_to_it(call: str) -> None:
+    cause = "dial tcp 192.0.2.1:443: connect: connection refused"
+    assert output.failure_of(f'{call}Get "https://host/b/?location=": {cause}', ()).detail == cause
 
 
 def test_detail_has_no_login_and_no_signature() -> None:

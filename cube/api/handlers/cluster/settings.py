@@ -91,6 +91,7 @@ class SettingsBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     network: bool | None = None
     network_range: str | None = None
     network_transport: Transport | None = None
+    network_outbound: bool | None = None
     ingress_email: str | None = None
     ingress_acme: str | None = None
     ingress_acme_ca: str | None = None
@@ -257,16 +258,23 @@ def _network(current: NetworkSettings, body: SettingsBody) -> NetworkSettings | 
 
     The address range can be chosen only when the network is first enabled.
     """
+    if body.network_outbound is False:  # that would not stop the tasks outside the task network
+        raise invalid("network_outbound", "can be turned off only by cube host rebuild --drill")
+    if body.network_outbound:
+        current = msgspec.structs.replace(current, is_closed=False)
     if body.network is None and body.network_range is None and body.network_transport is None:
-        return None
+        return current if body.network_outbound else None
     range_ = body.network_range or current.range or RANGES[0]
     if range_ not in RANGES:
         raise invalid("network_range", f"must be one of {', '.join(RANGES)}")
     if current.range and range_ != current.range:
         raise invalid("network_range", f"is {current.range} and cannot be changed")
     enabled = current.enabled if body.network is None else body.network
-    return NetworkSettings(
-        enabled, range_ if enabled else current.range, body.network_transport or current.transport
+    return msgspec.structs.replace(
+        current,
+        enabled=enabled,
+        range=range_ if enabled else current.range,
+        transport=body.network_transport or current.transport,
     )
 
 
@@ -451,6 +459,7 @@ def _view(state: ClusterState) -> SettingsView:
         dashboard_site=settings.ingress.dashboard_site,
         dns_provider=settings.ingress.dns.provider or OFF,
         dns_zone=settings.ingress.dns.zone,
+        network_outbound=not settings.network.is_closed,
         losses=weakenings.of_settings(state),
         dns_ttl=exact_duration(settings.ingress.dns.ttl_s * 1000),
     )

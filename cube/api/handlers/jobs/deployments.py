@@ -11,6 +11,7 @@ from cube.api import query
 from cube.api.bodies import read_empty_body, within
 from cube.api.call import Answer, Call, Reply, named
 from cube.api.errors import Problem, did_you_mean
+from cube.api.going_back import rollback_advice
 from cube.api.lookup import shown
 from cube.api.render import rfc3339
 from cube.api.slots import count_everywhere
@@ -150,7 +151,18 @@ def deployment_view(
         rolls_back=deployment.rolls_back or None,
         resumes=deployment.resumes,
         awaits_promotion=awaits,
+        data_advice=_data_advice(state, job, deployment),
     )
+
+
+def _data_advice(state: ClusterState, job: Job, deployment: Deployment) -> str:
+    """Say how to take the data back, if the deployment is or has caused the current rollback."""
+    newest = job.deployment
+    if newest is None or not newest.rolls_back:
+        return ""
+    if deployment.version not in (newest.version, newest.rolls_back):
+        return ""
+    return rollback_advice(state, job, newest.from_version)
 
 
 def _reopened(state: ClusterState, job: Job, failed: Deployment) -> list[str]:

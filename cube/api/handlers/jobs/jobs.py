@@ -22,6 +22,7 @@ from cube.api.bodies import (
 from cube.api.call import JSON, Call, Reply
 from cube.api.errors import Problem, job_problem
 from cube.api.explanations import with_hidden_obstacles
+from cube.api.going_back import rollback_advice
 from cube.api.handlers import images
 from cube.api.handlers.jobs import logins, platforms, tags
 from cube.api.handlers.jobs.deployments import RollBackBody
@@ -522,16 +523,18 @@ async def roll_back_job(call: Call) -> Reply[JobChanged]:
     if body.version is not None and body.version < 1:
         raise Problem("invalid", "version: must be 1 or more")
     await call.catch_up()
-    reverts: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
     if job := call.state.job_named(name):
         target = job.entry_of(body.version) if body.version else job.rollback_target
         if target and gathering.mounts_across_hosts(call.state, target.spec):
             detail = f"a service of v{target.version} would mount data that is on different hosts"
             hint = gathering.gathering_fix(call.state, target.spec)
             raise Problem("refused", detail, hint=hint)
-        reverts = render.rollback_losses(call.state, job, target) if target else ()
+        warnings = render.rollback_losses(call.state, job, target) if target else ()
+        if target and (advice := rollback_advice(call.state, job, target.version)):
+            warnings += (advice,)
     proposed = await call.propose(commands.RollBackJob(name, body.version, expected), data)
-    return _changed(call, name, proposed, _newly_public(call.state, name, proposed) + reverts)
+    return _changed(call, name, proposed, _newly_public(call.state, name, proposed) + warnings)
 
 
 def _newly_public(state: ClusterState, name: str, proposed: Proposed) -> tuple[str, ...]:
@@ -562,8 +565,12 @@ async def start_job(call: Call) -> Reply[JobChanged]:
 
 async def list_versions(call: Call) -> Reply[Page[JobVersionView]]:
     """List the job versions that are available for rollback."""
-    job = find_job(call.state, call.path("job"))
-    views = tuple(render.version_view(call.state, job, version) for version in job.versions)
+    state = call.state
+    job = find_job(state, call.path("job"))
+    views = tuple(
+        render.version_view(state, job, entry, rollback_advice(state, job, entry.version))
+        for entry in job.versions
+    )
     return call.json(Page(views, None, call.state.index))
 
 

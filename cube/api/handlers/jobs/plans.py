@@ -27,6 +27,7 @@ from cube.data.deploys.checkout_changes import emptied_variables
 from cube.data.deploys.database_accounts import account_changes
 from cube.data.deploys.image_choice import pins, revived_builds
 from cube.data.deploys.major_upgrades import image_changes
+from cube.data.recovery.project_backups import risks_of_copy
 from cube.data.volumes.claims import all_volumes, records_named
 from cube.jobfile.diff import spec_changes
 from cube.jobfile.losses import prepare
@@ -185,7 +186,8 @@ def _replacement(
     borrowed = _of_borrowed_volumes(call, spec)
     if job is None:
         weakened = tuple(weakenings.of_deploy(state, spec, spelling)) or borrowed
-        return PreparedJob(losses=(*accounts, *weakened), weakenings=weakened)
+        losses = (*risks_of_copy(state, spec), *accounts, *weakened)
+        return PreparedJob(losses=losses, weakenings=weakened)
     view = render.job_view(call.state, job, call.api.slots.summary(call.state, job))
     records = [one for one in all_volumes(call.state) if one.job == job.name]
     copies = [call.state.storage.data_of(one.node_id, one.name) for one in records]

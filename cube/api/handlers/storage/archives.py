@@ -15,6 +15,7 @@ from http import HTTPStatus
 import aiohttp
 import msgspec
 from aiohttp import web
+from msgspec.structs import replace
 
 from cube.api import forwarding, streams
 from cube.api.bodies import check_media_type, read_empty_body, read_json
@@ -100,7 +101,8 @@ def _plan(
         raise Problem("refused", "its node was removed", hint="the same command with --node NODE")
     request = StartImport(id=id_, names=(name,), source=source, target=target)
     lines += [f"warning: {warning}" for warning in plans.migration_warnings(state, request, 0)]
-    return request, plans.replace_plan(state, request, f"{name}@{source}", lines)
+    plan = plans.replace_plan(state, request, f"{name}@{source}", lines)
+    return request, replace(plan, other_tasks=plans.other_tasks(state, request, 0))
 
 
 def _home_for(state: ClusterState, name: str) -> Node:

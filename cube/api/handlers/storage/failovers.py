@@ -10,11 +10,11 @@ from cube.api.handlers.storage import plans
 from cube.api.handlers.storage.lookup import choose_node, find_volume
 from cube.api.handlers.storage.operations import new_operation_id, start_operation
 from cube.api.render_volumes import failover_view, whole_second
+from cube.data.explain.aftermath import failovers_of_project
 from cube.data.explain.missing_data import remedies
 from cube.data.explain.standbys import (
     absent_part,
     describe_lost_copy,
-    failovers_of,
     present_primary,
 )
 from cube.data.protection.failovers import (
@@ -25,7 +25,7 @@ from cube.data.protection.failovers import (
     may_fail_over,
     usable_copy,
 )
-from cube.data.recovery.project_backups import is_project, project_records
+from cube.data.recovery.project_backups import is_project
 from cube.data.recovery.volume_options import is_wal_archived
 from cube.data.specs.project_files import main_volume
 from cube.data.volumes.claims import NAMES_SHOWN_MAX, node_name, records_named
@@ -198,15 +198,13 @@ def _consequences(state: ClusterState, volume_set: VolumeSet, copy: StandbyCopy)
     return tuple(lines)
 
 
-def _find_failovers(state: ClusterState, name: str, node: str) -> list[Failover]:
+def find_failovers(state: ClusterState, name: str, node: str) -> list[Failover]:
     """Return the failovers of a project or of one volume, which may have been removed since.
 
     Raise Problem if the name is ambiguous, or `node` has no such volume.
     """
     if not node and is_project(state, name):
-        places = {(record.node_id, record.name) for record in project_records(state, name)}
-        ids = {failover.id for place in places for failover in failovers_of(state, *place)}
-        return [failover for failover in state.storage.failovers if failover.id in ids]
+        return failovers_of_project(state, name)
     primaries = [
         (one, present_primary(state, one, name))
         for one in state.storage.failovers
@@ -230,7 +228,7 @@ async def acknowledge_failovers(call: Call) -> Reply[Acknowledged]:
     data = await read_empty_body(call)
     await call.catch_up()
     name, _, node = call.path("volume").partition("@")
-    found = _find_failovers(call.state, name, node)
+    found = find_failovers(call.state, name, node)
     if not found:
         kind = "project" if not node and is_project(call.state, name) else "volume"
         if kind == "volume":

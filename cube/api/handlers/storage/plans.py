@@ -9,6 +9,7 @@ import msgspec
 
 from cube.api.call import Call
 from cube.api.errors import Problem, refused
+from cube.api.going_back import rewind_warnings
 from cube.api.handlers.storage.lookup import (
     choose_snapshot,
     find_set_aside,
@@ -25,13 +26,13 @@ from cube.api.slots import SlotState, state_of_slot
 from cube.data.explain.failures import describe_failure, volumes_named
 from cube.data.explain.standbys import describe_copy, describe_fault, describe_rescue
 from cube.data.protection.failovers import can_switch_over, is_gone, is_stranded, usable_copy
-from cube.data.recovery.migrations import describe_rerun, migrations_of, migrations_since
+from cube.data.recovery.migrations import Rewind, rewind_of
 from cube.data.recovery.project_backups import is_project, project_sets
 from cube.data.recovery.volume_options import archives_wal, backup_options
 from cube.data.volumes.claims import node_name, unassigned_copies
 from cube.data.volumes.data_names import data_label
 from cube.data.volumes.sets import VolumeSet, jobs_of_set, set_or_alone, sets_on
-from cube.model.cluster import TIME_OFF_MS, ClusterState, Node
+from cube.model.cluster import TIME_OFF_MS, ClusterState, Job, Node
 from cube.model.diagnostics.dry_run import JobEffect
 from cube.model.errors import VolumeFailed
 from cube.model.job import DriverName, JobType, MountType
@@ -188,6 +189,12 @@ class RestoreChoice(msgspec.Struct, frozen=True, kw_only=True):
     def is_default(self) -> bool:
         return not self.snapshot and self.at_ms is None
 
+    @property
+    def at_option(self) -> str:
+        """Return the option that chooses the same backup or time, after a space, or ""."""
+        at = self.snapshot or rfc3339(self.at_ms)
+        return f" --at {at}" if at else ""
+
 
 def replay_until_ms(newest: VolumeSnapshot, choice: RestoreChoice, now_ms: int) -> int:
     """Return the time up to which a restore replays WAL, or 0 if it only uses a backup."""
@@ -257,9 +264,11 @@ async def plan_restore(
     warnings += standby_warnings(state, volume_set, until_ms or snapshot.at_ms, choice)
     if choice.is_default and not choice.as_name:
         warnings += tuple(wal_warnings(state, volume_set, newest.wal))
+    at_ms = state.storage.clock_jumps.earliest_ms(until_ms or snapshot.at_ms)
     if not choice.as_name:
-        warnings += tuple(project_warnings(state, volume_set, "restore"))
-        at_ms = state.storage.clock_jumps.earliest_ms(until_ms or snapshot.at_ms)
+        # The whole project could only go back to its files' backup, which would lose more.
+        verb = "" if until_ms else "restore"
+        warnings += tuple(project_warnings(state, volume_set, verb, choice.at_option))
         warnings += tuple(migration_warnings(state, request, at_ms))
     if relocates:
         warnings += bind_mount_warnings(state, volume_set, target)
@@ -274,6 +283,7 @@ async def plan_restore(
         target=target.name,
         backup=snapshot_view(state, snapshot, data),
         tasks=() if choice.as_name else service_tasks(state, volume_set),
+        other_tasks=() if choice.as_name else other_tasks(state, request, at_ms),
         as_name=choice.as_name,
         warnings=warnings,
         until=rfc3339(until_ms) if until_ms else None,
@@ -283,24 +293,51 @@ async def plan_restore(
 def migration_warnings(
     state: ClusterState, request: StartVolumeOperation, at_ms: int
 ) -> Iterator[str]:
-    """Yield a warning for each migration that runs again if the volumes go back to `at_ms`."""
+    """Yield a warning for each migration that is undone if the volumes go back to `at_ms`."""
+    for job, effect in _rewinds(state, request, at_ms):
+        yield from rewind_warnings(state, job, effect)
+
+
+def other_tasks(state: ClusterState, request: StartVolumeOperation, at_ms: int) -> tuple[str, ...]:
+    """Return the other service tasks that must serve once the volumes have gone back to `at_ms`.
+
+    These are the tasks of the same jobs that serve now, or that restart.
+    """
+    volume_set = set_or_alone(state, *request.key)
+    slots = {
+        (job.id, task.group, task.slot)
+        for job, effect in _rewinds(state, request, at_ms)
+        for task in state.tasks_of_job(job.id)
+        if task.live and (task.serving or task.group in effect.restarted)
+    }
+    others = tuple(slots.difference(volume_set.slots))
+    return service_tasks(state, msgspec.structs.replace(volume_set, slots=others))
+
+
+def _rewinds(
+    state: ClusterState, request: StartVolumeOperation, at_ms: int
+) -> Iterator[tuple[Job, Rewind]]:
     volume_set = set_or_alone(state, *request.key)
     volumes = [record for record in volume_set.records if record.name in request.names]
     for job in jobs_of_set(state, volume_set):
-        undone = migrations_since(state, job.name, at_ms) & migrations_of(job.spec, volumes)
-        yield from (describe_rerun(job.name, name) for name in sorted(undone))
+        yield job, rewind_of(state, job, at_ms, volumes)
 
 
-def project_warnings(state: ClusterState, volume_set: VolumeSet, verb: str) -> Iterator[str]:
-    """Yield a warning for each project that has other data besides the set."""
+def project_warnings(
+    state: ClusterState, volume_set: VolumeSet, verb: str, options: str = ""
+) -> Iterator[str]:
+    """Yield a warning for each project that has other data besides the set.
+
+    With a `verb`, also name the command that takes the whole project back.
+    """
     for project in sorted({record.job for record in volume_set.records}):
         names = {name for found in project_sets(state, project) for name in found.named_volumes}
         if (others := sorted(names.difference(volume_set.names))) and is_project(state, project):
-            yield (
-                f"this data may then disagree with {volumes_named(tuple(others))}; to take the "
-                f"whole project back to one instant, and abandon all later writes, use "
-                f"cube volume {verb} {project}"
+            advice = verb and (
+                "; to take the whole project back to one instant, and abandon all later writes, "
+                f"use cube volume {verb} {project}{options}"
             )
+            yield f"this data may then disagree with {volumes_named(tuple(others))}{advice}"
 
 
 def _plan_opening(

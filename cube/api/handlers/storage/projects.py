@@ -9,16 +9,18 @@ from msgspec.structs import replace
 
 from cube.api.call import Call
 from cube.api.errors import Problem, refused
+from cube.api.going_back import restore_commands, rewind_warnings
 from cube.api.handlers.storage import plans
 from cube.api.handlers.storage.lookup import require_plain_default, require_repository
 from cube.api.handlers.storage.plans import RestoreChoice
 from cube.api.handlers.storage.snapshots import read_snapshots
 from cube.api.lookup import shown
 from cube.api.render import rfc3339
-from cube.api.render_volumes import operation_view, set_aside_view
-from cube.data.explain.failures import describe_failure
+from cube.api.render_volumes import failover_view, operation_view, set_aside_view
+from cube.data.explain.aftermath import failovers_of_project
+from cube.data.explain.failures import describe_failure, volumes_named
 from cube.data.protection.failovers import is_gone, is_stranded
-from cube.data.recovery.migrations import describe_rerun, migrations_since
+from cube.data.recovery.migrations import rewind_of
 from cube.data.recovery.project_backups import project_records, project_sets
 from cube.data.recovery.volume_options import archives_wal
 from cube.data.volumes.claims import all_volumes, node_name, volume_reference
@@ -35,7 +37,7 @@ from cube.model.storage.requests import (
     StartVolumeOperation,
 )
 from cube.model.storage.volumes import written_by
-from cube.model.units import format_time
+from cube.model.units import format_duration, format_time
 from cube.model.views.volumes import BackupView, RestorePlan, VolumeHistory
 from cube.scheduler.move_targets import best_target, move_obstacles, needed_by
 from cube.statemachine.handlers.project_operations import refusal
@@ -48,6 +50,9 @@ from cube.volumes.core.restore_points import (
     restore_points,
     sources_of,
 )
+
+# Backups are listed in whole seconds, so a shorter gap means that the user has chosen one.
+GAP_MS_MIN = 1_000
 
 
 def checked(
@@ -112,6 +117,7 @@ async def history(call: Call, project: str) -> VolumeHistory:
             if copy.name in names and copy.node_id in state.nodes
         ),
         repository_failure=failure,
+        failovers=tuple(failover_view(state, one) for one in failovers_of_project(state, project)),
     )
 
 
@@ -162,6 +168,8 @@ async def plan_restore(
         at_ms = state.storage.clock_jumps.earliest_ms(point.earliest_ms)
         warnings += side_effects(state, project, parts, at_ms)
         warnings += _newer_commits(state, sources, point)
+        if choice.at_ms and not choice.snapshot and choice.at_ms <= call.api.now_ms():
+            warnings += _exact_alternative(state, sources, point, choice.at_ms)
         for part in parts:
             warnings += _part_warnings(state, part, point)
     lost = [part for part in parts if part.source not in state.nodes]
@@ -318,8 +326,8 @@ def side_effects(
     }
     for name in sorted(names):
         yield f"{name} is not included, and stays as it is now"
-    for name in sorted(migrations_since(state, project, at_ms)):
-        yield describe_rerun(project, name)
+    if job := state.job_named(project):
+        yield from rewind_warnings(state, job, rewind_of(state, job, at_ms))
 
 
 def _data_warnings(
@@ -354,6 +362,36 @@ def _newer_commits(state: ClusterState, sources: Sequence[Source], point: Point)
                 f"{name} goes back to the time of the files, although it has later commits; to get "
                 f"those without their files, run this afterwards: cube volume {command}"
             )
+
+
+def _exact_alternative(
+    state: ClusterState, sources: Sequence[Source], point: Point, at_ms: int
+) -> Iterator[str]:
+    """Yield the offer to restore only the databases, if they can get closer to `at_ms`."""
+    if any(is_stranded(state, source.volume_set) for source in sources):
+        return  # the current files are gone; see _newer_commits()
+    own = [source for source in sources if source.is_own]
+    exact = [one for one in own if one.key in point.picks and _reaches(state, one, at_ms)]
+    kept = tuple(source.data.name for source in own if source not in exact)
+    gap_ms = max((at_ms - point.picks[source.key].at_ms for source in exact), default=0)
+    if kept and gap_ms >= GAP_MS_MIN:
+        databases = volumes_named(tuple(source.data.name for source in exact))
+        yield (
+            f"so that all data agrees, this also abandons the {format_duration(gap_ms)} of writes "
+            f"before {format_time(at_ms)}; to take only {databases} back, to exactly that time, "
+            f"although it may then disagree with the current {volumes_named(kept)}, run this "
+            "instead: " + restore_commands(state, [source.volume_set for source in exact], at_ms)
+        )
+
+
+def _reaches(state: ClusterState, source: Source, at_ms: int) -> bool:
+    """Return True if a database on a live node can be replayed to this time."""
+    if not (source.snapshots and archives_wal(state, source.volume_set)):
+        return False
+    if any(one.wal.start_ms <= at_ms < one.wal.end_ms for one in source.snapshots):
+        return True
+    newest = source.snapshots[-1].wal  # a restore first uploads the rest
+    return 0 < newest.end_ms <= at_ms and not (newest.is_cut or source.data.archive_failure)
 
 
 def _part_warnings(state: ClusterState, part: StartRestore, point: Point) -> Iterator[str]:

@@ -11,17 +11,24 @@ from cube.api import forwarding
 from cube.api.bodies import read_empty_body
 from cube.api.call import Call, Reply
 from cube.api.errors import Problem
+from cube.api.handlers.storage.failovers import find_failovers
 from cube.api.handlers.storage.lookup import find_set_aside, find_volume
 from cube.api.handlers.storage.space import local_volumes_of
 from cube.api.lookup import shown
-from cube.api.render_volumes import set_aside_view
+from cube.api.render_volumes import failover_view, set_aside_view
 from cube.data.explain.failures import describe_command_failure
 from cube.data.protection.failovers import is_gone
-from cube.data.recovery.abandoned_copies import abandoned_copies, find_unsalvaged
+from cube.data.recovery.abandoned_copies import (
+    AbandonedCopy,
+    abandoned_copies,
+    copies_left_by,
+    find_unsalvaged,
+)
 from cube.data.recovery.project_backups import is_project
 from cube.data.volumes.claims import all_volumes, records_named
+from cube.model.cluster import ClusterState
 from cube.model.errors import VolumeFailed
-from cube.model.views.volumes import AbandonedCopies, SalvageView
+from cube.model.views.volumes import AbandonedCopies, FailoverView, SalvageView
 
 
 async def list_abandoned(call: Call) -> Reply[AbandonedCopies]:
@@ -35,12 +42,27 @@ async def list_abandoned(call: Call) -> Reply[AbandonedCopies]:
     if is_volume or not (places or state.job_named(name)):
         data, _ = find_volume(state, name)
         places = {(data.node_id, data.name)}
-    views = (
-        set_aside_view(state, copy.old)
-        for copy in copies
-        if (copy.current.node_id, copy.current.name) in places
-    )
-    return call.json(AbandonedCopies(tuple(views)))
+    own = [copy for copy in copies if (copy.current.node_id, copy.current.name) in places]
+    views = tuple(set_aside_view(state, copy.old) for copy in own)
+    return call.json(AbandonedCopies(views, _notices(state, name, own)))
+
+
+def _notices(
+    state: ClusterState, reference: str, salvaged: list[AbandonedCopy]
+) -> tuple[FailoverView, ...]:
+    """Return the failovers that acknowledging `reference` would dismiss.
+
+    Return none if that would also hide the files of a copy that is not among `salvaged`.
+    """
+    name, _, node = reference.partition("@")
+    try:
+        unseen = [one for one in find_failovers(state, name, node) if not one.is_acknowledged]
+    except Problem:  # it would be refused
+        return ()
+    left = (copy for failover in unseen for copy in copies_left_by(state, failover))
+    if any(copy.status.files != 0 for copy in left if copy not in salvaged):
+        return ()
+    return tuple(failover_view(state, failover) for failover in unseen)
 
 
 async def plan_salvage(call: Call) -> Reply[SalvageView]:

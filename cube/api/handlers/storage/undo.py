@@ -12,6 +12,7 @@ from cube.api.handlers.storage.lookup import find_any_volume, find_set_aside
 from cube.api.handlers.storage.operations import Start, new_operation_id, start_operation
 from cube.api.handlers.storage.plans import (
     migration_warnings,
+    other_tasks,
     project_warnings,
     replace_plan,
     status_of,
@@ -60,7 +61,8 @@ def _plan(state: ClusterState, id_: str, reference: str) -> tuple[Start, Replace
     if request.set_aside in restored:
         warnings += project_warnings(state, volume_set, "undo")
     lines = (*plan.consequences, *(f"warning: {warning}" for warning in warnings))
-    return request, replace(plan, consequences=lines)
+    others = other_tasks(state, request, copy.at_ms)
+    return request, replace(plan, consequences=lines, other_tasks=others)
 
 
 def _last_restored(state: ClusterState, project: str) -> list[SetAsideCopy]:

@@ -55,10 +55,10 @@ function Plan({ plan, isBusy, onDeploy }) {
     <${Notes} title="Other jobs that change" lines=${plan.others.map((one) => one.job)} />
     <${Notes} title="Problems" look="bad" lines=${troubles.filter(Boolean)} />
     <${Notes} title="Variables without a value" look="bad" lines=${unset} />
-    <${Notes} title="What would be lost" look="bad" lines=${losses} />
+    <${Notes} title="What is at risk" look="bad" lines=${losses} />
     ${!may("deployer") ? html`<p class="soft">Your token can plan, but not deploy.</p>` : plan.changed && html`
       ${unset.length > 0 && html`<label class="check"><input type="checkbox" checked=${acceptsDefaults} onChange=${() => setAcceptsDefaults(!acceptsDefaults)} />Deploy without these variables</label>`}
-      ${losses.length > 0 && html`<label class="check"><input type="checkbox" checked=${agrees} onChange=${() => setAgrees(!agrees)} />Replace job ${plan.name} anyway</label>`}
+      ${losses.length > 0 && html`<label class="check"><input type="checkbox" checked=${agrees} onChange=${() => setAgrees(!agrees)} />${plan.version ? "Replace" : "Deploy"} job ${plan.name} anyway</label>`}
       <div class="row"><button class="main ${losses.length ? "danger" : ""}" disabled=${isBusy || !isConfirmed} onClick=${() => onDeploy(acceptsDefaults)}>Deploy ${plan.name}</button>
         <span class="soft push small">cluster ${status.value.cluster_name}</span></div>`}
   </div><//>`;

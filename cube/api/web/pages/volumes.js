@@ -123,7 +123,7 @@ function Failovers({ volumes }) {
   const acknowledge = (one) => act("The failover was acknowledged.", () => api.post(`/v1/volumes/${encodeURIComponent(one.name)}@${one.node_id}/ack`));
   return waiting.length + unseen.length > 0 && html`<${Panel} title="Failovers" id="failovers"><div class="wide"><table class="stack"><tbody>
     ${waiting.map((one) => html`<tr key=${one.key}><td><code>${one.name}</code></td><td class="whole">${one.standby.outlook}</td><td></td></tr>`)}
-    ${unseen.map((one) => html`<tr key=${one.failover.id}><td><code>${one.name}</code></td><td class="whole">${one.failover.summary}</td>
+    ${unseen.map((one) => html`<tr key=${one.failover.id}><td><code>${one.failover.project || one.name}</code></td><td class="whole">${one.failover.summary}</td>
       <td class="whole">${may("operator") && html`<button onClick=${() => acknowledge(one)}>Acknowledge</button>`}</td></tr>`)}</tbody></table></div><//>`;
 }
 

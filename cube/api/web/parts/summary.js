@@ -30,8 +30,8 @@ export const Word = ({ word }) => (lookOfWord(word) ? html`<${State} look=${look
 export const Data = ({ project: { data } }) =>
   html`<span><${Word} word=${data} />${data.endsWith("protected") && html`<span class="soft"> against a host's failure</span>`}</span>`;
 
-export function Backup({ project: { backup, backup_at } }) {
-  if (backup === "ok") return html`<span class="soft">backed up <${Ago} at=${backup_at} /></span>`;
+export function Backup({ project: { backup, backup_at, restore_test } }) {
+  if (backup === "ok") return html`<span class="soft">backed up <${Ago} at=${backup_at} />${restore_test && `; ${restore_test}`}</span>`;
   if (backup === "none") return html`<span class="soft">no backup</span>`;
   return html`<span><${State} look=${lookOfWord(backup)} word="backup ${backup}" />${backup_at && html`<span class="soft">, last good <${Ago} at=${backup_at} /></span>`}</span>`;
 }

@@ -62,7 +62,8 @@ def cluster_settings(settings: Settings, changes: tuple[str, ...], yes: bool) ->
     Network: network=on|off controls whether tasks can reach each other by name across nodes.
     Running tasks join the network when they are replaced. network_range can be set only when the
     network is first enabled. network_transport=wireguard|plain selects the transport; plain is
-    faster but unencrypted, so use it only on a private network.
+    faster but unencrypted, so use it only on a private network. network_outbound=on lets the tasks
+    of a drill reach the outside.
 
     Sites: ingress_acme is on (Let's Encrypt), off, or the https:// URL of another ACME directory.
     ingress_email=ADDRESS receives the certificate authority's warnings. ingress_acme_ca=FILE is the
@@ -137,6 +138,7 @@ def _rows(shown: SettingsView) -> list[list[str]]:
         ["network", "on" if shown.network else "off"],
         ["network_range", shown.network_range or "-"],
         ["network_transport", shown.network_transport],
+        ["network_outbound", "on" if shown.network_outbound else "off"],
         ["ingress_email", shown.ingress_email or "-"],
         ["ingress_acme", shown.ingress_acme or "-"],
         ["ingress_acme_ca", "set" if shown.ingress_acme_ca else "-"],
@@ -158,6 +160,14 @@ def _rows(shown: SettingsView) -> list[list[str]]:
 # maximum number of digits in a numeric setting; a duration without a unit is in seconds
 NUMBER_CHARS_MAX = 9
 _SWITCH = {"on": True, "true": True, "off": False, "false": False}
+_SWITCHED_KEYS = (
+    "preemption",
+    "rebalance",
+    "network",
+    "network_outbound",
+    "volume_password_saved",
+    "volume_backups",
+)
 
 
 _EXAMPLES = (
@@ -170,6 +180,7 @@ _EXAMPLES = (
     "network=on",
     "network_range=10.212.0.0/14",
     "network_transport=plain",
+    "network_outbound=on",
     "ingress_email=me@example.com",
     "ingress_acme=on",
     "ingress_acme_ca=root-ca.pem",
@@ -206,7 +217,7 @@ def _setting(assignment: str) -> tuple[str, str | bool | int]:
         raise CommandError(USAGE, f"{key} must be a number, not {value or 'nothing'}")
     if key.startswith(("finished_", "dns_ttl")) and number is not None:
         return key, number
-    if key not in ("preemption", "rebalance", "network", "volume_password_saved", "volume_backups"):
+    if key not in _SWITCHED_KEYS:
         return key, value
     if value not in _SWITCH:
         raise CommandError(USAGE, f"{key} must be on or off, not {value or 'nothing'}")

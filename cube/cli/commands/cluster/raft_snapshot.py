@@ -30,6 +30,7 @@ from cube.model.encoding.saved_state import (
     head_bytes,
 )
 from cube.model.errors import BadConfig, BadPacket, Unavailable
+from cube.model.network.drills import CLOSED
 from cube.model.parsing.addresses import is_loopback, join_address, split_address
 from cube.model.units import format_size, listed, plural
 
@@ -192,6 +193,7 @@ def _time(at_ms: int) -> str:
     help="keys.json from one of the cluster's nodes (default: the one in DIR).",
 )
 @click.option("--force", is_flag=True, help="Move the contents of DIR aside.")
+@click.option("--drill", is_flag=True, help="Keep the tasks from reaching the outside.")
 @click.option("--insecure", is_flag=True, help="Same as for the agent that will use DIR.")
 @click.option("--config", metavar="FILE", help="Same as for the agent that will use DIR.")
 @click.option("--bind", metavar="ADDRESS", help="Same as for the agent that will use DIR.")
@@ -231,10 +233,13 @@ def restore(
     again = f"cube cluster restore{f' {file}' if file else _spelled(options, 'repository')}"
     again += f" --data-dir {data_dir}{given}"
     again += _spelled(options, "keys", "password_file", "credentials_file", "snapshot")
+    again += " --drill" if options["drill"] else ""
     if file:
         keys = _read_keys(options["keys"], data_dir, again)
         saved = _read(file, keys)
-        aside = _restore(saved, data_dir, config, keys, again, is_forced=force)
+        aside = _restore(
+            saved, data_dir, config, keys, again, is_forced=force, is_drill=options["drill"]
+        )
     else:
         saved, aside = _restore_from_repository(options, data_dir, config, again, is_forced=force)
     _report(settings, saved, data_dir, _raft_address(config), aside)
@@ -242,6 +247,11 @@ def restore(
         _report_lost_volumes(saved)
     if not insecure:
         _warn_of_loopback(_raft_address(config), data_dir)
+    if options["drill"]:
+        note(str(CLOSED))
+    else:
+        note("the jobs will run with their secrets, and can reach your customers and other systems")
+        note(f"if this is only a test, restore again first: {again} --drill --force")
     note(f"next: {start_command(data_dir, given)}")
     steps = [] if file else restore_repository.volume_steps(saved.state, options["repository"])
     if steps:
@@ -305,7 +315,9 @@ def _restore_from_repository(
         prefix = options["snapshot"] or ""
         chosen = restore_repository.choose_state(repository.states(prefix), prefix, again)
         saved, keys = repository.read_state(chosen)
-    aside = _restore(saved, data_dir, config, keys, again, is_forced=is_forced)
+    aside = _restore(
+        saved, data_dir, config, keys, again, is_forced=is_forced, is_drill=options["drill"]
+    )
     restore_repository.restore_images(repository, chosen, saved.state, data_dir, again)
     return saved, aside
 
@@ -442,7 +454,14 @@ def _raft_address(config: Config) -> str:
 
 
 def _restore(
-    saved: Saved, data_dir: str, config: Config, keys: NodeKeys, again: str, *, is_forced: bool
+    saved: Saved,
+    data_dir: str,
+    config: Config,
+    keys: NodeKeys,
+    again: str,
+    *,
+    is_forced: bool,
+    is_drill: bool,
 ) -> Path | None:
     from cube.agent.offline.restore import NotEmpty, restore
     from cube.agent.trust import host_names
@@ -456,6 +475,7 @@ def _restore(
             keys,
             is_insecure=config.insecure,
             is_forced=is_forced,
+            is_drill=is_drill,
         )
     except NotEmpty:
         raise CommandError(

@@ -65,15 +65,21 @@ def host_add(
 @restore_repository.snapshot_option
 @_network_option
 @_program_option
-@click.option("--drill", is_flag=True, help="Do not ask, and do not take over.")
+@click.option(
+    "--drill", is_flag=True, help="Keep the tasks from reaching the outside, and do not take over."
+)
 @yes_option
 def host_rebuild(settings: Settings, hosts: tuple[str, ...], **options: Any) -> None:
     """Rebuild a lost cluster on new hosts, from its backups.
 
     The command checks the hosts and the repository, installs Cube, and restores the cluster's
     state, its images and the newest data of every volume. It then asks whether to take over the
-    backups, notifications and DNS. If you decline, the original cluster is not affected, and the
-    copy keeps a context of its own. If the command is interrupted, run it again.
+    backups, notifications and DNS. If you decline, the copy keeps running, with a context of its
+    own. If the command is interrupted, run it again.
+
+    The jobs run with their secrets, so rehearse only with --drill. Its tasks reach nothing outside
+    the copy until you set network_outbound=on there. Tasks that Cube cannot confine, such as those
+    on the host's network, do not start.
     """
     from cube.cli.commands.hosts.rebuilding import Request, rebuild
     from cube.cli.commands.hosts.repository import Login

@@ -29,8 +29,10 @@ from cube.cli.waiting.watching import retry_during_outages
 from cube.client.contexts import NAME, Contexts
 from cube.client.errors import ClientError
 from cube.client.ssh import Destination, parse_destination
+from cube.model.network.drills import CLOSED
 from cube.model.parsing.addresses import with_host
 from cube.model.units import format_time, plural
+from cube.model.views.cluster import SettingsView
 from cube.volumes.core.cluster_backups import states_matching
 
 COPY_SUFFIX = "-copy"
@@ -56,13 +58,13 @@ def rebuild(settings: Settings, request: Request) -> None:
             USAGE,
             "confirmation is required to take over the backups and DNS, but there is no terminal",
             hint=f"{_AGAIN} with --yes    if the original cluster is lost\n"
-            f"{_AGAIN} with --drill    to test the rebuild without taking over",
+            f"{_AGAIN} with --drill    to test the rebuild without reaching anybody",
         )
     contexts = Contexts(os.environ)
     chosen = settings.context or os.environ.get("CUBE_CONTEXT")
     check_context_name(chosen)
     hosts = remote.for_each(request.destinations, adding.check, at_once=1)
-    first, record, addresses = _start_first_node(hosts, request)
+    first, record, addresses = _start_first_node(settings, hosts, request)
     name, copy_name = context_names(contexts, record.original, chosen, request.destinations)
     _log_in(contexts, [first.destination], copy_name)
     with contextlib.closing(_settings_for(contexts, copy_name, settings)) as copy:
@@ -71,10 +73,14 @@ def rebuild(settings: Settings, request: Request) -> None:
             _log_in(contexts, request.destinations, copy_name)
             times: restoring.DataTimes = {}
             problems = restoring.restore_projects(copy, request.login, times)
+            is_open = copy.client.settings().network_outbound
+            if is_open or request.is_drill:
+                problems += restoring.wait_for_services(copy)
             losses = restoring.describe_losses(
                 copy.client.volumes(), times, record.original.saved_at_ms
             )
             if _may_take_over(copy, request, first, record, problems):
+                problems += [] if is_open else restoring.open_network(copy)
                 problems += restoring.take_over(copy, record.original)
                 _note_pipelines(copy)
                 _rename_context(contexts, copy_name, name)
@@ -83,13 +89,8 @@ def rebuild(settings: Settings, request: Request) -> None:
                 note("never start the old hosts again, because they would form a second cluster")
                 note("tokens that were removed after the backup are valid again; see cube token ls")
                 note(f"logged in to {name}, which has {plural(len(hosts), 'node')}")
-            elif copy.client.settings().volume_backups:
-                note("these hosts have already taken over, so this is not a drill; keep them")
             else:
-                note(
-                    "this is a drill: the copy leaves the backups and DNS alone, and notifies no one"
-                )
-                note("delete its hosts when you are done, because they hold your data and secrets")
+                note_each(describe_copy(copy.client.settings()))
         finally:
             if contexts.get(copy_name) and (chosen or contexts.current()) != copy_name:
                 note(f"to reach the copy, add --context {copy_name} to any command suggested here")
@@ -105,6 +106,21 @@ def rebuild(settings: Settings, request: Request) -> None:
         raise CommandError(FAILED, "the rebuild is incomplete", why, "\n".join(filter(None, hints)))
 
 
+def describe_copy(settings: SettingsView) -> list[str]:
+    """Return lines that say what a copy can affect, after a run in which it did not take over."""
+    if settings.volume_backups:
+        return ["these hosts have already taken over, so this is not a drill; keep them"]
+    reach = (
+        "warning: the copy's jobs are running with their secrets, and can reach your customers and "
+        "other systems; to stop that, turn off its hosts"
+    )
+    return [
+        reach if settings.network_outbound else str(CLOSED),
+        "Cube itself leaves the backups and DNS alone, and sends no notifications",
+        "delete the copy's hosts when you are done, because they hold your data and secrets",
+    ]
+
+
 def _note_pipelines(copy: Settings) -> None:
     if any(token.app for token in copy.client.tokens()):
         addresses = ",".join(
@@ -114,7 +130,7 @@ def _note_pipelines(copy: Settings) -> None:
 
 
 def _start_first_node(
-    hosts: Sequence[Host], request: Request
+    settings: Settings, hosts: Sequence[Host], request: Request
 ) -> tuple[Host, Record, dict[Destination, str]]:
     """Check everything, install the software, and start a node with the saved state.
 
@@ -141,17 +157,33 @@ def _start_first_node(
     else:
         what = f"{first} holds a cluster that was restored from another backup"
         raise CommandError(CONFLICT, what, hint=f"{planning.WIPE}    on each host, to start again")
+    is_drill = record is None and starts_closed(settings, request, saved.cluster_id)
     addresses = adding.choose_addresses(hosts, request.network, [], [])
     adding.install_software([host for host in hosts if not host.member], request.program)
     advertise = first.member.address if first.member else addresses.pop(first.destination)
     record = record or repository.restore_state(
-        first, advertise, request.login, saved.id, contents.digest
+        first, advertise, request.login, saved.id, contents.digest, is_drill=is_drill
     )
     if not (first.member and first.service == "active"):
         note(f"{first}: starting the agent")
         options = adding.addresses_of(first, {first.destination: advertise})
         adding.install_agent(first, "start the agent", options)
     return first, record, addresses
+
+
+def starts_closed(settings: Settings, request: Request, cluster_id: str) -> bool:
+    """Return True if the copy's tasks must not reach the outside unless it takes over."""
+    if request.is_drill:
+        return True
+    name = _responding_original(settings, cluster_id, ())
+    if name:
+        note(
+            f"the original cluster still responds (context {name}), so the copy's tasks cannot "
+            "reach the outside unless it takes over"
+        )
+    else:
+        note("the jobs will start with their secrets; to rehearse, interrupt this and add --drill")
+    return bool(name)
 
 
 def _read_repository(host: Host, request: Request) -> repository.Contents:
@@ -191,7 +223,8 @@ def _may_take_over(
     doubts = []
     if not copy.client.settings().volume_backups:  # otherwise, an earlier run has taken over
         note("checking that the original cluster is gone")
-        if name := _responding_original(copy, record.original):
+        own = {node.id for node in copy.client.nodes()}
+        if name := _responding_original(copy, record.original.cluster_id, own):
             doubts.append(f"the original cluster still responds (context {name})")
         if _read_repository(first, request).digest != record.digest:
             doubts.append(
@@ -207,7 +240,7 @@ def _may_take_over(
             f"{_AGAIN} without --yes    to take over anyway",
         )
     lines = [
-        "answer yes only if the original cluster is permanently gone; for a drill, answer no",
+        "answer yes only if the original cluster is permanently gone",
         *(f"warning: {text}" for text in (*(error.what for error in problems), *doubts)),
     ]
     parts = "backups, notifications and DNS" if record.original.dns_provider else "backups"
@@ -216,14 +249,16 @@ def _may_take_over(
     return request.yes or agrees(clean(f"Take over the {parts}?"), list(map(clean, lines)))
 
 
-def _responding_original(copy: Settings, original: Original) -> str:
-    """Return the name of a context at which a node of the original cluster responds, or ""."""
+def _responding_original(settings: Settings, cluster_id: str, own: Collection[str]) -> str:
+    """Return the name of a context at which a node of the original cluster responds, or "".
+
+    `own` has the ids of the copy's nodes.
+    """
     contexts = Contexts(os.environ)
-    own = {node.id for node in copy.client.nodes()}
-    for name in _names_of(contexts, original.cluster_id):
+    for name in _names_of(contexts, cluster_id):
         with (
             contextlib.suppress(ClientError),
-            contextlib.closing(_settings_for(contexts, name, copy)) as other,
+            contextlib.closing(_settings_for(contexts, name, settings)) as other,
             other.another_client() as client,
         ):
             if client.status().node.id not in own:

@@ -118,12 +118,15 @@ def _preamble(host: Host) -> str:
     return f'{remote.EXCLUSIVELY}data={shlex.quote(data_dir)}; record="$data/{RECORD_FILE}"\n'
 
 
-def restore_state(host: Host, advertise: str, login: Login, snapshot: str, digest: str) -> Record:
+def restore_state(
+    host: Host, advertise: str, login: Login, snapshot: str, digest: str, *, is_drill: bool
+) -> Record:
     """Restore the state and the images into the host's data directory. May raise CommandError."""
     note(f"{host}: restoring the cluster's state and images")
     command = [host.program, "cluster", "restore", "--force", "--output", "json"]
     command += ["--repository", login.address, "--snapshot", snapshot, "--advertise", advertise]
     command += ["--config", "/etc/cube/cube.toml"] if host.config else []
+    command += ["--drill"] if is_drill else []
     # The restore must not write to the connection, which may close. After a failure, the host must
     # not count as a node, because it may lack the images.
     script = f"""{READ_VARIABLES}{_preamble(host)}

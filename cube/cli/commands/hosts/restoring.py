@@ -22,10 +22,12 @@ from cube.cli.output import age, note
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
 from cube.data.explain.failures import volumes_named
+from cube.model.network.drills import OPEN_COMMAND
 from cube.model.storage.repository import CREDENTIALS_SECRET, PASSWORD_SECRET, is_credential_key
 from cube.model.units import listed
 from cube.model.views.dns import DnsStatus
 from cube.model.views.health import shortfalls_of
+from cube.model.views.jobs import JobView
 from cube.model.views.volumes import OperationView, RestorePlan, VolumeView
 
 SERVICES_TIMEOUT_S = 300.0
@@ -49,25 +51,48 @@ def _collecting(problems: list[CommandError], what: str, hint: str = "") -> Iter
 
 
 def restore_projects(settings: Settings, login: Login, times: DataTimes) -> list[CommandError]:
-    """Restore all lost volumes, wait for the services, and return what went wrong.
+    """Restore all lost volumes, and return what went wrong.
 
     The instant of each restored volume is added to `times`.
     """
-    client = settings.client
     _use_repository(settings, login)
-    client.start_rebalance()  # tasks without data started while there was only one node
-    problems = restore_volumes(settings, times)
-    waiting = {volume.job for volume in client.volumes() if volume.lost}
+    settings.client.start_rebalance()  # tasks without data started while there was only one node
+    return restore_volumes(settings, times)
+
+
+def wait_for_services(settings: Settings) -> list[CommandError]:
+    """Wait for the services that have their data, and return what went wrong."""
+    client = settings.client
+    problems: list[CommandError] = []
 
     def shortfalls() -> list[str]:
-        jobs = [job for job in client.jobs() if job.name not in waiting]
-        return [shortfall.summary for job in jobs for shortfall in shortfalls_of(job)]
+        return [one.summary for job in _jobs_with_data(client) for one in shortfalls_of(job)]
 
+    hint = f"{OPEN_COMMAND}    if they need the outside; they can then reach your customers"
+    is_open = client.settings().network_outbound
     note("waiting for the services")
-    with _collecting(problems, "some services are not healthy"):
+    with _collecting(problems, "some services are not healthy", "" if is_open else hint):
         timeout_s = settings.timeout_s or SERVICES_TIMEOUT_S
         health.wait_until_clear(shortfalls, timeout_s, health.STEADY_S)
     return problems
+
+
+def _jobs_with_data(client: Client) -> list[JobView]:
+    waiting = {volume.job for volume in client.volumes() if volume.lost}
+    return [job for job in client.jobs() if job.name not in waiting]
+
+
+def open_network(settings: Settings) -> list[CommandError]:
+    """Let the tasks reach the outside, restart the jobs that lacked it, and wait for them."""
+    client = settings.client
+    problems: list[CommandError] = []
+    client.change_settings({"network_outbound": True})
+    note("the tasks can now reach the outside")
+    for job in _jobs_with_data(client):
+        if any(shortfalls_of(job)):
+            with _collecting(problems, f"cannot restart {job.name}"):
+                client.restart_job(job.name)
+    return problems + wait_for_services(settings)
 
 
 def _use_repository(settings: Settings, login: Login) -> None:

@@ -14,7 +14,7 @@ from cube.cli.exits import FAILED, TIMED_OUT, CommandError, clean
 from cube.cli.job_state import version_number
 from cube.cli.names import find_group, job_of, names_group
 from cube.cli.output import Style, age, listing, note, out, print_json_result, raw, table
-from cube.cli.waiting.failures import failure_hints, last_output, why_failed
+from cube.cli.waiting.failures import failure_hints, last_output, note_data_advice, why_failed
 from cube.cli.waiting.rollout import POLL_S
 from cube.cli.waiting.watching import retry_during_outages
 from cube.model.views.jobs import DeploymentView, JobVersionView
@@ -58,7 +58,8 @@ def rollback(
 ) -> None:
     """Roll a job back to VERSION, or to its last healthy version.
 
-    The old spec is deployed as a new version.
+    The old spec is deployed as a new version. If a migration has run since, Cube prints the command
+    that takes the data back to just before it.
     """
     number = None if version is None else version_number(version, job_name)
     client = settings.client
@@ -140,6 +141,7 @@ def deployment_show(settings: Settings, name: str) -> None:
         raw(client.read_raw(f"/v1/deployments/{view.id}"))
         return
     _print_details(settings, view)
+    note_data_advice(view)
     if view.status in ("failed", "rolled_back"):
         tasks = client.tasks(view.job)
         if output := last_output(client, tasks, view.version):
@@ -204,6 +206,7 @@ def deployment_watch(settings: Settings, name: str) -> None:
         view = client.deployment(view.id)
     if settings.output == "json":
         raw(client.read_raw(f"/v1/deployments/{view.id}"))
+    note_data_advice(view)
     if view.status != "successful":
         tasks = client.tasks(view.job)
         why = why_failed(client, view, tasks)
@@ -218,6 +221,7 @@ def _action_command(action: str, help_text: str, done: str) -> click.Command:
         found = settings.client.steer(name, action)
         print_json_result(settings, found)
         note(f"{done} {found.id}")
+        note_data_advice(found)
         _print_next_steps(found)
 
     steer.help = help_text

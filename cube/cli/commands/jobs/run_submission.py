@@ -149,7 +149,7 @@ def review(client: Client, new: Submission) -> Review:
         local = (*found.losses, *local)
         action = (
             f"deploy {Spelling(new.format_).job_noun} {tree.get('name')}"
-            if found.weakenings
+            if found.losses
             else "replace these values"
         )
         loss = Loss(action, local) if local else None
@@ -220,7 +220,7 @@ def ask(loss: Loss, again: str, notes: Sequence[str] = ()) -> None:
     first, because they may explain the change.
     """
     note_each(notes if can_ask() else ())
-    hint = "\n".join([*loss.instead, f"{again}    to replace it"])
+    hint = "\n".join([*loss.instead, f"{again}    to go ahead"])
     shown = loss.instead if can_ask() else ()
     confirm(loss.action, [*loss.sentences, *shown], yes=False, hint=hint)
 

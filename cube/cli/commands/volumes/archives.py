@@ -77,7 +77,7 @@ def volume_import(settings: Settings, name: str, path: str, node_name: str, yes:
             operation = _upload(client, operation, whole, size_bytes)
     if is_running:
         note(RUNNING_POSTGRES)
-    wait_for(settings, operation, plan.tasks)
+    wait_for(settings, operation, plan.tasks + plan.other_tasks)
     settings.report.done(f"imported {what}")
     if plan.consequences:
         note(f"imported {what}; its previous data was set aside. to undo: cube volume undo {name}")

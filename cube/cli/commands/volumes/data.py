@@ -198,7 +198,7 @@ def volume_restore(
         with starting("restore", plan.volumes[0] if plan.set_aside else name):
             operation = client.restore_volume(name, plan, node_name)
     note(f"restoring {what} {origin}")
-    wait_for(settings, operation, () if lost else plan.tasks)
+    wait_for(settings, operation, () if lost else plan.tasks + plan.other_tasks)
     settings.report.done(f"restored {what}")
     if as_name and plan.project:
         note(f"restored {what}. next: cube run compose.yaml --project {as_name}")
@@ -284,7 +284,7 @@ def volume_undo(settings: Settings, name: str, yes: bool) -> None:
             note(line)
         with starting("undo", plan.volumes[0]):
             operation = settings.client.undo_replacement(plan)
-    wait_for(settings, operation, plan.tasks)
+    wait_for(settings, operation, plan.tasks + plan.other_tasks)
     settings.report.done(f"reverted to {what}")
     note(f"reverted to {what} on {plan.target}. next: cube volume ls")
 

@@ -15,7 +15,6 @@ from cube.cli.context import Settings, command
 from cube.cli.output import age, note, out, print_json_result
 from cube.client.errors import ApiProblem
 from cube.data.explain.failures import volumes_named
-from cube.data.specs.project_files import main_volume
 
 
 @command("failover", waits=True)
@@ -52,14 +51,12 @@ def volume_failover(settings: Settings, name: str, dry_run: bool, yes: bool) -> 
     note(f"failing over {what}, to {copy}")
     wait_for(settings, operation, plan.tasks)
     settings.report.done(f"failed over {what}")
-    reference = main_volume(plan.volumes) + (f"@{plan.target}" if "@" in name else "")
     if plan.lossless:
         note(f"failed over {what}; no acknowledged commit was lost. next: cube volume ls")
         return
-    note(
-        f"failed over {what}; writes after {utc_time(plan.good_until)} were abandoned, and "
-        f"{plan.source} may still have them. next: cube volume ack {reference}"
-    )
+    failovers = (volume.failover for volume in client.volumes())
+    summaries = (one.summary for one in failovers if one and one.id == operation.id)
+    note(f"{next(summaries, f'failed over {what}')}. next: cube status")
 
 
 @command("ack")

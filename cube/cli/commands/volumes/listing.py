@@ -354,7 +354,7 @@ def _standby_advice(volumes: Sequence[VolumeView]) -> Iterator[str]:
     for volume in volumes:
         if (failover := volume.failover) is not None:
             reference = f"{main_volume(failover.volumes)}@{volume.node_name}"
-            yield f"{failover.summary}. next: cube volume ack {reference}"
+            yield f"{failover.summary}. next: cube volume ack {failover.project or reference}"
     for volume, standby in standbys:
         if standby.problem and not standby.outlook:
             yield f"the standby of volume {volume.name} has a problem: {standby.problem}"

@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import contextlib
+from collections.abc import Iterator, Mapping, Sequence
 
 import click
 import msgspec
 
 from cube.cli.backup_time import utc_time
 from cube.cli.commands.volumes.data import data_argument, explaining
-from cube.cli.confirm import confirm, yes_option
+from cube.cli.confirm import agrees, can_ask, confirm, yes_option
 from cube.cli.context import Settings, command
-from cube.cli.exits import CommandError
+from cube.cli.errors import to_command_error
+from cube.cli.exits import CommandError, clean
 from cube.cli.output import note, out, print_json_result
+from cube.client.client import Client
+from cube.client.errors import ApiProblem
 from cube.model.storage.standbys import PARTIAL_PREFIX
 from cube.model.units import format_size, plural
-from cube.model.views.volumes import SalvageView, SetAsideView
+from cube.model.views.volumes import FailoverView, SalvageView, SetAsideView
 
 LEFT_OUT_SHOWN_MAX = 5
 _CAUTION = (
@@ -38,6 +42,9 @@ def volume_salvage(settings: Settings, name: str, dry_run: bool, yes: bool) -> N
     their owners, modes and times. A file that was copied half written is replaced, and its short
     version is kept beside it. Databases, lock files and empty files are left out, and a Git
     repository gets only new objects, branches and tags.
+
+    The command then offers to dismiss the failover's notice, and to delete the old copies. With
+    --yes, it only copies the files.
     """
     results: dict[SetAsideView, SalvageView] = {}
     errors: list[CommandError] = []
@@ -48,7 +55,8 @@ def volume_salvage(settings: Settings, name: str, dry_run: bool, yes: bool) -> N
         ):
             return settings.client.salvage(copy.address, is_dry_run=is_dry_run)
 
-    for copy in settings.client.abandoned_copies(name):
+    abandoned = settings.client.abandoned_copies(name)
+    for copy in abandoned.items:
         try:
             results[copy] = request(copy, is_dry_run=True)
         except CommandError as error:  # a dead host must not block salvage from the others
@@ -77,9 +85,86 @@ def volume_salvage(settings: Settings, name: str, dry_run: bool, yes: bool) -> N
         note(f"{other.what}: {other.why}")
     if errors:
         raise errors[0]
-    if results and not dry_run:
-        note(_removal_note(name, list(results)))
+    if not dry_run:
+        # --yes agrees to neither offer. An old copy has what a salvage leaves out, and a notice
+        # that is not dismissed keeps failovers from losing writes again and again.
+        may_ask = can_ask() and not yes
+        _offer_to_dismiss(settings, name, abandoned.notices, may_ask=may_ask)
+        _offer_to_delete(settings, name, results, may_ask=may_ask)
     print_json_result(settings, _Result({copy.address: one for copy, one in results.items()}))
+
+
+def _offer_to_dismiss(
+    settings: Settings, name: str, notices: Sequence[FailoverView], *, may_ask: bool
+) -> None:
+    if not notices:
+        return
+    if may_ask:  # the salvage has changed what the notices say
+        notices = settings.client.abandoned_copies(name).notices
+    summaries = [notice.summary for notice in notices]
+    if may_ask and notices and agrees("Dismiss this notice?", summaries):
+        settings.client.acknowledge_failovers(name)
+        note("dismissed the notice")
+    elif notices:
+        note(f"to dismiss the failover's notice: cube volume ack {name}")
+
+
+def _offer_to_delete(
+    settings: Settings, name: str, results: Mapping[SetAsideView, SalvageView], *, may_ask: bool
+) -> None:
+    """Offer to delete the salvaged copies whose nodes are up, and say how to delete the rest."""
+    ready = ready_nodes(settings.client) if may_ask else set()
+    copies = [copy for copy in results if copy.node_name in ready]
+    losses = deletion_losses(copies)
+    for copy in copies:
+        if count := sum(group.count for group in results[copy].left_out):
+            losses.append(
+                f"warning: the salvage left out {plural(count, 'file')} of {copy.label or copy.volume}; "
+                f"to keep a copy: cube volume export {copy.address} DIRECTORY"
+            )
+    question = f"Permanently delete the old copies on {_nodes(copies)}{settings.at_cluster}?"
+    deleted = copies if copies and agrees(clean(question), losses) else []
+    delete_copies(settings.client, deleted)
+    if kept := [copy for copy in results if copy not in deleted]:
+        note(_removal_note(name, kept))
+
+
+def ready_nodes(client: Client) -> set[str]:
+    return {node.name for node in client.nodes() if node.status == "ready"}
+
+
+def deletion_losses(copies: Sequence[SetAsideView]) -> list[str]:
+    """Say what deleting these abandoned copies would destroy."""
+    return [
+        f"{holder} has the only copy of any writes that were lost in the failover at "
+        f"{utc_time(at)} and not salvaged, such as changes to a database or to existing files"
+        for holder, at in dict.fromkeys((copy.node_name, copy.at) for copy in copies)
+    ]
+
+
+def delete_copies(client: Client, copies: Sequence[SetAsideView]) -> None:
+    for copy in copies:
+        with reaching(copy.node_name, copy.reference):
+            client.remove_volume(copy.node_name, copy.reference)
+        note(f"deleted an old copy of {copy.label or copy.volume} on {copy.node_name}")
+
+
+@contextlib.contextmanager
+def reaching(node: str, name: str) -> Iterator[None]:
+    """Explain that a volume cannot be deleted while its node is unreachable."""
+    try:
+        yield
+    except ApiProblem as problem:
+        error = to_command_error(problem)
+        if error is None or problem.code != "node_unreachable":
+            raise
+        raise CommandError(
+            error.code,
+            f"cannot delete volume {name} on {node}",
+            error.what,
+            f"the same command when {node} is back\n"
+            f"cube node rm {node}    (if it is permanently down; its disk is not erased)",
+        ) from None
 
 
 def abandoned_notes(set_aside: Sequence[SetAsideView]) -> Iterator[str]:

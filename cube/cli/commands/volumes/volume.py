@@ -6,16 +6,14 @@ A volume is deleted only when a user requests it.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
 
 import click
 
-from cube.cli.backup_time import diverged_warnings, restore_hints, utc_time
-from cube.cli.commands.volumes import archives, data, failover, salvage
+from cube.cli.backup_time import diverged_warnings, restore_hints
+from cube.cli.commands.volumes import archives, data, failover, salvage, verify
 from cube.cli.commands.volumes.listing import read_disks, volume_ls
 from cube.cli.confirm import announce_and_confirm, confirm, yes_option
 from cube.cli.context import Settings, command, group
-from cube.cli.errors import to_command_error
 from cube.cli.exits import CONFLICT, NOT_FOUND, USAGE, CommandError
 from cube.cli.output import note, print_json_result
 from cube.client.client import Client
@@ -57,14 +55,14 @@ def volume_rm(
     client = settings.client
     node_name = node_name or _node_with_volume(settings, name)
     where = f"{node_name}{settings.at_cluster}"
-    with _reaching(node_name, name):
+    with salvage.reaching(node_name, name):
         owner = "" if yes else _owner(client, node_name, name)
     if owner:
         what = f"volume {name} on {node_name} belongs to {owner}"
         raise CommandError(CONFLICT, what, hint=release_hint(owner, name, node_name))
     action = f"permanently delete volume {name} on {where} and all its contents"
     confirm(action, () if yes else _diverged_warnings(client, node_name, name), yes=yes)
-    with _reaching(node_name, name):
+    with salvage.reaching(node_name, name):
         removed = client.remove_volume(node_name, name)
     print_json_result(settings, removed)
     note(f"deleted volume {name} on {node_name}. next: cube volume ls")
@@ -72,45 +70,23 @@ def volume_rm(
 
 def _remove_abandoned(settings: Settings, name: str, node: str | None, *, yes: bool) -> None:
     client = settings.client
-    copies = [copy for copy in client.abandoned_copies(name) if node in (None, copy.node_name)]
+    copies = [
+        copy for copy in client.abandoned_copies(name).items if node in (None, copy.node_name)
+    ]
     where = f" on {node}" if node else ""
     if not copies:
         what = f"no failover has left a copy of {name}{where}"
         raise CommandError(NOT_FOUND, what, hint="cube volume ls")
-    losses = [
-        f"{holder} has the only copy of any writes lost in the failover at {utc_time(at)}"
-        for holder, at in dict.fromkeys((copy.node_name, copy.at) for copy in copies)
-    ]
+    losses = salvage.deletion_losses(copies)
     if unsalvaged := salvage.salvage_note(name, copies):
         losses.append(f"warning: {unsalvaged}")
     what = f"the abandoned copies of {name}{where}"
     announce_and_confirm(f"permanently delete {what}{settings.at_cluster}", losses, yes=yes)
     # Start with the ready nodes, so that their space is freed even if another host is dead.
-    ready = {one.name for one in client.nodes() if one.status == "ready"}
-    for copy in sorted(copies, key=lambda copy: copy.node_name not in ready):
-        with _reaching(copy.node_name, copy.reference):
-            client.remove_volume(copy.node_name, copy.reference)
-        note(f"deleted an old copy of {copy.label or copy.volume} on {copy.node_name}")
+    ready = salvage.ready_nodes(client)
+    salvage.delete_copies(client, sorted(copies, key=lambda copy: copy.node_name not in ready))
     print_json_result(settings, AbandonedCopies(tuple(copies)))
     note("next: cube volume ls")
-
-
-@contextlib.contextmanager
-def _reaching(node: str, name: str) -> Iterator[None]:
-    """Explain that a volume cannot be deleted while its node is unreachable."""
-    try:
-        yield
-    except ApiProblem as problem:
-        error = to_command_error(problem)
-        if error is None or problem.code != "node_unreachable":
-            raise
-        raise CommandError(
-            error.code,
-            f"cannot delete volume {name} on {node}",
-            error.what,
-            f"the same command when {node} is back\n"
-            f"cube node rm {node}    (if it is permanently down; its disk is not erased)",
-        ) from None
 
 
 def _diverged_warnings(client: Client, node: str, name: str) -> list[str]:
@@ -295,6 +271,7 @@ for item in (
     data.volume_backup,
     data.volume_history,
     data.volume_restore,
+    verify.volume_verify,
     data.volume_undo,
     archives.volume_import,
     archives.volume_export,

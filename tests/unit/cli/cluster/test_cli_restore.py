@@ -23,7 +23,8 @@ from cube.model.dns import DnsSettings
 from cube.model.encoding.saved_state import signed
 from cube.model.errors import TooOld
 from cube.model.ids import ClusterId, JobId
-from cube.model.levels import LEVEL
+from cube.model.levels import LEVEL, OLDEST_LEVEL
+from cube.model.network.addressing import NetworkSettings
 from cube.model.network.ingress import IngressSettings
 from cube.model.security.trust import NodeKeys, TokenRole, parse_api_token, secret_matches
 from cube.model.storage.operations import VolumeSettings
@@ -126,6 +127,26 @@ def test_restored_cluster_has_its_backups_paused(tmp_path: Path) -> None:
     assert settings.volumes == VolumeSettings(
         repository="s3:host/b", is_read_only=True, is_copy=True
     )
+
+
+@pytest.mark.parametrize("level", [OLDEST_LEVEL, LEVEL])
+def test_drill_has_a_closed_network_at_a_level_that_supports_it(tmp_path: Path, level: int) -> None:
+    world = a_world()
+    world.do(c.ChangeSettings(hold_level=True))
+    file = save(tmp_path / "s", msgspec.structs.replace(world.state, level=level))
+    options = ("--data-dir", tmp_path / "data", "--keys", keys_file(tmp_path / "k"), "--insecure")
+    assert "network_outbound=on" in cube_alone("cluster", "restore", file, *options, "--drill").err
+    state = restored_state(tmp_path / "data")[1]
+    assert (state.settings.network.is_closed, state.level) == (True, LEVEL)
+
+
+def test_real_restore_has_a_way_out_even_if_a_drill_saved_the_state(tmp_path: Path) -> None:
+    world = a_world()
+    world.do(c.ChangeSettings(network=NetworkSettings(is_closed=True)))
+    options = ("--data-dir", tmp_path / "data", "--keys", keys_file(tmp_path / "k"), "--insecure")
+    done = cube_alone("cluster", "restore", save(tmp_path / "s", world.state), *options)
+    assert "can reach your customers" in done.err
+    assert not restored_state(tmp_path / "data")[1].settings.network.is_closed
 
 
 def test_restored_cluster_has_no_dns_provider_and_no_floating_address(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from cube.agent.offline.recovery import make_order
 from cube.cli.commands.cluster.restore_repository import Original
-from cube.cli.commands.hosts import health, restoring
+from cube.cli.commands.hosts import health, rebuilding, restoring
 from cube.cli.commands.hosts.rebuilding import context_names, occupied
 from cube.cli.context import Settings
 from cube.cli.exits import CommandError
@@ -25,6 +25,7 @@ from cube.model.dns import DnsName, Record, RecordType
 from cube.model.encoding.codec import decode_command
 from cube.model.ids import NodeId
 from cube.model.images.repository import Blob, PushedImage
+from cube.model.network.addressing import NetworkSettings
 from cube.model.outcome import Done
 from cube.model.security.apps import App
 from cube.model.storage.operations import data_key
@@ -128,12 +129,11 @@ async def test_rebuild_waits_only_for_productions_services(
     if is_preview:
         make_preview(shop)
     awaited: list[str] = []
-    monkeypatch.setattr(restoring, "_use_repository", Mock())
     monkeypatch.setattr(health, "wait_until_clear", lambda read, *_: awaited.extend(read()))
     async with shop.api() as api:
         with contextlib.closing(Settings()) as settings:
             settings.take(addr=f"http://{api.address}")
-            await asyncio.to_thread(restoring.restore_projects, settings, Mock(), {})
+            await asyncio.to_thread(restoring.wait_for_services, settings)
     assert bool(awaited) != is_preview
 
 
@@ -293,3 +293,46 @@ async def test_rebuild_after_a_rollback_restarts_the_good_build() -> None:
     newest = cluster.state.jobs[job.id].versions[-1]
     assert newest.version > rolled_back, "the backup lacks a migration, so the job restarts"
     assert newest.digests["shop/app"] == good
+
+
+@pytest.mark.parametrize(
+    ("is_drill", "responding", "is_closed"),
+    [(True, "", True), (False, "live", True), (False, "", False)],
+)
+def test_copy_starts_without_a_way_out_unless_it_replaces_a_silent_cluster(
+    monkeypatch: pytest.MonkeyPatch, is_drill: bool, responding: str, is_closed: bool
+) -> None:
+    monkeypatch.setattr(rebuilding, "_responding_original", Mock(return_value=responding))
+    assert rebuilding.starts_closed(Mock(), Mock(is_drill=is_drill), "id1") == is_closed
+
+
+@pytest.mark.parametrize("is_open", [False, True])
+def test_copy_claims_to_be_cut_off_only_if_it_is(is_open: bool) -> None:
+    [reach, *_] = rebuilding.describe_copy(Mock(volume_backups=False, network_outbound=is_open))
+    assert ("can reach your customers" in reach) == is_open
+    assert ("cannot reach anything" in reach) != is_open
+
+
+@pytest.mark.parametrize("change", ["volume_backups=on", "volume_repository=off -y", "network=on"])
+async def test_drill_gets_a_way_out_only_by_asking_for_it(shop: Shop, change: str) -> None:
+    shop.do(c.ChangeSettings(network=NetworkSettings(is_closed=True)))
+    async with shop.api() as api:
+        assert (await cube(api, f"cluster settings {change}")).code == 0
+        assert shop.state.settings.network.is_closed
+        await cube(api, "cluster settings network_outbound=on")
+    assert not shop.state.settings.network.is_closed
+
+
+async def test_drill_that_takes_over_gets_a_way_out_and_restarts_what_is_down(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for volume in all_volumes(shop.state):
+        shop.do(RelocateVolume(volume.name, volume.node_id))
+    shop.do(c.ChangeSettings(network=NetworkSettings(is_closed=True)))
+    monkeypatch.setattr(health, "wait_until_clear", Mock())
+    async with shop.api() as api:
+        with contextlib.closing(Settings()) as settings:
+            settings.take(addr=f"http://{api.address}")
+            assert await asyncio.to_thread(restoring.open_network, settings) == []
+    assert not shop.state.settings.network.is_closed
+    assert [job.version for job in shop.state.jobs.values()] == [2]

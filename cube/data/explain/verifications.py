@@ -1,0 +1,84 @@
+"""Describe the results of restore tests for users. See cube.model.storage.verifications."""
+
+from __future__ import annotations
+
+from cube.data.explain.failures import describe_command_failure
+from cube.model.cluster import ClusterState, Job
+from cube.model.storage.operations import FailureCode
+from cube.model.storage.verifications import Excuse, RestoreTest, Verification
+from cube.model.units import format_duration
+from cube.model.views.volumes import FailureView
+
+_EXCUSES = {
+    Excuse.NETWORK: "it seems to need something outside the copy",
+    Excuse.HOST: "it needs the host's files or privileges, which the copy does not get",
+    Excuse.DEPENDENCY: "it waits for a service that was not tested",
+}
+_BACK_UP = "cube volume backup {project}\ncube volume verify {project}"
+# The hints that differ from those for a restore.
+_HINTS = {
+    FailureCode.WAL_GAP: _BACK_UP,
+    FailureCode.RECOVERY: _BACK_UP,
+    FailureCode.NOT_ARCHIVED: _BACK_UP,
+    FailureCode.NO_DATA: _BACK_UP,
+    FailureCode.IMAGE: "push the image again, or deploy one that exists; then:\n" + _BACK_UP,
+    FailureCode.REPOSITORY: (
+        "restic check --read-data    (with the repository's address and password)\n"
+        "if it is damaged, start a new one: cube cluster settings volume_repository=NEW_ADDRESS"
+    ),
+}
+
+
+def tests_of(state: ClusterState, job: Job) -> Verification:
+    """Return the job's tests, without those of an earlier job of that name."""
+    found = state.storage.verification_of(job.name)
+    decided, skipped = (
+        test if test and test.started_at_ms >= job.created_at_ms else None
+        for test in (found.decided, found.skipped)
+    )
+    return Verification(running=found.running, decided=decided, skipped=skipped)
+
+
+def describe_test_failure(
+    state: ClusterState, project: str, test: RestoreTest
+) -> FailureView | None:
+    """Say why a test has failed or had no result, or return None if it has passed."""
+    result = test.result
+    if (failure := result.failure) is None:
+        return None
+    node = state.name_of_node(test.node_id)
+    why, hint = describe_command_failure(failure, project, node, f"cube volume verify {project}")
+    if failure.code is FailureCode.WAL_GAP:
+        why = f"volume {failure.detail}: {why}"
+    elif result.service:
+        why = f"service {result.service}: {why}"
+    what = f"cannot test the backup of {project}"
+    if result.is_conclusive:
+        what = f"the backup of {project} has failed its test"
+    hint = _HINTS[failure.code].format(project=project) if failure.code in _HINTS else hint
+    return FailureView(code=failure.code.value, what=what, why=why, hint=hint)
+
+
+def describe_excuses(test: RestoreTest) -> tuple[str, ...]:
+    excuses = sorted(test.result.excuses.items())
+    return tuple(f"{name} was not tested, because {_EXCUSES[excuse]}" for name, excuse in excuses)
+
+
+def summarize_tests(state: ClusterState, job: Job, now_ms: int) -> str:
+    """Say when the project's backup was last tested, or why not. Return "" if it was never tried."""
+    tests = tests_of(state, job)
+    parts = []
+    if decided := tests.decided:
+        ago = f"{_in_seconds(now_ms - decided.ended_at_ms)} ago"
+        took = _in_seconds(decided.ended_at_ms - decided.started_at_ms)
+        passed = f"restore tested {ago}, in {took}"
+        parts.append(f"restore test failed {ago}" if tests.has_failed else passed)
+    if tests.running:
+        parts.append("a restore test is running")
+    elif tests.skipped and (failure := describe_test_failure(state, job.name, tests.skipped)):
+        parts.append(f"{'not tested since' if decided else 'restore not tested'}: {failure.why}")
+    return "; ".join(parts)
+
+
+def _in_seconds(duration_ms: int) -> str:
+    return format_duration(max(1, duration_ms // 1000) * 1000)

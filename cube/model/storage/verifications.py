@@ -1,0 +1,131 @@
+"""The replicated records of restore tests, which `cube volume verify` and a weekly schedule start.
+
+A test restores a project's newest backup as a *test copy*, which is a job of Cube's own on one node.
+The copy is a preview (see cube.model.previews) without a way out, and is deleted when the test ends.
+"""
+
+from __future__ import annotations
+
+import enum
+import re
+
+import msgspec
+
+from cube.model.ids import JobId, NodeId
+from cube.model.storage.operations import FailureCode, VolumeFailure
+
+COPY_PREFIX = "cube-verify-"
+ID_CHARS = 8
+_COPY = re.compile(rf"{COPY_PREFIX}[0-9a-f]{{{ID_CHARS}}}")
+_COPY_VOLUME = re.compile(rf"{_COPY.pattern}([_.].*)?")
+# These failures say nothing about the backup.
+_INCONCLUSIVE = (
+    FailureCode.CANCELLED,
+    FailureCode.ENGINE,
+    FailureCode.GAVE_WAY,
+    FailureCode.INTERRUPTED,
+    FailureCode.JOB_CHANGED,
+    FailureCode.NO_BACKUP,
+    FailureCode.NO_MEMORY,
+    FailureCode.NO_SPACE,
+    FailureCode.NO_TOOLS,
+    FailureCode.NODE_DOWN,
+    FailureCode.REFUSED,
+    FailureCode.UNREACHABLE,
+)
+
+
+def is_test_copy(job: str) -> bool:
+    return _COPY.fullmatch(job) is not None
+
+
+def is_test_volume(volume: str) -> bool:
+    return _COPY_VOLUME.fullmatch(volume) is not None
+
+
+class Excuse(enum.StrEnum):
+    """Why a service that does not run in the copy does not fail the test."""
+
+    NETWORK = enum.auto()  # it has tried to reach something outside the copy
+    HOST = enum.auto()  # it needs the host's files, devices or privileges
+    DEPENDENCY = enum.auto()  # it waits for a service that has an excuse
+
+
+class VerifyResult(msgspec.Struct, frozen=True, kw_only=True):
+    """What a test has found. `service` is the group that the `failure` concerns, if any.
+
+    `checked` lists the groups whose databases have passed their own checks.
+    """
+
+    backup_at_ms: int = 0
+    failure: VolumeFailure | None = None
+    service: str = ""
+    excuses: dict[str, Excuse] = {}
+    checked: tuple[str, ...] = ()
+
+    @property
+    def is_conclusive(self) -> bool:
+        return self.failure is None or self.failure.code not in _INCONCLUSIVE
+
+
+class RestoreTest(msgspec.Struct, frozen=True, kw_only=True):
+    """One test. `result` and `ended_at_ms` are set when it ends."""
+
+    id: str
+    node_id: NodeId
+    started_at_ms: int
+    ended_at_ms: int = 0
+    result: VerifyResult = VerifyResult()
+
+    @property
+    def copy(self) -> str:
+        """Return the name of the copy's job."""
+        return COPY_PREFIX + self.id
+
+    @property
+    def copy_id(self) -> JobId:
+        return JobId(self.copy)
+
+
+class Verification(msgspec.Struct, frozen=True, kw_only=True):
+    """A project's tests: the one that is running, the last with a verdict, and a later one without."""
+
+    running: RestoreTest | None = None
+    decided: RestoreTest | None = None
+    skipped: RestoreTest | None = None
+
+    @property
+    def last(self) -> RestoreTest | None:
+        """Return the test that has ended last."""
+        return self.skipped or self.decided
+
+    @property
+    def has_failed(self) -> bool:
+        return self.decided is not None and self.decided.result.failure is not None
+
+
+class StartVerification(msgspec.Struct, frozen=True, tag="verify_start"):
+    """A command to start a test of a project's backup on a node. `id` is ID_CHARS hex digits."""
+
+    project: str
+    id: str
+    node_id: NodeId
+
+
+class StartTestCopy(msgspec.Struct, frozen=True, tag="verify_copy"):
+    """A command to run a version of the project on the volumes that the test has restored."""
+
+    project: str
+    id: str
+    version: int
+
+
+class EndVerification(msgspec.Struct, frozen=True, tag="verify_end"):
+    """A command to record the result of a test, and to delete its copy."""
+
+    project: str
+    id: str
+    result: VerifyResult
+
+
+VerifyCommand = StartVerification | StartTestCopy | EndVerification

@@ -1,0 +1,161 @@
+"""Start and end restore tests, and their copies. See cube.model.storage.verifications."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from cube.data.recovery.isolated_specs import isolated
+from cube.data.recovery.project_backups import project_records
+from cube.model import commands as c
+from cube.model.cluster import JOBS_MAX, ClusterState, Job, JobVersion, Node, in_mesh
+from cube.model.job import DriverName, JobType
+from cube.model.outcome import Done, Outcome, Rejected, RejectReason
+from cube.model.previews import is_preview
+from cube.model.storage.operations import DETAIL_CHARS_MAX, FailureCode, VolumeFailure
+from cube.model.storage.requests import new_name
+from cube.model.storage.standbys import DISCARDED_MAX, DiscardedCopy
+from cube.model.storage.verifications import (
+    EndVerification,
+    RestoreTest,
+    StartTestCopy,
+    StartVerification,
+    Verification,
+    VerifyCommand,
+    is_test_copy,
+)
+from cube.model.storage.volumes import retired_id
+from cube.statemachine.actors import announce, failure_detail
+from cube.statemachine.draft import Draft
+from cube.statemachine.handlers import apps, deployments, jobs, network, volume_operations
+from cube.statemachine.handlers.volumes import follow_spec
+
+
+def change(draft: Draft, body: VerifyCommand) -> Outcome:
+    """Apply a command. One for a test that is no longer running changes nothing."""
+    if isinstance(body, StartVerification):
+        return _start(draft, body)
+    test = draft.storage.verification_of(body.project).running
+    if test is None or test.id != body.id:
+        return Rejected(RejectReason.NOT_FOUND, "the test has ended")
+    if isinstance(body, StartTestCopy):
+        return _start_copy(draft, test, body)
+    _end(draft, test, body)
+    return Done()
+
+
+def can_isolate(state: ClusterState, node: Node) -> bool:
+    """Return True if the node can keep a container from reaching anything but its own job."""
+    return DriverName.DOCKER in node.facts.drivers and in_mesh(state.settings, node)
+
+
+def refusal(state: ClusterState, body: StartVerification) -> str:
+    """Return why the test cannot start, or ""."""
+    job = state.job_named(body.project)
+    if job is None or job.spec.type is not JobType.SERVICE or not project_records(state, job.name):
+        return f"{body.project} is not a project with volumes"
+    if is_preview(state.apps, job.name):
+        return f"{job.name} is a preview, and previews are not backed up"
+    node = state.nodes.get(body.node_id)
+    if node is None or not (node.accepts_tasks and can_isolate(state, node)):
+        return "the node cannot run an isolated copy"
+    for project, test in state.storage.running_tests():
+        if project == job.name or test.node_id == node.id:
+            return f"another test is running on {state.name_of_node(test.node_id)}"
+    copy = RestoreTest(id=body.id, node_id=node.id, started_at_ms=0)
+    is_free = is_test_copy(copy.copy) and copy.copy_id not in state.jobs
+    return "" if is_free and not project_records(state, copy.copy) else "the test's id is invalid"
+
+
+def _start(draft: Draft, body: StartVerification) -> Outcome:
+    if why := refusal(draft.base, body):
+        return Rejected(RejectReason.REFUSED, why)
+    test = RestoreTest(id=body.id, node_id=body.node_id, started_at_ms=draft.now_ms)
+    if rejection := apps.own_copy(draft, body.project, test.copy):
+        return rejection
+    _put(draft, body.project, replace(draft.storage.verification_of(body.project), running=test))
+    announce(draft, "restore_test_started", body.project)
+    return Done()
+
+
+def _start_copy(draft: Draft, test: RestoreTest, body: StartTestCopy) -> Outcome:
+    original = draft.job_named(body.project)
+    entry = None if original is None else original.entry_of(body.version)
+    if entry is None:
+        return Rejected(RejectReason.NOT_FOUND, f"{body.project} no longer has v{body.version}")
+    if why := apps.revoked(draft, entry.spec):
+        return Rejected(RejectReason.FORBIDDEN, why)
+    if draft.job(test.copy_id) is not None or draft.job_count() >= JOBS_MAX:
+        return Rejected(RejectReason.LIMIT, "the cluster has no room for another job")
+    spec = isolated(entry.spec, test.copy, test.node_id)
+    if not spec.groups:
+        return Rejected(RejectReason.REFUSED, f"{body.project} has no service in a container")
+    version = JobVersion(
+        1,
+        spec,
+        draft.now_ms,
+        draft.actor,
+        uses=entry.uses,
+        reason=f"a test of the backup of {body.project}",
+        digests=entry.digests,
+        pinned=entry.pinned,
+        looked_up=entry.looked_up,
+        platforms=entry.platforms,
+        format=entry.format,
+    )
+    job = Job(id=test.copy_id, name=spec.name, versions=(version,), created_at_ms=draft.now_ms)
+    job = network.with_addresses(draft, job, spec)
+    draft.put_job(deployments.begin(draft, job), "submitted")
+    follow_spec(draft, job)
+    return Done()
+
+
+def _end(draft: Draft, test: RestoreTest, body: EndVerification) -> None:
+    _delete_copy(draft, test)
+    failure = body.result.failure
+    failure = failure and replace(failure, detail=failure.detail[:DETAIL_CHARS_MAX])
+    result = replace(body.result, failure=failure)
+    ended = replace(test, ended_at_ms=draft.now_ms, result=result)
+    if result.is_conclusive:
+        _put(draft, body.project, Verification(decided=ended))
+        kind = "restore_test_failed" if failure else "restore_test_passed"
+    else:
+        decided = draft.storage.verification_of(body.project).decided
+        _put(draft, body.project, Verification(decided=decided, skipped=ended))
+        kind = "restore_test_skipped"
+    announce(draft, kind, body.project, failure_detail(failure))
+
+
+def _delete_copy(draft: Draft, test: RestoreTest) -> None:
+    """Remove the copy's job, and leave its Docker volumes to their node to delete."""
+    restores = [one for one in draft.storage.active() if new_name(one.request) == test.copy]
+    for restore in restores[:1]:  # the parts of a restore fail together
+        volume_operations.fail(draft, restore, VolumeFailure(FailureCode.CANCELLED))
+    _ = jobs.delete(draft, c.DeleteJob(test.copy))
+    records = draft.volumes_under(retired_id(test.copy))
+    for record in records:
+        draft.drop_volume(record)
+    storage = draft.storage
+    places = sorted({(record.node_id, record.name) for record in records})
+    copies = [storage.data_of(*place) for place in places]
+    discarded = tuple(
+        DiscardedCopy(node_id=copy.node_id, name=copy.name, copy_id=copy.copy_id)
+        for copy in copies
+        if draft.node(copy.node_id)
+    )
+    draft.storage = replace(
+        storage,
+        data={key: data for key, data in storage.data.items() if data not in copies},
+        discarded=(storage.discarded + discarded)[-DISCARDED_MAX:],
+    )
+    apps.release_copy(draft, test.copy)
+
+
+def _put(draft: Draft, project: str, verification: Verification) -> None:
+    """Store the project's record, and drop those of the projects that have been removed."""
+    records = {**draft.storage.verifications, project: verification}
+    kept = {
+        name: records[name]
+        for name in sorted(records)
+        if records[name].running or draft.job_named(name)
+    }
+    draft.storage = replace(draft.storage, verifications=kept)

@@ -1,0 +1,86 @@
+"""Tests of `max_loss` in a cluster that has too few hosts for a streaming standby."""
+
+from __future__ import annotations
+
+import pytest
+
+from cube.data.recovery.volume_options import archives_wal
+from cube.data.volumes.sets import set_or_alone
+from cube.model import commands as c
+from cube.model.spelling import Spelling
+from cube.model.storage.operations import FailureCode, VolumeFailure, VolumeSettings
+from cube.model.storage.streams import RecordArchive
+from cube.scheduler import weakenings
+from cube.scheduler.project_plans import obstacle
+from cube.volumes.core.backup_schedule import due_at_ms
+from tests.support.builders import facts
+from tests.support.compose_cluster import LINE, ComposeCluster
+from tests.support.scheduler.project_verdicts import POSTGRES
+from tests.support.volumes.restore_tests import WEB, Verifying
+
+SERVICES = {"web": WEB, "db": POSTGRES}
+
+
+def is_archived(cluster: ComposeCluster) -> bool:
+    [task] = cluster.tasks_of("db")
+    return archives_wal(cluster.state, set_or_alone(cluster.state, task.node_id, "shop_tables"))
+
+
+def test_line_needs_a_repository_on_one_host() -> None:
+    cluster = ComposeCluster("a")
+    spec = cluster.command(SERVICES, **LINE).spec
+    assert "volume_repository" in str(obstacle(cluster.state, spec, Spelling()))
+    cluster.do(c.ChangeSettings(volumes=VolumeSettings(repository="/backups")))
+    assert obstacle(cluster.state, spec, Spelling()) is None
+
+
+def test_verdict_names_the_cost_of_losing_the_only_host() -> None:
+    [project] = Verifying(SERVICES).forecast().projects
+    assert not project.is_protected
+    assert project.verdict == (
+        "shop has no failover, because the cluster has one host: losing it would cost about 1m of "
+        "tables, about 1h of uploads, and the time for a rebuild"
+    )
+
+
+@pytest.mark.parametrize("nodes", ["a", "ab", "abc"])
+def test_wal_is_archived_on_any_number_of_hosts_and_only_three_have_leases(nodes: str) -> None:
+    cluster = Verifying(SERVICES, nodes)
+    cluster.fill_standbys()
+    assert is_archived(cluster)
+    assert any(one.is_automatic for one in cluster.state.storage.protected) == (nodes == "abc")
+
+
+def test_files_are_backed_up_hourly_without_a_standby() -> None:
+    cluster = Verifying(SERVICES)
+    uploads = set_or_alone(cluster.state, cluster.node("a"), "shop_uploads")
+    assert due_at_ms(cluster.state, uploads) == cluster.backups[0].at_ms + 3_600_000
+
+
+def test_added_hosts_bring_failover_without_a_deploy() -> None:
+    cluster = Verifying(SERVICES)
+    for name in "bc":
+        cluster.do(c.RegisterNode(facts(name)))
+    cluster.fill_standbys()
+    [project] = cluster.forecast().projects
+    assert project.is_protected
+
+
+def test_removing_the_line_asks_on_one_host_too() -> None:
+    cluster = Verifying(SERVICES)
+    spec = cluster.command(SERVICES).spec
+    losses = " ".join(weakenings.of_deploy(cluster.state, spec, Spelling()))
+    assert "any second" in losses and "daily instead of hourly" in losses
+    assert "fail" not in losses
+
+
+@pytest.mark.parametrize("code", [None, FailureCode.UNSAFE_SETTING])
+def test_archive_begins_only_for_a_suitable_server(code: FailureCode | None) -> None:
+    cluster = Verifying(SERVICES)
+    home = cluster.node("a")
+    cluster.do(
+        RecordArchive(node_id=home, name="shop_tables", failure=VolumeFailure(code) if code else None)
+    )
+    data = cluster.state.storage.data_of(home, "shop_tables")
+    assert bool(data.timeline) == is_archived(cluster) == (code is None)
+    assert data.archive_failure is None
