@@ -35,7 +35,7 @@ from cube.sites.core.proxy_job import unserved_site_findings
 from cube.volumes.core.verification import describe_untested
 
 _ENDED = (JobStatus.STOPPING, JobStatus.STOPPED, JobStatus.COMPLETED)
-_SHORT = ("degraded", "unreachable", "down", "down, deploying")
+_SHORT = ("degraded", "unreachable", "down")
 
 
 def summarize(
@@ -101,7 +101,7 @@ def summarize(
             backup_at=rfc3339(backup_at_ms),
             restore_test=summarize_tests(state, job, now_ms) or describe_untested(state, job),
             preview_of=original,
-            is_short=is_starting or word in _SHORT,
+            is_short=is_starting or word.startswith(_SHORT),
             is_minor=bool(original) or (job.name == INGRESS_JOB and any(serving.values())),
         )
 

@@ -600,6 +600,9 @@ class RestoreTestFailed(JobFinding, frozen=True):
     def summary(self) -> str:
         return f"the backup of {self.job} has failed its restore test"
 
+    def advice(self) -> str:
+        return "fix the cause and back up again; a new test shows how, and clears this if it passes"
+
     def command(self) -> str:
         return f"cube volume verify {self.job}"
 

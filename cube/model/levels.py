@@ -42,6 +42,7 @@ SINCE: dict[str, int] = {
     "EndVerification": 8,
     "FailureCode.DAMAGED": 8,
     "FailureCode.GAVE_WAY": 8,
+    "FailureCode.NOT_STARTED": 8,
     "FailureCode.NO_BACKUP": 8,
     "FailureCode.NO_MEMORY": 8,
     "FailureCode.SERVICE_FAILED": 8,

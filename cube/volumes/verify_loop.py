@@ -145,7 +145,7 @@ class _Run:
         result = await self._wait_for_services(restore.version.spec)
         if result.failure is not None:
             return result
-        return replace(result, checked=await self._check_databases(result.excuses))
+        return await self._check_databases(replace(result, omitted=restore.omitted))
 
     async def watch_room(self) -> VerifyResult:
         """Return once the test must give way."""
@@ -197,20 +197,23 @@ class _Run:
                 return result
             await asyncio.sleep(POLL_S)
 
-    async def _check_databases(self, excused: Container[str]) -> tuple[str, ...]:
-        """Return the groups whose data has passed a check. Raise VolumeFailed if any has not."""
+    async def _check_databases(self, result: VerifyResult) -> VerifyResult:
+        """Add the databases' own verdicts to the result. Raise VolumeFailed if one finds damage."""
         state = self._node.state
         checked = []
+        unchecked = []
         tasks = verification.newest_tasks(state, self._job(self._test.copy))
         for self.service, task in tasks.items():
-            if self.service in excused or not mounted_by(state, task):
+            if self.service in result.excuses or not mounted_by(state, task):
                 continue
             for script in self._loop.checks():
                 if await self._passes(task, script):
                     checked.append(self.service)
                     break
+            if self.service not in checked and verification.should_be_checked(state, task):
+                unchecked.append(self.service)
         self.service = ""
-        return tuple(checked)
+        return replace(result, checked=tuple(checked), unchecked=tuple(unchecked))
 
     async def _passes(self, task: Task, script: str) -> bool:
         try:

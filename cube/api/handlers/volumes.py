@@ -49,6 +49,7 @@ from cube.model.storage.operations import (
     SetAsideCopy,
     VolumeData,
 )
+from cube.model.storage.verifications import is_test_volume
 from cube.model.storage.volumes import RelocateVolume, Volume
 from cube.model.views.answers import Page
 from cube.model.views.volumes import (
@@ -233,6 +234,8 @@ async def list_node_volumes(call: Call) -> Reply[NodeVolumes]:
     names = await call.run_in_slot(
         call.api.tools.listings, call.api.cluster.local_tasks.volume_names
     )
+    discarded = call.state.storage.discarded
+    being_deleted = {copy.engine_name for copy in discarded if is_test_volume(copy.name)}
     items = tuple(
         NodeVolumeView(
             name=name,
@@ -240,6 +243,7 @@ async def list_node_volumes(call: Call) -> Reply[NodeVolumes]:
             reference=reference_of(call.state, node.id, name),
         )
         for name in names
+        if name not in being_deleted
     )
     return call.json(NodeVolumes(node=node.name, items=items))
 

@@ -131,6 +131,10 @@ _TEXTS = {
     FailureCode.NO_BACKUP: ("there is no complete backup yet", "cube volume backup {name}"),
     FailureCode.NO_MEMORY: ("{node} has too little free memory for a copy", "{again}"),
     FailureCode.GAVE_WAY: ("{node} was needed for production", "{again}"),
+    FailureCode.NOT_STARTED: (
+        "its files were restored, but no service with data starts without the outside or the host",
+        "cube volume restore {name} --as NEW_NAME    (to try a copy that has a way out)",
+    ),
     FailureCode.SERVICE_FAILED: (
         "it does not start with the restored data: {detail}",
         "{again}    (while it runs, cube logs shows the output of the copy that it names)",

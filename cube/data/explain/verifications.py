@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from cube.data.explain.failures import describe_command_failure
+from cube.data.volumes.claims import NAMES_SHOWN_MAX
 from cube.model.cluster import ClusterState, Job
 from cube.model.storage.operations import FailureCode
 from cube.model.storage.verifications import Excuse, RestoreTest, Verification
-from cube.model.units import format_duration
+from cube.model.units import format_duration, listed
 from cube.model.views.volumes import FailureView
 
 _EXCUSES = {
@@ -59,9 +62,18 @@ def describe_test_failure(
     return FailureView(code=failure.code.value, what=what, why=why, hint=hint)
 
 
-def describe_excuses(test: RestoreTest) -> tuple[str, ...]:
-    excuses = sorted(test.result.excuses.items())
-    return tuple(f"{name} was not tested, because {_EXCUSES[excuse]}" for name, excuse in excuses)
+def describe_gaps(test: RestoreTest) -> Iterator[str]:
+    """Yield a sentence for each service, database and volume that the test has left out."""
+    result = test.result
+    for name, excuse in sorted(result.excuses.items()):
+        yield f"{name} was not tested, because {_EXCUSES[excuse]}"
+    for name in result.unchecked:
+        yield (
+            f"the database in {name} has started, but its data was not checked, because Cube "
+            "cannot log in or its image has no check that Cube knows"
+        )
+    for name in result.omitted:
+        yield f"volume {name} is not in this backup"
 
 
 def summarize_tests(state: ClusterState, job: Job, now_ms: int) -> str:
@@ -72,6 +84,9 @@ def summarize_tests(state: ClusterState, job: Job, now_ms: int) -> str:
         ago = f"{_in_seconds(now_ms - decided.ended_at_ms)} ago"
         took = _in_seconds(decided.ended_at_ms - decided.started_at_ms)
         passed = f"restore tested {ago}, in {took}"
+        result = decided.result
+        if gaps := [*sorted(result.excuses), *result.unchecked, *result.omitted]:
+            passed += f", except {listed(gaps, NAMES_SHOWN_MAX)}"
         parts.append(f"restore test failed {ago}" if tests.has_failed else passed)
     if tests.running:
         parts.append("a restore test is running")

@@ -122,6 +122,7 @@ class FailureCode(enum.StrEnum):
     NO_BACKUP = "no_backup"
     NO_MEMORY = "no_memory"
     GAVE_WAY = "gave_way"
+    NOT_STARTED = "not_started"
     SERVICE_FAILED = "service_failed"  # the message of the copy's task
     DAMAGED = "damaged"  # the output of a database's own check
     # These are for major upgrades.

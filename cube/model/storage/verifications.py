@@ -30,6 +30,7 @@ _INCONCLUSIVE = (
     FailureCode.NO_SPACE,
     FailureCode.NO_TOOLS,
     FailureCode.NODE_DOWN,
+    FailureCode.NOT_STARTED,
     FailureCode.REFUSED,
     FailureCode.UNREACHABLE,
 )
@@ -54,7 +55,9 @@ class Excuse(enum.StrEnum):
 class VerifyResult(msgspec.Struct, frozen=True, kw_only=True):
     """What a test has found. `service` is the group that the `failure` concerns, if any.
 
-    `checked` lists the groups whose databases have passed their own checks.
+    `checked` lists the groups whose databases have passed their own checks, and `unchecked` those
+    whose databases have started but could not run any. `omitted` lists the volumes that the backup
+    lacks, because they are newer.
     """
 
     backup_at_ms: int = 0
@@ -62,6 +65,8 @@ class VerifyResult(msgspec.Struct, frozen=True, kw_only=True):
     service: str = ""
     excuses: dict[str, Excuse] = {}
     checked: tuple[str, ...] = ()
+    unchecked: tuple[str, ...] = ()
+    omitted: tuple[str, ...] = ()
 
     @property
     def is_conclusive(self) -> bool:

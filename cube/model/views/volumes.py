@@ -461,7 +461,7 @@ class VerificationView(msgspec.Struct, frozen=True, kw_only=True):
     - `status`: `restoring` or `starting` while it runs; then `passed`, `failed`, or `skipped` if
       it has ended without a verdict on the backup.
     - `checked`: the services whose databases have passed their own checks.
-    - `untested`: a sentence for each service that could not run in the copy.
+    - `untested`: a sentence for each service, database and volume that the test left out.
     """
 
     id: str

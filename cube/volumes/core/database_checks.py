@@ -19,6 +19,13 @@ export MYSQL_PWD="${{MARIADB_ROOT_PASSWORD:-${{MYSQL_ROOT_PASSWORD:-$(cat "$file
 if report=$("$check" -u root --silent --all-databases 2>&1); then
     case $report in *[Ee]'rror    :'*) ;; *) exit 0 ;; esac
 fi
-printf '%s\\n' "$report" | tail -n 3
+printf '%s\\n' "$report" | while read -r line; do
+    case $line in
+    [Ee]'rror    :'*) printf '%s\\n' "$table: ${{line#*: }}" ;;
+    *' : '*) ;;
+    *[Ee]rror*) printf '%s\\n' "$line" ;;
+    *) table=$line ;;
+    esac
+done
 exit {DAMAGED}
 """

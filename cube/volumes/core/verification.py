@@ -13,14 +13,16 @@ from cube.data.recovery.isolated_specs import names_outside, needs_host, service
 from cube.data.recovery.migrations import dependents_of
 from cube.data.recovery.project_backups import is_replayable, project_sets
 from cube.data.specs.database_servers import server_of
+from cube.data.specs.redis_settings import redis_settings
 from cube.data.volumes.sets import standbys_of
+from cube.data.volumes.task_volumes import mounted_by
 from cube.model.cluster import ClusterState, Job, JobVersion, Node
 from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId
 from cube.model.job import JobSpec
 from cube.model.lifecycle import Health, TaskState
-from cube.model.storage.operations import FailureCode, VolumeFailure
-from cube.model.storage.requests import OperationKind, StartProjectOperation, StartRestore
+from cube.model.storage.operations import FailureCode, OperationStep, VolumeFailure
+from cube.model.storage.requests import OperationKind, StartProjectOperation, StartRestore, new_name
 from cube.model.storage.verifications import (
     ID_CHARS,
     Excuse,
@@ -49,12 +51,16 @@ NO_ISOLATION = "no node can isolate a copy, because none that accepts tasks has 
 
 
 class Restore(NamedTuple):
-    """What a test restores: the data as of `at_ms`, and the version that ran then."""
+    """What a test restores: the data as of `at_ms`, and the version that ran then.
+
+    `omitted` lists the project's volumes that the backup lacks.
+    """
 
     command: StartProjectOperation
     at_ms: int
     size_bytes: int
     version: JobVersion
+    omitted: tuple[str, ...]
 
 
 def request_for(state: ClusterState, job: Job, id_: str) -> StartVerification | None:
@@ -96,7 +102,9 @@ def due_at_ms(state: ClusterState, job: Job) -> int | None:
     last = state.storage.verification_of(job.name).last
     if last is None:
         return job.created_at_ms + RETRY_MS
-    return last.ended_at_ms + (RETRY_MS if last.result.failure else INTERVAL_MS)
+    failure = last.result.failure
+    may_pass_soon = failure is not None and failure.code is not FailureCode.NOT_STARTED
+    return last.ended_at_ms + (RETRY_MS if may_pass_soon else INTERVAL_MS)
 
 
 def describe_untested(state: ClusterState, job: Job) -> str:
@@ -140,7 +148,7 @@ def plan_restore(
     point = best_point(points)
     own = [source for source in sources if source.is_own and source.key in point.picks]
     for source in own:
-        if is_replayable(state, source.volume_set) and _farthest(source).wal.is_cut:
+        if _has_gap(state, source):
             raise VolumeFailed(FailureCode.WAL_GAP, source.data.name)
     picks = point.picks
     if all(source.is_database for source in own):
@@ -164,7 +172,23 @@ def plan_restore(
     at_ms = max(pick.at_ms for pick in used)
     sizes = {pick.snapshot.id: pick.snapshot.size_bytes for pick in used}
     command = StartProjectOperation(job.name, tuple(parts))
-    return Restore(command, at_ms, sum(sizes.values()), _version_at(job, at_ms))
+    omitted = tuple(one.data.name for one in sources if one.is_own and one not in own)
+    return Restore(command, at_ms, sum(sizes.values()), _version_at(job, at_ms), omitted)
+
+
+def _has_gap(state: ClusterState, source: Source) -> bool:
+    """Return True if the database's WAL is cut, unless its data was replaced after the backup.
+
+    New data always begins a new archive, and gets a backup of its own within minutes.
+    """
+    newest = _farthest(source)
+    is_replaced = any(
+        one.step is OperationStep.DONE and one.step_at_ms > newest.at_ms
+        for one in state.storage.operations
+        if one.request.kind is not OperationKind.BACKUP and not new_name(one.request)
+        if source.data.name in one.request.names
+    )
+    return is_replayable(state, source.volume_set) and newest.wal.is_cut and not is_replaced
 
 
 def _farthest(source: Source) -> VolumeSnapshot:
@@ -236,7 +260,16 @@ def judge(
                 failure=VolumeFailure(FailureCode.SERVICE_FAILED, why), service=name
             )
         excuses[name] = excuse
+    # An excuse is only a guess, so it must not let a backup pass that no service has read.
+    if excuses and not any(mounted_by(state, tasks[name]) for name in steady):
+        return VerifyResult(failure=VolumeFailure(FailureCode.NOT_STARTED), excuses=excuses)
     return VerifyResult(excuses=excuses)
+
+
+def should_be_checked(state: ClusterState, task: Task) -> bool:
+    """Return True if the task seems to run a database that does not check itself when it starts."""
+    group = state.group_of(task)
+    return group is not None and server_of(group) is not None and not redis_settings(state, group)
 
 
 def _is_steady(task: Task, now_ms: int) -> bool:

@@ -33,6 +33,7 @@ PAUSE_S = 0.7  # between a client's writes
 API_TIMEOUT_S = 30
 # A restore may round PostgreSQL's instant down by this much.
 ROUNDING_S = 2.0
+_RESTORE_TESTS = threading.Semaphore(2)  # a node runs one at a time
 _VIEWS = ("volumes", "volume-operations", "tasks")
 
 
@@ -240,7 +241,8 @@ class Scenario:
             product.team.cube("volume", "backup", product.project)
             ended_at = time.time()
             client.wait_for_writes()
-        tested = product.team.cube("volume", "verify", product.project)
+        with _RESTORE_TESTS:
+            tested = product.team.cube("volume", "verify", product.project)
         self.say(f"{client.name}: {'; '.join(tested.splitlines()[2:])}")
         restored_at = time.time()
         product.team.cube("volume", "restore", product.project, "--yes")

@@ -79,7 +79,9 @@ def test_archive_begins_only_for_a_suitable_server(code: FailureCode | None) -> 
     cluster = Verifying(SERVICES)
     home = cluster.node("a")
     cluster.do(
-        RecordArchive(node_id=home, name="shop_tables", failure=VolumeFailure(code) if code else None)
+        RecordArchive(
+            node_id=home, name="shop_tables", failure=VolumeFailure(code) if code else None
+        )
     )
     data = cluster.state.storage.data_of(home, "shop_tables")
     assert bool(data.timeline) == is_archived(cluster) == (code is None)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+
 import pytest
 from msgspec.structs import replace
 
@@ -14,14 +16,15 @@ from cube.model.outcome import Rejected
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.security.privileges import required_privileges
 from cube.model.security.trust import TokenRole, secret_hash
-from cube.model.storage.operations import FailureCode
-from cube.model.storage.verifications import Excuse, VerifyResult
+from cube.model.storage.operations import FailureCode, data_key
+from cube.model.storage.verifications import EndVerification, Excuse, RestoreTest, VerifyResult
 from cube.volumes.core import backup_schedule, verification
 from tests.fakes.served import served
 from tests.support.api.auth import SECRET, bearer
 from tests.support.command_line import cube
 from tests.support.compose_cluster import LINE, ComposeCluster, Tree, service
-from tests.support.volume_operations import start
+from tests.support.volume_operations import data_on, start
+from tests.support.volumes.project_backups import DB, Shop
 from tests.support.volumes.restore_tests import WEB, Verifying
 
 HOUR_MS = 3_600_000
@@ -116,6 +119,39 @@ def test_failing_service_fails_the_test_unless_the_isolation_explains_it(
     assert result.service == ("" if excuse else "extra")
 
 
+def test_backup_does_not_pass_if_only_services_without_data_have_started() -> None:
+    cluster = BrokenInCopy({"web": service("web"), "extra": WEB})
+    result = verdict_on(cluster, "extra")
+    assert result is not None and result.failure and not result.is_conclusive
+
+
+def test_status_names_whatever_a_passed_test_has_left_out() -> None:
+    cluster = Verifying()
+    cluster.begin()
+    result = VerifyResult(excuses={"mail": Excuse.NETWORK}, unchecked=("db",), omitted=("new",))
+    cluster.do(EndVerification("shop", cluster.test.id, result))
+    shown = summarize_tests(cluster.state, cluster.shop, cluster.now_ms)
+    assert shown.endswith("except mail, db, new")
+
+
+def test_volume_that_is_newer_than_the_backup_is_named() -> None:
+    cluster = Verifying()
+    cluster.now_ms += HOUR_MS
+    cluster.deploy({"web": service("web", "uploads:/uploads", "tables:/new")}, **LINE)
+    cluster.begin()
+    restore = verification.plan_restore(cluster.state, cluster.shop, cluster.test, cluster.backups)
+    assert restore.omitted == ("shop_tables",)
+
+
+@pytest.mark.parametrize(
+    ("image", "path", "is_checked"),
+    [("mariadb:11", "/var/lib/mysql", True), ("redis:7", "/data", False), ("web", "/data", False)],
+)
+def test_database_without_a_check_is_reported(image: str, path: str, is_checked: bool) -> None:
+    cluster = Verifying({"web": service(image, f"uploads:{path}")})
+    assert verification.should_be_checked(cluster.state, cluster.tasks_of()[0]) == is_checked
+
+
 def test_service_must_stay_up_for_a_while() -> None:
     cluster = Verifying()
     assert verdict_on(cluster) == VerifyResult()
@@ -129,6 +165,25 @@ def test_backup_that_has_vanished_from_the_repository_fails_the_test() -> None:
     with pytest.raises(VolumeFailed) as raised:
         verification.plan_restore(cluster.state, cluster.shop, cluster.test, [])
     assert VerifyResult(failure=raised.value.failure).is_conclusive
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+async def test_cut_archive_fails_the_test_unless_a_restore_has_just_cut_it(
+    is_restored: bool,
+) -> None:
+    cluster = Shop()
+    if is_restored:
+        await cluster.begin("restore shop -y")
+        cluster.finish()
+    storage = cluster.state.storage
+    data = replace(data_on(cluster, "a", DB), timeline="first")
+    storage = replace(storage, data=storage.data | {data_key(data.node_id, DB): data})
+    state = replace(cluster.state, storage=storage)
+    base, files = cluster.backups
+    backups = [replace(base, wal=replace(base.wal, is_cut=True)), files]
+    test = RestoreTest(id="0123abcd", node_id=cluster.node("b"), started_at_ms=0)
+    with contextlib.nullcontext() if is_restored else pytest.raises(VolumeFailed, match="wal_gap"):
+        verification.plan_restore(state, state.jobs[state.job_names["shop"]], test, backups)
 
 
 def is_due(cluster: Verifying, in_ms: int) -> bool:

@@ -11,7 +11,7 @@ from cube.api.handlers.storage.lookup import require_repository
 from cube.api.handlers.storage.operations import new_operation_id
 from cube.api.lookup import find_job
 from cube.api.render import rfc3339
-from cube.data.explain.verifications import describe_excuses, describe_test_failure, tests_of
+from cube.data.explain.verifications import describe_gaps, describe_test_failure, tests_of
 from cube.model.cluster import ClusterState, Job
 from cube.model.views.volumes import VerificationView
 from cube.volumes.core.verification import NO_ISOLATION, request_for
@@ -27,6 +27,9 @@ async def verify_project(call: Call) -> Reply[VerificationView]:
         if (request := request_for(call.state, job, new_operation_id(call))) is None:
             hint = "cube node ls    (the network needs an agent that runs as root)"
             raise Problem("refused", NO_ISOLATION, hint=hint)
+        if any(test.node_id == request.node_id for _, test in call.state.storage.running_tests()):
+            detail = "another project is being tested, and each node runs one test at a time"
+            raise Problem("refused", detail, hint="the same command in a few minutes")
         _ = await call.propose(request, data)
     return call.json(_view(call.state, job), HTTPStatus.ACCEPTED)
 
@@ -58,6 +61,6 @@ def _view(state: ClusterState, job: Job) -> VerificationView:
         duration=max(0, test.ended_at_ms - test.started_at_ms) / 1000,
         backup_at=rfc3339(result.backup_at_ms),
         checked=result.checked,
-        untested=describe_excuses(test),
+        untested=tuple(describe_gaps(test)),
         failure=describe_test_failure(state, job.name, test),
     )
