@@ -69,6 +69,7 @@ nav:
   - Internals:
       - architecture.md
       - internals/failover.md
+      - internals/testing.md
       - internals/extending.md
       - internals/benchmarks.md
       - dependencies.md

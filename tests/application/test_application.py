@@ -121,8 +121,6 @@ def back_up_and_read_with_plain_restic(team: Team, s3: S3Server) -> None:
 
     wait_for("the scheduled backups have ended", is_idle, COMMAND_TIMEOUT_S)
     team.cube("volume", "backup", "notes")
-    tested = team.cube("volume", "verify", "notes")
-    assert "the database in db has passed" in tested and "warning" not in tested
     wait_for(
         "the cluster has saved itself",
         lambda: all(f"cluster-{part}:" in restic("snapshots") for part in ("state", "images")),

@@ -11,16 +11,13 @@ processes. Uploads that it destroys in this way are only reported.
 
 from __future__ import annotations
 
-import contextlib
 import datetime
 import itertools
 import json
 import os
 import re
-import threading
 import time
-import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -29,6 +26,7 @@ import pytest
 from tests.application.base_images import CADDY, POSTGRES, import_image
 from tests.application.recording import Timeline
 from tests.application.story import COMPOSE, SITE, STEPS, WAIT_S, Reader, keep_own_proxy, new_reader
+from tests.application.writer import SYNCED, Writer
 from tests.e2e.harness import wait_for
 from tests.faults.networks import CLIENTS
 from tests.faults.traffic.visitor import Visitor
@@ -47,60 +45,12 @@ pytestmark = [
 ]
 
 BACK_WITHIN_S = 60.0
-PAUSE_S = 0.2  # between a visitor's writes
-STEADY_WRITES = 10  # this many in a row show that the site is back
-SYNCED = "synced"  # the application flushes the uploads whose keys begin with this
 PLAN, TASKS = "cube plan lose", "cube ps notes"
 SALVAGE = "cube volume salvage notes"
 LINES = list(STEPS)
 MOVE = LINES[: LINES.index(SALVAGE)]
 *BACK_UP, REBUILD = LINES[LINES.index(SALVAGE) + 1 :]
 RECORDING = os.environ.get("CUBE_TEST_RECORDING")
-
-
-class Writer:
-    """A visitor who keeps writing notes, and adds those that the site confirms to `ledger`."""
-
-    def __init__(self, visitor: Visitor, ledger: set[str]) -> None:
-        self._visitor, self._ledger = visitor, ledger
-        self._prefixes = itertools.cycle(("", SYNCED))
-        self._confirmed_at: list[float] = []
-        self._steady_at: list[float] = []  # when the writes since the last failure were sent
-
-    def write(self) -> None:
-        key = next(self._prefixes) + uuid.uuid4().hex
-        sent_at = time.monotonic()
-        with contextlib.suppress(OSError):
-            if self._visitor.request("POST", f"/{key}").status == 200:
-                self._ledger.add(key)
-                self._confirmed_at.append(time.monotonic())
-                self._steady_at.append(sent_at)
-                return
-        self._steady_at = []
-
-    def is_steady(self, since: float = 0.0) -> bool:
-        return sum(at > since for at in self._steady_at) >= STEADY_WRITES
-
-    def back_at(self, since: float) -> float:
-        """Return the end of the longest time without a confirmed write."""
-        times = [since, *(at for at in self._confirmed_at if at > since)]
-        return max(itertools.pairwise(times), key=lambda pair: pair[1] - pair[0])[1]
-
-    @contextlib.contextmanager
-    def writing(self) -> Iterator[Writer]:
-        stopped = threading.Event()
-
-        def keep_writing() -> None:
-            while not stopped.wait(PAUSE_S):
-                self.write()
-
-        with ThreadPoolExecutor(1) as pool:
-            running = pool.submit(keep_writing)
-            try:
-                yield self
-            finally:
-                stopped.set()
-            running.result()
 
 
 def test_application_moves_to_three_hosts_and_survives_the_loss_of_each_and_then_of_all(

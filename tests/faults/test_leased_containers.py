@@ -17,6 +17,7 @@ import pytest
 from tests.e2e.harness import Json, wait_for
 from tests.faults.cluster import Agent
 from tests.faults.networked import Networked, networked
+from tests.support.protection import is_protected
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker]
 
@@ -141,14 +142,10 @@ def test_running_project_gets_a_lease_and_fails_over_in_order(cluster: Networked
     def volumes() -> list[Json]:
         return list((other.try_get("/v1/volumes") or {"items": []})["items"])
 
-    def is_protected() -> bool:
-        standbys = filter(None, (volume["standby"] for volume in volumes()))
-        return any(standby["status"] == "ok" and standby["automatic"] for standby in standbys)
-
     with exit_of(cluster, node, task) as exited:
         file.write_text(PROJECT + "x-cube: {max_loss: 1m}")
         cluster.cube("run", "--detach", str(file))
-        wait_for("it is protected", is_protected, TIMEOUT_S)
+        wait_for("it is protected", lambda: is_protected(other, "wiki"), TIMEOUT_S)
         assert not select.select([exited], [], [], 0)[0], "the container was restarted"
         node.kill()
         try:

@@ -120,6 +120,9 @@ FEATURES = {
     "backups": (
         "tests/e2e/jobs/test_volume_backup.py::test_restore_brings_back_what_the_before_command_wrote"
     ),
+    "testing a backup": (
+        "tests/faults/data/test_verify.py::test_copy_passes_without_reaching_anybody_and_is_deleted"
+    ),
     "systemd": "tests/faults/test_systemd.py",
     "parity with Docker Compose": "tests/faults/test_compose_differential.py",
     "keeping data": (

@@ -20,6 +20,7 @@ from tests.e2e.harness import Json, wait_for
 from tests.faults.cluster import Agent
 from tests.faults.networked import empty_hosts
 from tests.support.programs import require
+from tests.support.protection import is_protected
 
 T = TypeVar("T")
 
@@ -191,6 +192,10 @@ class Bank:
         )
         self.team.command_host = agents[2].number
         return agents[0], agents[1], agents[2]
+
+    def wait_until_protected(self) -> None:
+        agent = self.team.cluster.agents[self.team.command_host - 1]
+        self.wait("the project is protected", lambda: is_protected(agent, "bank"))
 
     def wait(self, what: str, condition: Callable[[], T | None]) -> T:
         try:

@@ -86,12 +86,6 @@ def wait_for_visit(bank: Bank, release: int) -> None:
     bank.wait(f"release {release} serves", lambda: int(bank.sql(query)) > before)
 
 
-def is_protected(bank: Bank) -> bool:
-    agent = bank.team.cluster.agents[bank.team.command_host - 1]
-    projects = (agent.try_get("/v1/forecast") or {}).get("projects", ())
-    return any(project["verdict"].startswith("bank is protected") for project in projects)
-
-
 def test_project_fails_over_whenever_its_host_loses_power_during_a_deploy(tmp_path: Path) -> None:
     if why := clocks.why_no_clocks():
         pytest.skip(why)
@@ -105,7 +99,7 @@ def test_project_fails_over_whenever_its_host_loses_power_during_a_deploy(tmp_pa
         with bank.writing():
             for release, moment in enumerate(("submitted", "migrating", "migrated"), start=2):
                 home, standby, _ = bank.wait_until_in_sync()
-                bank.wait("the project is protected", lambda: is_protected(bank))
+                bank.wait_until_protected()
                 open_gate = f"insert into gates values ({release})"
                 deploy(bank, release, "--detach")
                 if moment != "submitted":

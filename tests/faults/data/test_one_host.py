@@ -122,10 +122,10 @@ def test_one_host_undoes_a_migration_is_rebuilt_and_grows_into_three(tmp_path: P
 
         cube("cluster", "settings", "volume_backups=on", "--yes")
         cluster.grow(3)
-        home, _, _ = bank.wait_until_in_sync()
-        bank.wait("it is protected", lambda: "bank is protected" in cube("status", "bank"))
+        bank.wait_until_protected()
         undo_bad_migrations(bank)
-        bank.wait_until_in_sync()
+        home, _, _ = bank.wait_until_in_sync()
+        bank.wait_until_protected()
         with bank.writing():
             bank.pull_plug(home)
             bank.wait_for_commit()

@@ -74,9 +74,6 @@ def test_running_project_gains_and_loses_the_line_without_losing_data(tmp_path: 
             times = {(found[name]["standby"] or {}).get("good_until") for name in JOINED}
             return len(times) == 1 and None not in times
 
-        def is_protected() -> bool:
-            return all((one["standby"] or {}).get("automatic") for one in volumes().values())
-
         deploy("")
         for name in "web", "queue":
             team.cube("exec", f"bank/{name}", "--", "sh", "-c", f"echo {name} >/files/own")
@@ -97,8 +94,7 @@ def test_running_project_gains_and_loses_the_line_without_losing_data(tmp_path: 
             team.cube(*command.split())
             bank.wait("the other data is copied at one instant", is_one_copy)
             home, _, _ = bank.wait_until_in_sync()
-            # An automatic failover also needs leases, which the tasks get after the first copy.
-            bank.wait("the project is protected", is_protected)
+            bank.wait_until_protected()
             bank.pull_plug(home)
             bank.wait_for_commit()
             bank.wait(
@@ -128,12 +124,9 @@ def test_database_with_further_volumes_outlives_its_agent_and_loses_no_commit(
         (tmp_path / "pg.conf").write_text("listen_addresses = '*'\nwork_mem = 7MB\n")
         team.cube("run", "compose.yaml")
 
-        def is_protected() -> bool:
-            return bool((bank.volume().get("standby") or {}).get("automatic"))
-
         with bank.writing():
             primary, target, third = bank.wait_until_in_sync()
-            bank.wait("the project is protected", is_protected)
+            bank.wait_until_protected()
             assert "no commit in db" in team.cube("plan", "lose")
             started = bank.sql("select pg_postmaster_start_time()")
             primary.terminate()
@@ -143,7 +136,7 @@ def test_database_with_further_volumes_outlives_its_agent_and_loses_no_commit(
             assert "its agent was stopped" in team.cube("status")
             bank.wait_for_commit()
             cluster.wait_ready(cluster.start(primary))
-            bank.wait("the project is protected again", is_protected)
+            bank.wait_until_protected()
             assert bank.sql("select pg_postmaster_start_time()") == started
             bank.pull_plug(primary)
             bank.wait_for_commit()

@@ -104,7 +104,6 @@ def received(name_server: socket.socket) -> bytes:
     return b"".join(packets)
 
 
-@pytest.mark.variation
 def test_copy_passes_without_reaching_anybody_and_is_deleted(bank: Bank) -> None:
     cluster, cube = bank.team.cluster, bank.team.cube
     with contextlib.ExitStack() as stack:
