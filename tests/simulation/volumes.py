@@ -29,6 +29,7 @@ from cube.model.storage.requests import (
     is_for_drain,
 )
 from cube.model.storage.standbys import Standby, log_id
+from cube.model.storage.verifications import is_test_volume
 from cube.ports.standbys import Promoter, RoundResult
 from cube.ports.volumes import LocalVolumes, OnProgress
 from cube.volumes.core.standby_rounds import copied_set, may_run
@@ -295,7 +296,9 @@ class Disk:
         if is_in_use or name in self.mounted:
             raise VolumeFailed(FailureCode.ENGINE, "volume is in use")
         self._volumes.cluster.note(f"{self._host.name} deletes {name}")
-        self._volumes.check_expendable(self._host, self._volumes.on(self._host).pop(name, Data()))
+        data = self._volumes.on(self._host).pop(name, Data())
+        if not is_test_volume(name):  # that has only what the repository has
+            self._volumes.check_expendable(self._host, data)
 
     async def is_in_use(self, name: str) -> bool:
         await self._engine()

@@ -13,6 +13,7 @@ from collections.abc import Callable, Container, Iterable, Iterator
 from typing import NamedTuple
 
 from cube.model.storage.operations import STAGING_PREFIX
+from cube.model.storage.verifications import is_test_volume
 from tests.simulation.cluster import Cluster
 from tests.simulation.host import Host, wall_ms
 from tests.simulation.volumes import Data
@@ -196,9 +197,9 @@ class Ledger:
     def _copies(self, name: str) -> Iterator[tuple[Host, Data]]:
         for host in self._cluster.hosts.values():
             for engine_name, data in self._disk_of(host).items():
-                is_staged = engine_name.startswith(STAGING_PREFIX)
+                is_temporary = engine_name.startswith(STAGING_PREFIX) or is_test_volume(engine_name)
                 for copy in data, *data.rounds.values():
-                    if copy.lineage == name and copy.is_whole and not is_staged:
+                    if copy.lineage == name and copy.is_whole and not is_temporary:
                         yield host, copy
 
     def exposure_s(self, name: str) -> float | None:
