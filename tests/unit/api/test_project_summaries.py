@@ -56,9 +56,9 @@ def test_project_that_is_down_for_a_deploy_is_not_passed_over() -> None:
     cluster = protected()
     assert not summary_of(cluster).is_short
     cluster.do(c.RestartJob("shop"))
-    while cluster.tasks_of("db") and cluster.tasks_of("web"):
-        cluster.now_ms += 1_000
-        cluster.plan()
+    cluster.plan()
+    cluster.advance_tasks()  # the nodes pull the images
+    cluster.plan()
     found = summary_of(cluster)
     assert (found.state, found.is_short) == ("down, deploying", True)
 
