@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from unittest.mock import AsyncMock
 
 import pytest
 
 from cube.data.recovery.abandoned_copies import abandoned_copies
 from cube.model import commands as c
+from cube.model.errors import DriverFailed
 from cube.model.finding_records import FindingCode
 from cube.model.findings import DETAIL_CHARS_MAX, Finding
 from cube.model.lifecycle import NodeStatus
@@ -93,6 +95,20 @@ async def test_salvage_dismisses_and_deletes_only_if_each_is_agreed(
     assert len(abandoned_copies(api.world.state)) == (0 if deletes else 2)
     assert ("cube volume ack shop" in done.err) != dismisses
     assert ("cube volume rm shop --abandoned" in done.err) != deletes
+
+
+@pytest.mark.parametrize("refusals", [1, 100])
+async def test_salvage_waits_for_a_copy_in_use_and_succeeds_either_way(
+    api: Served, monkeypatch: pytest.MonkeyPatch, refusals: int
+) -> None:
+    in_use = DriverFailed("volume_in_use", "it is still used by a container", transient=True)
+    outcomes = [*[in_use] * refusals, True, True]
+    monkeypatch.setattr(type(api.local_tasks), "remove_volume", AsyncMock(side_effect=outcomes))
+    monkeypatch.setattr("cube.cli.commands.volumes.salvage.DELETE_RETRY_S", 0)
+    come_back(api.world, 1)
+    done = await cube(api, "volume salvage shop", stdin=TerminalInput("y\n" * 3))
+    assert done.code == 0, done.err
+    assert ("cube volume rm shop --abandoned" in done.err) == (refusals > 1)
 
 
 @pytest.mark.parametrize("is_salvaged", [False, True])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Iterator, Mapping, Sequence
 
 import click
@@ -22,6 +23,8 @@ from cube.model.units import format_size, plural
 from cube.model.views.volumes import FailoverView, SalvageView, SetAsideView
 
 LEFT_OUT_SHOWN_MAX = 5
+DELETE_ATTEMPTS_MAX = 15
+DELETE_RETRY_S = 1.0
 _CAUTION = (
     "nothing is deleted; a file that was being written when its host failed may be incomplete"
 )
@@ -123,10 +126,27 @@ def _offer_to_delete(
                 f"to keep a copy: cube volume export {copy.address} DIRECTORY"
             )
     question = f"Permanently delete the old copies on {_nodes(copies)}{settings.at_cluster}?"
-    deleted = copies if copies and agrees(clean(question), losses) else []
-    delete_copies(settings.client, deleted)
+    agreed = copies if copies and agrees(clean(question), losses) else []
+    deleted = [copy for copy in agreed if _delete_when_unused(settings.client, copy)]
     if kept := [copy for copy in results if copy not in deleted]:
         note(_removal_note(name, kept))
+
+
+def _delete_when_unused(client: Client, copy: SetAsideView) -> bool:
+    """Delete a copy once the containers that read it have gone. Return False if they remain."""
+    why = ""
+    for _ in range(DELETE_ATTEMPTS_MAX):
+        try:
+            delete_copies(client, [copy])
+        except ApiProblem as problem:
+            if problem.code != "refused":
+                raise
+            why = problem.detail
+            time.sleep(DELETE_RETRY_S)
+        else:
+            return True
+    note(f"warning: {why}")
+    return False
 
 
 def ready_nodes(client: Client) -> set[str]:
