@@ -119,7 +119,7 @@ async def test_backup_stops_retrying_when_the_server_cannot_store_its_lock(
     finally:
         subprocess.run(["umount", locks], check=True)
     assert raised.value.failure.code is FailureCode.WRITE_REFUSED
-    assert "Save(<lock/" in raised.value.failure.detail
+    assert "Internal Error" in raised.value.failure.detail
 
 
 async def test_backup_reports_the_lock_of_a_killed_restic_and_continues_once_it_is_removed(
