@@ -56,7 +56,7 @@ def _undone_tasks(state: ClusterState, job: Job, at_ms: int) -> list[Task]:
     if state.level < LEVEL_0_7:
         groups = {task.group for task in completed if task.group in job.spec.groups}
         return [task for task in ended if task.group in groups]
-    # The current version's failure stands, because it would only damage the data again.
+    # Do not repeat a migration that failed in the current version: it would damage the data again.
     replaced = [
         task
         for task in later

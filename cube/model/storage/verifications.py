@@ -53,7 +53,7 @@ class Excuse(enum.StrEnum):
 
 
 class VerifyResult(msgspec.Struct, frozen=True, kw_only=True):
-    """What a test has found. `service` is the group that the `failure` concerns, if any.
+    """The findings of a restore test. `service` is the group that the `failure` concerns, if any.
 
     `checked` lists the groups whose databases have passed their own checks, and `unchecked` those
     whose databases have started but could not run any. `omitted` lists the volumes that the backup
@@ -93,7 +93,7 @@ class RestoreTest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Verification(msgspec.Struct, frozen=True, kw_only=True):
-    """A project's tests: the one that is running, the last with a verdict, and a later one without."""
+    """A project's running test, its last verdict, and any test that was skipped since then."""
 
     running: RestoreTest | None = None
     decided: RestoreTest | None = None

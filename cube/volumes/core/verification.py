@@ -51,7 +51,7 @@ NO_ISOLATION = "no node can isolate a copy, because none that accepts tasks has 
 
 
 class Restore(NamedTuple):
-    """What a test restores: the data as of `at_ms`, and the version that ran then.
+    """The backup that a test restores: the data as of `at_ms`, and the version that ran then.
 
     `omitted` lists the project's volumes that the backup lacks.
     """

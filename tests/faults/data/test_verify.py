@@ -150,7 +150,7 @@ def test_copy_passes_without_reaching_anybody_and_is_deleted(bank: Bank) -> None
 
 
 def plant_gap(bank: Bank) -> None:
-    """Upload the WAL in three more pieces, and delete the second."""
+    """Upload the WAL in three more pieces, and delete every piece but the last."""
     for name in "a", "b", "c":
         bank.sql(f"create table {name} ()", "select pg_switch_wal()", f"drop table {name}")
         bank.team.cube(

@@ -244,7 +244,7 @@ def test_copy_runs_beside_the_standby_and_gives_way_to_a_failover() -> None:
     assert verification.must_give_way(cluster.state, cluster.test)
 
 
-def test_nobody_can_deploy_under_the_name_of_a_copy() -> None:
+def test_deploy_under_the_name_of_a_copy_is_rejected() -> None:
     cluster = Verifying()
     command = cluster.command({"web": service("web")})
     assert isinstance(cluster.do(replace(command, spec=replace(command.spec, name=COPY))), Rejected)
