@@ -6,18 +6,30 @@ after that, so that it can be replayed to the instant of the freeze.
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Iterable
 
+from cube.data.deploys.belongings import external_volumes
 from cube.data.recovery.volume_options import archives_wal, backup_options
 from cube.data.specs.plan import Exemption, parts_of
 from cube.data.volumes.claims import names_protected_project, records_named
+from cube.data.volumes.owners import is_external
 from cube.data.volumes.sets import VolumeSet, app_of, jobs_of_set, set_or_alone
 from cube.model.cluster import ClusterState
 from cube.model.job import JobSpec
+from cube.model.levels import LEVEL_0_7
 from cube.model.security.apps import NameKind
 from cube.model.storage.operations import OperationStep
 from cube.model.storage.requests import StartBackup, StartVolumeOperation
-from cube.model.storage.volumes import Volume, VolumeKind, retired_id, written_by
+from cube.model.storage.volumes import Volume, VolumeKind, named_volumes_of, retired_id, written_by
+
+
+class _Claim(enum.IntEnum):
+    """A job's claim to a volume that others mount too. The volume belongs to the highest."""
+
+    GUEST = 0  # it declares the volume external
+    FIXED_NAME = 1  # the volume is not named after it
+    OWNER = 2
 
 
 def project_records(state: ClusterState, project: str) -> list[Volume]:
@@ -32,11 +44,36 @@ def project_records(state: ClusterState, project: str) -> list[Volume]:
 def _is_own(state: ClusterState, record: Volume) -> bool:
     if record.is_dropped or record.kind is VolumeKind.HOST_DIRECTORY:
         return False
-    app = app_of(state.apps, NameKind.VOLUME.of(record.name))
-    if app not in ("", app_of(state.apps, NameKind.JOB.of(record.job))):
+    if _is_withheld(state, record):
         return False
     others = (other for other in records_named(state, record.name) if other.job != record.job)
-    return not record.is_external or all(other.is_external or other.is_retired for other in others)
+    rivals = (_claim(state, other) for other in others if not other.is_retired)
+    return all(rival <= _claim(state, record) for rival in rivals)
+
+
+def _is_withheld(state: ClusterState, record: Volume) -> bool:
+    """Return True if the volume is another application's, or the job's has lost its grant."""
+    name = NameKind.VOLUME.of(record.name)
+    app = app_of(state.apps, NameKind.JOB.of(record.job))
+    if app_of(state.apps, name) not in ("", app):
+        return True
+    if state.level < LEVEL_0_7 or not app or record.is_anonymous:
+        return False
+    return not state.apps[app].may_use(name)
+
+
+def _claim(state: ClusterState, record: Volume) -> _Claim:
+    """Return the job's claim to the volume, according to the last version that mounted it."""
+    job = state.jobs.get(record.job_id)
+    if job is None or state.level < LEVEL_0_7:
+        return _Claim.GUEST if record.is_external else _Claim.OWNER
+    specs = (entry.spec for entry in reversed(job.versions))
+    spec = next((spec for spec in specs if record.name in named_volumes_of(spec)), job.spec)
+    if is_external(spec, record.name):
+        return _Claim.GUEST
+    # A record is not marked until the job's next version.
+    is_marked = record.is_external or record.name in external_volumes(job)
+    return _Claim.FIXED_NAME if is_marked else _Claim.OWNER
 
 
 def project_sets(state: ClusterState, project: str) -> list[VolumeSet]:

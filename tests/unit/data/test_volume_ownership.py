@@ -7,11 +7,13 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from cube.data.recovery.project_backups import project_records
 from cube.data.specs.database_servers import server_of
 from cube.data.volumes import owners as volume_owners
 from cube.model import commands as c
 from cube.model.levels import OLDEST_LEVEL
 from cube.model.outcome import JobAccepted, Outcome, PlanApplied, Rejected
+from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.spelling import COMPOSE_FILE
 from cube.scheduler.why.explain import explain
 from tests.support.compose_cluster import ComposeCluster, Tree, service
@@ -96,6 +98,50 @@ def test_guest_waits_for_a_volume_that_was_lost_with_its_host() -> None:
     cluster.do(c.RemoveNode(cluster.node(home)))
     submit(cluster, "report", {"web": WEB}, EXTERNAL)
     assert homes(cluster, "report", "web") == []
+
+
+def restored_with(cluster: ComposeCluster, project: str) -> set[str]:
+    return {record.name for record in project_records(cluster.state, project)}
+
+
+@pytest.mark.parametrize("name", ["files", "shop_files"])
+@pytest.mark.parametrize("redeployed", [(), ("shop",), ("report",), ("shop", "report")])
+def test_shared_volume_is_restored_only_with_its_owner(
+    name: str, redeployed: tuple[str, ...]
+) -> None:
+    cluster = ComposeCluster()
+    volumes = {"shop": {"name": name}, "report": {"name": name, "external": True}}
+    for project in volumes:
+        submit(cluster, project, {"web": WEB}, {"uploads": volumes[project]})
+    for project in redeployed:
+        submit(cluster, project, {"web": WEB | {"user": "1"}}, {"uploads": volumes[project]})
+    assert restored_with(cluster, "shop") == {name}
+    assert restored_with(cluster, "report") == set()
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_former_guest_does_not_restore_the_volume(is_removed: bool) -> None:
+    cluster = ComposeCluster()
+    submit(cluster, "shop", {"web": WEB})
+    submit(cluster, "shop", {"web": WEB | {"user": "1"}})
+    submit(cluster, "report", {"web": WEB}, EXTERNAL)
+    submit(cluster, "report", {"web": service("web")}, {})
+    if is_removed:
+        cluster.do(c.DeleteJob("report"))
+        cluster.roll()
+    assert restored_with(cluster, "report") == set()
+
+
+def test_external_volume_is_restored_with_its_only_user_until_the_grant_is_revoked() -> None:
+    cluster = ComposeCluster()
+    submit(cluster, "shop", {"web": WEB})
+    cluster.do(c.DeleteJob("shop"))
+    cluster.do(ChangeApp("report", AppAction.ASSIGN, ("job=report",)))
+    cluster.do(ChangeApp("report", AppAction.GRANT, ("volume=files",)))
+    submit(cluster, "report", {"web": WEB}, EXTERNAL)
+    assert restored_with(cluster, "report") == {"files"}
+    cluster.do(ChangeApp("report", AppAction.REVOKE, ("volume=files",)))
+    assert restored_with(cluster, "report") == set()
 
 
 def test_guest_cannot_become_an_owner_by_dropping_external() -> None:
