@@ -59,7 +59,8 @@ def refusal(state: ClusterState, body: StartVerification) -> str:
     if node is None or not (node.accepts_tasks and can_isolate(state, node)):
         return "the node cannot run an isolated copy"
     for project, test in state.storage.running_tests():
-        if project == job.name or test.node_id == node.id:
+        # A caller can choose the id, and would get the other project's copy by repeating it.
+        if project == job.name or test.node_id == node.id or test.id == body.id:
             return f"another test is running on {state.name_of_node(test.node_id)}"
     copy = RestoreTest(id=body.id, node_id=node.id, started_at_ms=0)
     is_free = is_test_copy(copy.copy) and copy.copy_id not in state.jobs

@@ -12,12 +12,18 @@ from cube.data.explain.verifications import summarize_tests
 from cube.data.recovery.isolated_specs import isolated
 from cube.model import commands as c
 from cube.model.errors import VolumeFailed
-from cube.model.outcome import Rejected
+from cube.model.outcome import Done, Rejected
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.security.privileges import required_privileges
 from cube.model.security.trust import TokenRole, secret_hash
 from cube.model.storage.operations import FailureCode, data_key
-from cube.model.storage.verifications import EndVerification, Excuse, RestoreTest, VerifyResult
+from cube.model.storage.verifications import (
+    EndVerification,
+    Excuse,
+    RestoreTest,
+    StartVerification,
+    VerifyResult,
+)
 from cube.volumes.core import backup_schedule, verification
 from tests.fakes.served import served
 from tests.support.api.auth import SECRET, bearer
@@ -264,6 +270,16 @@ async def test_app_token_tests_only_its_own_project() -> None:
             assert response.status == 202
         await api.get(path, 200, **own)
         await api.problem("GET", path, 404, headers=other)
+
+
+def test_project_cannot_take_another_projects_copy_by_repeating_its_id() -> None:
+    cluster = Verifying(nodes="ab")
+    cluster.do(cluster.command({"web": WEB}, name="blog"))
+    cluster.roll()
+    cluster.begin()
+    [idle] = set(cluster.state.nodes) - {cluster.test.node_id}
+    assert isinstance(cluster.do(StartVerification("blog", cluster.test.id, idle)), Rejected)
+    assert cluster.do(StartVerification("blog", "0123abcd", idle)) == Done()
 
 
 async def test_cluster_that_cannot_isolate_a_copy_refuses_the_test() -> None:
