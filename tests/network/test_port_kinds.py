@@ -14,7 +14,7 @@ import pytest
 
 from cube.model.job import Protocol
 from cube.model.network.addressing import gateway, service_address, task_address
-from cube.network.core.values import Endpoint, HostPort, PortRange
+from cube.network.core.values import Endpoint, HostPort, PortEndpoints, PortRange
 from cube.worker.adapters.held_ports import HeldPorts
 from tests.faults.networks import inside
 from tests.network.lab import PORT, RANGE, SILENCE_S, Lab, echoes_large_payload, until
@@ -30,7 +30,8 @@ TCP, UDP = Protocol.TCP, Protocol.UDP
 def own_cluster(lab: Lab) -> Iterator[None]:
     """Undo the test's changes, because the lab is shared."""
     before = lab.cluster
-    fresh: dict[str, object] = {"published": {}, "host_ports": {}, "services": {}, "processes": {}}
+    names = "published", "host_ports", "services", "by_port", "processes"
+    fresh: dict[str, object] = {name: {} for name in names}
     lab.cluster = type(before)(**vars(before) | fresh | {"tasks": dict(before.tasks)})
     yield
     lab.cluster = before
@@ -139,6 +140,21 @@ def test_internal_task_reaches_its_peers_and_nothing_else(lab: Lab) -> None:
     assert set(lab.ask("2t2", WEB)) == {f"1t2 saw {DB2}"}
     with lab.resolving(1, "names", gateway(RANGE, 1)):
         assert lab.ask_udp("1t2", gateway(RANGE, 1), 53) == f"names saw {WEB}"
+
+
+def test_internal_task_reaches_a_process_task_only_by_its_service_address(lab: Lab) -> None:
+    node, client = lab.cluster.tasks[WEB]
+    lab.cluster.tasks[WEB] = (node, msgspec.structs.replace(client, is_internal=True))
+    process = (Endpoint(gateway(RANGE, 1), 6000),)
+    lab.cluster.processes = {1: ((TCP, 6000),)}
+    lab.cluster.by_port = {9: (PortEndpoints(TCP, 80, process),)}
+    lab.cluster.services = {9: ()}
+    lab.cluster.published = {(TCP, 8090): process}
+    lab.apply()
+    with lab.listening(1, "process", "", 6000):
+        assert set(lab.ask("1t2", service_address(RANGE, 9), 80)) == {f"process saw {WEB}"}
+        for port in (6000, 8090):
+            assert set(lab.ask("1t2", lab.address(1), port)) == {"ConnectionRefusedError"}
 
 
 def test_task_that_becomes_internal_loses_only_its_outbound_connections(lab: Lab) -> None:

@@ -389,9 +389,10 @@ def _input(wanted: NodeNetwork, names: Names, port: int, all_interfaces: str, tu
     {_each("fib daddr type local", unserved, "goto refuse")}
     iifname {{ {all_interfaces} }} ct state established,related {accept}
     iifname {names.tunnel} ip daddr {gate} udp dport {INBOUND_PORT} {accept}
+    iifname {names.gateway} ip saddr . tcp dport @dashboard {accept}
+    iifname {names.gateway} ip saddr @internal ct original ip daddr != {wanted.range} goto refuse
     iifname {{ {all_interfaces} }} meta l4proto . th dport @processes {accept}
     ct status & dnat == dnat meta l4proto . th dport @processes {accept}
-    iifname {names.gateway} ip saddr . tcp dport @dashboard {accept}
     iifname {{ {names.tunnel}, {names.inbound} }} icmp type echo-request {accept}
     iifname {{ {names.tunnel}, {names.inbound} }} goto refuse
     iifname {names.gateway} ip saddr @internal ip daddr != {gate} goto refuse
