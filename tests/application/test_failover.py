@@ -22,6 +22,7 @@ from tests.faults.cluster import Agent
 from tests.faults.data.failovers import seconds
 from tests.faults.data.postgres import finished_second
 from tests.faults.networks import CLIENTS
+from tests.support.protection import are_standbys_automatic
 from tests.support.servers.receivers import webhook
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark.timeout(1200)]
@@ -105,7 +106,7 @@ def test_streaming_standby_keeps_every_note_through_an_upgrade_a_lost_host_and_a
     assert sql("show server_version").startswith("18.")
     wait_for(
         "every volume can fail over",
-        lambda: all(one["standby"]["automatic"] for one in volumes(team) if one["standby"]),
+        lambda: are_standbys_automatic(volumes(team), "notes"),
         COMMAND_TIMEOUT_S,
     )
     wait_for(

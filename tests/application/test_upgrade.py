@@ -18,10 +18,11 @@ from cube.model.levels import LEVEL, SETTLED_MS
 from tests.application.base_images import CADDY, POSTGRES, REDIS, import_image
 from tests.application.story import COMPOSE, STEPS, WAIT_S, Reader, new_reader
 from tests.application.writer import Writer
-from tests.e2e.harness import wait_for
+from tests.e2e.harness import Json, wait_for
 from tests.e2e.upgrades import older_executable
 from tests.support.hosts.rented_hosts import PROGRAMS
 from tests.support.hosts.systemd_host import SystemdHost
+from tests.support.protection import shows_protection
 
 pytestmark = [
     pytest.mark.e2e,
@@ -57,13 +58,21 @@ def load_images(host: SystemdHost) -> None:
 
 def wait_until_protected(reader: Reader) -> None:
     """Wait until the project would survive the loss of each of the three hosts."""
-    wanted = "h1", "h2", "h3", "notes is protected: a dead host loses no commit in db"
 
-    def is_protected() -> bool:
-        done = reader.bed.laptop.shell("cube plan lose", reader.project)
-        return not done.returncode and all(text in done.stdout for text in wanted)
+    def ask(command: str) -> Json:
+        done = reader.bed.laptop.shell(f"cube {command} -o json 2>/dev/null", reader.project)
+        return {} if done.returncode else dict(json.loads(done.stdout))
 
-    wait_for("the project is protected", is_protected, WAIT_S)
+    def survives_each_host() -> bool:
+        forecast = ask("plan lose")
+        # The forecast leaves out hosts that are down.
+        if {host["node"] for host in forecast.get("hosts", ())} != {"h1", "h2", "h3"}:
+            return False
+        is_lossless = "a dead host loses no commit in db" in str(forecast["projects"])
+        volumes = ask("volume ls").get("items", [])
+        return is_lossless and shows_protection(forecast, volumes, "notes")
+
+    wait_for("the project is protected", survives_each_host, WAIT_S)
 
 
 @contextlib.contextmanager

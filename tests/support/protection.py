@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.e2e.harness import Node
+from tests.e2e.harness import Json, Node
 
 REQUEST_TIMEOUT_S = 30  # a forecast is slow on a busy machine
 
@@ -14,7 +14,20 @@ def is_protected(node: Node, project: str) -> bool:
     """
     forecast = node.try_get("/v1/forecast", REQUEST_TIMEOUT_S) or {"projects": []}
     volumes = node.try_get("/v1/volumes", REQUEST_TIMEOUT_S) or {"items": []}
-    standbys = [one["standby"] for one in volumes["items"] if one["job"] == project]
+    return shows_protection(forecast, volumes["items"], project)
+
+
+def shows_protection(forecast: Json, volumes: list[Json], project: str) -> bool:
+    """Decide as is_protected() does, from the JSON of `cube plan lose` and `cube volume ls`."""
     has_verdict = any(one["job"] == project and one["is_protected"] for one in forecast["projects"])
-    automatic = [standby["automatic"] for standby in standbys if standby]
-    return has_verdict and bool(automatic) and all(automatic)
+    return has_verdict and are_standbys_automatic(volumes, project)
+
+
+def are_standbys_automatic(volumes: list[Json], project: str) -> bool:
+    """Return True if the project's data has standbys, and each would take over by itself.
+
+    Use this alone if `max_loss` is set on each volume, since the verdict then asks for a fix.
+    """
+    own = (one for one in volumes if one["job"] == project and not one["unchanged"])
+    automatic = [one["standby"]["automatic"] for one in own if one["standby"]]
+    return bool(automatic) and all(automatic)

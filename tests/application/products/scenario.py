@@ -28,6 +28,7 @@ from tests.e2e.harness import Json, wait_for
 from tests.faults.cluster import Agent
 from tests.faults.data.failovers import seconds
 from tests.faults.networked import Networked, networked
+from tests.support.protection import is_protected
 
 PAUSE_S = 0.7  # between a client's writes
 API_TIMEOUT_S = 30
@@ -98,27 +99,36 @@ class Client:
             if write.lacks_file and not self.product.is_on_disk(volumes, write.kind, write.key)
         ]
 
+    @property
+    def _agent(self) -> Agent:
+        team = self.product.team
+        return team.cluster.agents[team.command_host - 1]
+
     def volumes(self) -> list[Json]:
         """Return the project's volumes that hold data, or nothing if the agent is not responding."""
-        team = self.product.team
-        agent = team.cluster.agents[team.command_host - 1]
-        found = agent.try_get("/v1/volumes", API_TIMEOUT_S) or {"items": []}
+        found = self._agent.try_get("/v1/volumes", API_TIMEOUT_S) or {"items": []}
         own = (item for item in found["items"] if item["job"] == self.product.project)
         return [item for item in own if not item["unchanged"]]
 
     def wait_for_protection(self, since: float) -> None:
         """Wait until all data would fail over automatically, to a copy from after that time."""
 
-        def is_protected() -> bool:
+        def is_new(copied_at: str | None) -> bool:
+            return copied_at is not None and seconds(copied_at) > since
+
+        def is_copied() -> bool:
             standbys = [item["standby"] for item in self.volumes()]
             return bool(standbys) and all(
-                standby
-                and standby["automatic"]
-                and (standby["in_sync"] or seconds(standby["good_until"]) > since)
+                standby and (standby["in_sync"] or is_new(standby["good_until"]))
                 for standby in standbys
             )
 
-        wait_for("the project is protected", is_protected, COMMAND_TIMEOUT_S)
+        project = self.product.project
+        wait_for(
+            "the project is protected",
+            lambda: is_copied() and is_protected(self._agent, project),
+            COMMAND_TIMEOUT_S,
+        )
 
 
 @dataclass(frozen=True)

@@ -17,6 +17,7 @@ from tests.faults.cluster import Agent
 from tests.faults.data.databases import connect
 from tests.faults.nemeses import fill
 from tests.faults.networked import TASK_LABEL, Networked, empty_hosts
+from tests.support.protection import is_protected
 from tests.support.volumes.project_rounds import directories, service, volumes, wait_for_round
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark.timeout(600)]
@@ -69,7 +70,7 @@ def protected_on_first_host(*, is_only_disk: bool) -> Iterator[tuple[Networked, 
         for node in "n2", "n3":
             cluster.cube("node", "uncordon", node)
         standby = wait_for_round(first, 0)["copy_node"]
-        wait_for("the project is protected", lambda: standby_of(first).get("automatic"), WAIT_S)
+        wait_for("the project is protected", lambda: is_protected(first, "game"), WAIT_S)
         engine_pid = hosts.engine_pid(1)
         try:
             yield cluster, disk, second if standby == second.name else third
