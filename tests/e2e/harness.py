@@ -185,8 +185,10 @@ class Node:
         """
         data = json.dumps(body[0]).encode() if body else None
         headers = {"Content-Type": "application/json"} if body else {}
+        # A subclass's short timeout is for polling. Here, a slow answer would fail the test.
+        timeout_s = max(self.timeout_s, Node.timeout_s)
         with (
-            contextlib.closing(self.connection()) as connection,
+            contextlib.closing(self.connection(timeout_s)) as connection,
             connection.fetch(method, path, data, headers) as response,
         ):
             text = response.read()

@@ -85,7 +85,7 @@ class Networked(FaultCluster):
 
     def address_of(self, service: str) -> str:
         """Return the virtual IP address of a service, which is given as JOB.GROUP."""
-        found = self.agents[0].try_get("/v1/services") or {"items": []}
+        found = self.agents[0].get("/v1/services")
         [address] = {one["vip"] for one in found["items"] if one["name"].startswith(service)}
         return str(address)
 

@@ -9,6 +9,7 @@ from tests.faults.cluster import Agent
 from tests.faults.data.databases import connect
 from tests.faults.data.failovers import seconds
 from tests.faults.networked import Networked
+from tests.support.protection import REQUEST_TIMEOUT_S
 
 WAIT_S = 240
 
@@ -23,7 +24,7 @@ def service(script: str, *volumes: str, image: str = "busybox") -> Json:
 
 
 def volumes(agent: Agent) -> dict[str, Json]:
-    found = agent.try_get("/v1/volumes") or {"items": []}
+    found = agent.try_get("/v1/volumes", REQUEST_TIMEOUT_S) or {"items": []}
     return {volume["name"]: volume for volume in found["items"]}
 
 
