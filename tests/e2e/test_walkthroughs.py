@@ -101,7 +101,7 @@ def test_cli_can_inspect_and_scale_the_example_job_through_any_node(cluster: Tes
     assert cluster.cube_json("status", "hello")["groups"]["web"]["healthy"] == 5
     stopped = cluster.cube_json("stop", "hello", at=cluster.nodes[1])
     assert (stopped["name"], stopped["changed"]) == ("hello", True)
-    assert cluster.tasks("hello") == []
+    assert cluster.tasks("hello", at=cluster.nodes[1]) == []
     assert not any(pid_exists(task["handle"]) for task in after)
     cluster.cube("start", "hello")
     cluster.serving("hello", 5)
@@ -129,7 +129,7 @@ def test_killing_the_leader_leaves_tasks_on_other_nodes_running(cluster: TestClu
             t["node_id"] != victim_id for t in cluster.serving("hello", 3, at=survivors[1])
         ),
     )
-    after = {task["id"]: task for task in cluster.tasks("hello", at=survivors[0])}
+    after = {task["id"]: task for task in cluster.tasks("hello", at=survivors[1])}
     untouched = [task for task in before if task["node_id"] != victim_id]
     assert len(untouched) == 2
     for task in untouched:

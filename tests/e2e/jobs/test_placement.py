@@ -142,7 +142,9 @@ def test_task_is_pinned_to_node_with_its_volume_and_waits_while_node_is_down(
     second = wait_for("another task runs", another)
     assert second is not None
     assert second["node_name"] == home.name
-    assert nodes.cube("logs", second["id"]).stdout.split() == [first["id"], second["id"]]
+    logs = "logs", second["id"]
+    wait_for("it has printed its own id", lambda: second["id"] in nodes.cube(*logs).stdout)
+    assert nodes.cube(*logs).stdout.split() == [first["id"], second["id"]]
     # When the node dies, the task stays pending and `cube why` gives the reason.
     home.kill()
     at = nodes.running()[0]
