@@ -139,7 +139,7 @@ def verdict(
     if not (sets := data_sets(state, job)):
         return None
     if is_single_host(state) and job.spec.has_max_loss:
-        cost = _loss_of_only_host(state, job, sets)
+        cost = _loss_of_only_host(state, job, sets) + _first_backup(state, job, sets)
         text = f"{job.name} has no failover, because the cluster has one host: {cost}"
         return ProjectView(job.name, False, text, "add two hosts with `cube host add`")
     if len(state.nodes) < 2:
@@ -183,7 +183,7 @@ def verdict(
         status += f", except for {_names(state, job, others)}"
     losses, fix = _losses(state, job, advice, automatic)
     losses += "".join(f"; {describe_cache(name)}" for name in cache_groups(state, job.spec))
-    losses += f"; {_loss_of_all_hosts(state, job, sets)}"
+    losses += f"; {_loss_of_all_hosts(state, job, sets)}{_first_backup(state, job, sets)}"
     pauses = (describe_pauses(standbys_of(state, one).copier) for one in automatic)
     caveats = "".join(f"; {pause}" for pause in pauses if pause) + _visitors(state, job)
     text = f"{job.name} {status}: {losses}{caveats}"
@@ -261,6 +261,19 @@ def _loss_of_all_hosts(state: ClusterState, job: Job, sets: Sequence[VolumeSet])
         return f"there are no backups of {_names(state, job, without)}"
     loss_ms = max(_backup_loss_ms(state, found) for found in sets)
     return f"losing all hosts would cost about {exact_duration(loss_ms)}"
+
+
+def _first_backup(state: ClusterState, job: Job, sets: Sequence[VolumeSet]) -> str:
+    """Return a clause that names the volumes that are waiting for their first backup, or ""."""
+    if not state.settings.volumes.makes_backups:
+        return ""
+    waiting = (
+        found
+        for found in sets
+        if backup_interval_ms(state, found) and not state.storage.data_of(*found.key).backup
+    )
+    names = _names(state, job, waiting)
+    return f"; there is no backup of {names} yet" if names else ""
 
 
 def _has_copy(real: ClusterState, state: ClusterState, volume_set: VolumeSet) -> bool:

@@ -9,6 +9,7 @@ import pytest
 from playwright.async_api import Page
 
 from cube.model.diagnostics.event_text import describe_event
+from cube.model.storage.verifications import COPY_PREFIX
 from tests.dashboard.browser import launch_browser
 from tests.fakes.served import served
 from tests.support.builders import World
@@ -66,6 +67,10 @@ async def test_dashboard_formats_events_and_diffs_and_ansi_text_and_warnings(
             )  # a name may have underscores
             assert "undefined" not in text and "_" not in text, (event, text)
             assert "undefined" not in sentence.get("to", ""), event
+
+        submitted = {"topic": "job", "kind": "submitted"}
+        jobs = ([submitted | {"job": job}] for job in ("shop", f"{COPY_PREFIX}0123abcd"))
+        assert await _call(page, "lib/eventtext.js", "isNews", *jobs) == [True, False]
 
         diffs = await _call(page, "lib/diff.js", "diff", *([old, new] for old, new, _ in DIFFS))
         for found, (_, _, wanted) in zip(diffs, DIFFS, strict=True):

@@ -49,7 +49,6 @@ from cube.model.storage.operations import (
     SetAsideCopy,
     VolumeData,
 )
-from cube.model.storage.verifications import is_test_volume
 from cube.model.storage.volumes import RelocateVolume, Volume
 from cube.model.views.answers import Page
 from cube.model.views.volumes import (
@@ -235,7 +234,7 @@ async def list_node_volumes(call: Call) -> Reply[NodeVolumes]:
         call.api.tools.listings, call.api.cluster.local_tasks.volume_names
     )
     discarded = call.state.storage.discarded
-    being_deleted = {copy.engine_name for copy in discarded if is_test_volume(copy.name)}
+    being_deleted = {copy.engine_name for copy in discarded if copy.node_id == node.id}
     items = tuple(
         NodeVolumeView(
             name=name,

@@ -81,6 +81,7 @@ from cube.model.storage.requests import (
     written_names,
 )
 from cube.model.storage.standbys import Failover
+from cube.model.storage.verifications import is_test_copy
 from cube.model.storage.volumes import is_host_directory, volumes_of
 from cube.statemachine.actors import announce, failure_detail
 from cube.statemachine.draft import Draft
@@ -777,10 +778,14 @@ def _put(draft: Draft, operation: VolumeOperation) -> None:
     kept = tuple(other for other in operations if other.id not in dropped)
     draft.storage = msgspec.structs.replace(draft.storage, operations=kept)
     request = operation.request
+    if is_test_copy(new_name(request)):
+        return  # the test has events of its own
     detail = failure_detail(operation.failure)
     if (request.kind, operation.step) == (OperationKind.FAILOVER, OperationStep.DONE):
         detail = describe_loss(draft.storage.failovers[-1])
     if isinstance(request, StartMove) and request.for_full_disk:
         detail = detail or f"the disk of {operation.source_name} is full or read-only"
     kind = f"volume_{request.kind.value}_{operation.step.value}"
-    announce(draft, kind, ", ".join(request.names), detail)
+    # A restore under a new name must not read as if it had replaced the original's data.
+    names = written_names(request) if new_name(request) else request.names
+    announce(draft, kind, ", ".join(names), detail)

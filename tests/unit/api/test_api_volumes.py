@@ -6,11 +6,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from cube.model import commands as c
 from cube.model.errors import DriverFailed
+from cube.model.events import ClusterEvent
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.storage.operations import ForgetVolumeCopy
+from cube.model.storage.standbys import DiscardedCopy
 from tests.fakes.served import Served, read, served
 from tests.support.builders import TERM, Machine, World, job_spec, node_facts
 from tests.support.command_line import cube
@@ -240,6 +243,24 @@ async def test_volume_restored_under_a_new_name_is_listed_and_removed_by_that_na
         assert (await cube(api, "volume ls -o name")).out.split() == ["data", "check"]
         assert (await cube(api, "volume rm check --yes")).code == 0
         assert api.local_tasks.volumes == {}
+
+
+def test_events_of_a_restore_under_a_new_name_do_not_name_the_original() -> None:
+    world = World()
+    with_shop(world)
+    earlier = len(world.steps)
+    complete(world, "restore", "n1", "n1", as_name="check")
+    events = (event for step in world.steps[earlier:] for event in step.events)
+    assert {event.name for event in events if isinstance(event, ClusterEvent)} == {"check"}
+
+
+async def test_copy_that_its_node_is_about_to_delete_is_not_listed() -> None:
+    async with served() as api:
+        state = api.world.state
+        log = DiscardedCopy(node_id=state.node_names["n1"], name="data", copy_id="first1-a-log")
+        api.world.state = replace(state, storage=replace(state.storage, discarded=(log,)))
+        api.local_tasks.volumes.update({log.engine_name: True, "old": True})
+        assert (await cube(api, "volume ls -o name")).out.split() == ["old"]
 
 
 async def test_copy_is_kept_during_its_restore_and_forgotten_even_if_it_has_disappeared() -> None:

@@ -39,7 +39,7 @@ def test_verdict_names_the_cost_of_losing_the_only_host() -> None:
     assert not project.is_protected
     assert project.verdict == (
         "shop has no failover, because the cluster has one host: losing it would cost about 1m of "
-        "tables, about 1h of uploads, and the time for a rebuild"
+        "tables, about 1h of uploads, and the time for a rebuild; there is no backup of tables yet"
     )
 
 

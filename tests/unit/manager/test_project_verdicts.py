@@ -218,4 +218,6 @@ def test_verdict_names_the_cost_of_losing_all_hosts(
     cluster.do(c.ChangeSettings(volumes=VolumeSettings(repository="/backups")))
     cluster.deploy(services, volumes={"uploads": {"x-cube": backup}}, **LINE)
     cluster.fill_standbys()
-    assert cluster.forecast().projects[0].verdict.endswith(ending)
+    cost, _, waiting = cluster.forecast().projects[0].verdict.partition("; there is no backup of ")
+    assert cost.endswith(ending)
+    assert waiting.endswith(" yet") == (backup != {"backup": "off"})

@@ -12,6 +12,7 @@ from cube.data.explain.verifications import summarize_tests
 from cube.data.recovery.isolated_specs import isolated
 from cube.model import commands as c
 from cube.model.errors import VolumeFailed
+from cube.model.events import ClusterEvent
 from cube.model.outcome import Done, Rejected
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.security.privileges import required_privileges
@@ -92,6 +93,16 @@ def test_copy_runs_the_version_of_its_backup_and_leaves_nothing_behind() -> None
     assert (cluster.tasks_of(), state.storage.data) == (production, data)
     assert list(state.jobs) == list(state.volumes) == [cluster.shop.id]
     assert [one.name for one in state.storage.discarded] == [f"{cluster.test.copy}_uploads"]
+
+
+def test_events_of_a_test_do_not_say_that_the_projects_volumes_were_restored() -> None:
+    cluster = Verifying()
+    earlier = len(cluster.steps)
+    cluster.start_copy()
+    cluster.end()
+    events = (event for step in cluster.steps[earlier:] for event in step.events)
+    kinds = [event.kind for event in events if isinstance(event, ClusterEvent)]
+    assert kinds == ["restore_test_started", "restore_test_passed"]
 
 
 def verdict_on(cluster: Verifying, *callers: str) -> VerifyResult | None:

@@ -42,4 +42,6 @@ export const isStep = (event) =>
   event.topic === "task" ? isTaskStep(event) : event.topic === "deployment" ? event.status === "running" : event.topic === "job" ? JOB_STEPS.has(event.kind) : event.topic === "node" ? NODE_STEPS.has(event.kind) : event.topic === "audit" || VOLUME_STEPS.has(event.kind);
 
 // The overview shows only user actions and failures. Steps of individual tasks are on the events page.
-export const isNews = (event) => (event.topic === "task" ? event.kind === "state" && event.desired === "run" && (event.state === "pending" || event.state === "failed") && Boolean(event.message) : !isStep(event));
+const isTaskFailure = (event) => event.kind === "state" && event.desired === "run" && (event.state === "pending" || event.state === "failed") && Boolean(event.message);
+const isOfTestCopy = (event) => /^cube-verify-[0-9a-f]{8}$/.test(event.job); // the test has events of its own
+export const isNews = (event) => !isOfTestCopy(event) && (event.topic === "task" ? isTaskFailure(event) : !isStep(event));

@@ -266,4 +266,4 @@ def _report(client: Client, context: str) -> None:
     for finding in client.attention().items:
         note(f"{'note' if finding.expected else 'warning'}: {clean(finding.summary)}")
     note(f"logged in to {context}, which has {plural(len(nodes), 'node')}")
-    note("next: cube run --build compose.yaml")
+    note("next: cube plan lose" if client.jobs() else "next: cube run --build compose.yaml")

@@ -352,7 +352,8 @@ def _print_history(history: VolumeHistory, reference: str, *, may_restore: bool)
         ]
         table(["BACKUP", "TIME", "AGE", "SIZE", ""], rows)
     elif history.repository_failure is None:
-        out(f"{subject(history.name, history.project)} has no backups")
+        missing = "backup of all its volumes" if history.project else "backups"
+        out(f"{subject(history.name, history.project)} has no {missing}")
     if history.restorable:
         out()
         rows = [[local_time(one.first), local_time(one.last)] for one in history.restorable]
