@@ -627,7 +627,7 @@ def _of_failovers(state: ClusterState, now_ms: int) -> Iterator[Finding]:
         if not remaining_names(failover):
             continue  # a new volume may have taken the name
         how = " automatically" if failover.is_automatic else ""
-        loss = describe_loss(failover, describe_remains(state, failover))
+        loss = describe_loss(state, failover, describe_remains(state, failover))
         route = f"from {failover.source_name} to {failover.target_name}"
         subject = describe_data(state, failover.names)
         why = f"{subject} moved{how} {route} at {format_time(failover.at_ms)}; {loss}"

@@ -13,6 +13,7 @@ from collections.abc import Collection, Mapping, Sequence
 import msgspec
 
 from cube.data.protection.failovers import is_gone
+from cube.data.specs.memory_stores import save_periods_ms
 from cube.manager import forecast_causes as causes
 from cube.manager.dry_run import NEW_JOB, effects
 from cube.manager.host_loss import HostLoss
@@ -287,6 +288,8 @@ def _group(
     failovers = _failovers_of(before, after, job, name)
     lossy = [one for one in failovers if not one.is_lossless]
     loses_ms = max((after.died_at_ms - one.good_until_ms for one in lossy), default=None)
+    if loses_ms is not None:
+        loses_ms += save_periods_ms(before.state, job.spec).get(name, 0)
     if job.cron is not None:
         if cause := causes.of_volumes(after, job, name) or _no_next_run(after, job, name, group):
             return cause.view(name)

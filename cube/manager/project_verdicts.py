@@ -228,8 +228,8 @@ def _losses(
         return text, gathering.gathering_fix(state, job.spec) or advice.fix
     if databases and copied:
         text += (
-            "; rows may outlive their files until that host returns and you run "
-            f"cube volume salvage {job.name}"
+            f"; rows may outlive their files, unless cube volume salvage {job.name} finds them "
+            "when that host returns"
         )
     return text, ""
 

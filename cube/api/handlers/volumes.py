@@ -28,6 +28,7 @@ from cube.data.explain.standbys import failovers_of, watched_sets
 from cube.data.protection.set_plans import is_disposable
 from cube.data.recovery.standby_backups import backup_interval_ms
 from cube.data.recovery.volume_options import is_wal_archived
+from cube.data.specs.memory_stores import save_periods_ms
 from cube.data.volumes.claims import (
     all_volumes,
     claims_of,
@@ -135,6 +136,7 @@ def _view(
     node = state.nodes.get(volume.node_id)
     job = state.job_named(volume.job)
     tasks = [] if job is None else state.tasks_under(job)
+    periods_ms = save_periods_ms(state, job.spec) if job and standby else {}
     return VolumeView(
         name=volume.name,
         node_id=volume.node_id,
@@ -165,6 +167,7 @@ def _view(
         unchanged=data.is_unchanged,
         disposable=is_disposable(state, volume.name),
         wal_archived=is_wal_archived(state, data),
+        save_period=periods_ms.get(volume.group, 0) / 1000,
         copied_from=volume.copied_from,
         label=data_label(state, (volume.name,)),
     )

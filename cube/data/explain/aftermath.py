@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 
 from cube.data.explain.standbys import describe_data, failovers_of, present_primary, remaining_names
 from cube.data.recovery.abandoned_copies import copies_left_by
 from cube.data.recovery.project_backups import is_project, project_records
+from cube.data.specs.memory_stores import save_periods_ms
 from cube.data.specs.project_files import FILE_VOLUME_SUFFIX, main_volume
-from cube.data.volumes.claims import volume_reference
+from cube.data.volumes.claims import records_named, volume_reference
 from cube.data.volumes.data_names import protected_owner
 from cube.model.cluster import ClusterState
 from cube.model.storage.standbys import Failover
@@ -37,14 +39,14 @@ def main_reference(state: ClusterState, failover: Failover) -> str:
 def describe_failover(state: ClusterState, failover: Failover) -> str:
     """Describe a finished failover and its loss in one line."""
     how = " automatically" if failover.is_automatic else ""
-    loss = describe_loss(failover, describe_remains(state, failover))
+    loss = describe_loss(state, failover, describe_remains(state, failover))
     return (
         f"{describe_data(state, failover.names)} failed over{how} from {failover.source_name} to "
         f"{failover.target_name} at {format_time(failover.at_ms)}: {loss}"
     )
 
 
-def describe_loss(failover: Failover, remains: str = "") -> str:
+def describe_loss(state: ClusterState, failover: Failover, remains: str = "") -> str:
     """Describe the writes that a failover gave up, apart from the outage that followed them.
 
     `remains` says where they are now. Leave it out of a text that is kept, such as an event.
@@ -60,7 +62,18 @@ def describe_loss(failover: Failover, remains: str = "") -> str:
         loss = f"no commit in {', '.join(failover.in_sync)} was lost; other {loss}"
     if failover.stopped_by_ms:
         loss += f" (up to about {_span(failover.good_until_ms, failover.last_seen_ms)} of them)"
-    return "; ".join(filter(None, (loss, remains, _describe_outage(failover))))
+    parts = loss, remains, *_describe_unsaved(state, failover), _describe_outage(failover)
+    return "; ".join(filter(None, parts))
+
+
+def _describe_unsaved(state: ClusterState, failover: Failover) -> Iterator[str]:
+    """Name the servers whose copies also lack the writes that were only in their memory."""
+    if (job := protected_owner(state, failover.names)) is None:
+        return
+    groups = {record.group for name in failover.names for record in records_named(state, name)}
+    for name, period_ms in save_periods_ms(state, job.spec).items():
+        if name in groups:
+            yield f"{name} also lost up to {format_duration(period_ms)} that it had not saved yet"
 
 
 def _describe_outage(failover: Failover) -> str:
@@ -68,7 +81,7 @@ def _describe_outage(failover: Failover) -> str:
     if not failover.stopped_by_ms:
         seen = format_time(failover.last_seen_ms)
         return f"contact was lost by {seen}, and the old tasks may have kept writing after that"
-    outage = f"the {_span(failover.last_seen_ms, failover.at_ms)} outage that followed lost no more"
+    outage = f"no more was lost in the {_span(failover.last_seen_ms, failover.at_ms)} outage"
     if failover.was_source_up:
         return outage
     stopped = format_time(failover.stopped_by_ms)

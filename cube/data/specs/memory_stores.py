@@ -42,10 +42,15 @@ def save_period_s(max_loss_ms: int) -> int:
 
 def is_prompt(points: Sequence[str], max_loss_ms: int) -> bool:
     """Return True if these pairs of seconds and changes save even a single write in time."""
+    limit_s = max_loss_ms / 1000 / 2  # the other half is for copying the snapshot
+    return any(delay_s <= limit_s for delay_s in _delays_s(points))
+
+
+def _delays_s(points: Sequence[str]) -> list[int]:
+    """Return the periods of the save points that a single write triggers."""
     pairs = zip(points[::2], points[1::2], strict=False)
     delays_s = (whole_number(seconds) for seconds, changes in pairs if changes in ("0", "1"))
-    limit_s = max_loss_ms / 1000 / 2  # the other half is for copying the snapshot
-    return any(delay_s is not None and delay_s <= limit_s for delay_s in delays_s)
+    return [delay_s for delay_s in delays_s if delay_s is not None]
 
 
 def _protected_servers(state: ClusterState, spec: JobSpec) -> Iterator[tuple[str, RedisSettings]]:
@@ -83,6 +88,20 @@ def groups_to_configure(state: ClusterState, spec: JobSpec) -> list[str]:
     """Return the protected groups whose servers are not known to save in time by themselves."""
     servers = _protected_servers(state, spec)
     return [name for name, settings in servers if _needs_save_point(spec, name, settings)]
+
+
+def save_periods_ms(state: ClusterState, spec: JobSpec) -> dict[str, int]:
+    """Map the protected groups that save only snapshots to the time between two of them.
+
+    A copy of such a server's volume is older than the other data by up to this time.
+    """
+    periods_ms = {}
+    for name, settings in _protected_servers(state, spec):
+        if _needs_save_point(spec, name, settings):
+            periods_ms[name] = save_period_s(parts_of(spec)[name].max_loss_ms) * 1000
+        elif not (settings.has_log or settings.is_cache):
+            periods_ms[name] = min(_delays_s(settings.save_points or ())) * 1000
+    return periods_ms
 
 
 def _reported(state: ClusterState, spec: JobSpec, name: str) -> Saving | None:

@@ -144,6 +144,7 @@ class VolumeView(msgspec.Struct, frozen=True, kw_only=True):
     project's files, which any node can get again. `wal_archived` is true if a restore would also
     recover the commits since `backup`, except for about the last minute's. `copied_from` names the
     originals of a project that was restored under a new name. A `disposable` volume is a preview's.
+    A protected Redis keeps its writes in memory for up to `save_period` seconds, so copies lack them.
     """
 
     name: str
@@ -169,6 +170,7 @@ class VolumeView(msgspec.Struct, frozen=True, kw_only=True):
     unchanged: bool = False
     disposable: bool = False
     wal_archived: bool = False
+    save_period: float = 0.0
     copied_from: tuple[str, ...] = ()
     label: str = ""
 

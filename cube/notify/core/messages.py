@@ -45,8 +45,11 @@ def compose(cluster: str, notices: Sequence[Notice]) -> Message:
 def _items(notice: Notice) -> Iterator[_Item]:
     for incident in grouped([from_record(record) for record in notice.opened]):
         yield _Item(incident, notice.at_ms, is_over=False)
+    failed_over = {one.cause for one in notice.opened if one.code is FindingCode.FAILED_OVER}
     for record in notice.closed:
-        yield _Item(Incident(from_record(record), ()), notice.at_ms, is_over=True)
+        # The report of the failover already says that the volume is back.
+        if not (record.code is FindingCode.FAILOVER_POSSIBLE and record.cause in failed_over):
+            yield _Item(Incident(from_record(record), ()), notice.at_ms, is_over=True)
 
 
 def _rank(item: _Item) -> int:

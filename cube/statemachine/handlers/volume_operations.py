@@ -782,7 +782,7 @@ def _put(draft: Draft, operation: VolumeOperation) -> None:
         return  # the test has events of its own
     detail = failure_detail(operation.failure)
     if (request.kind, operation.step) == (OperationKind.FAILOVER, OperationStep.DONE):
-        detail = describe_loss(draft.storage.failovers[-1])
+        detail = describe_loss(draft.base, draft.storage.failovers[-1])
     if isinstance(request, StartMove) and request.for_full_disk:
         detail = detail or f"the disk of {operation.source_name} is full or read-only"
     kind = f"volume_{request.kind.value}_{operation.step.value}"

@@ -54,6 +54,7 @@ async def test_volumes_are_listed_with_the_replica_that_owns_them_and_the_tasks_
             "failover": None, "target": "", "missing": False, "unchanged": False,
         "disposable": False,
             "wal_archived": False,
+            "save_period": 0.0,
             "copied_from": [], "label": "",
         }  # fmt: skip
         api.world.do(c.StopJob("shop"))

@@ -11,7 +11,7 @@ from cube.data.recovery.abandoned_copies import abandoned_copies
 from cube.model import commands as c
 from cube.model.errors import DriverFailed
 from cube.model.finding_records import FindingCode
-from cube.model.findings import DETAIL_CHARS_MAX, Finding
+from cube.model.findings import DETAIL_CHARS_MAX, FailoverPossible, Finding
 from cube.model.lifecycle import NodeStatus
 from cube.model.notifications import Notice
 from cube.model.storage.standbys import RecordSalvage
@@ -160,7 +160,7 @@ async def test_notice_separates_the_lost_seconds_from_the_outage(api: Served) ->
     [failover] = api.world.state.storage.failovers
     for text in await reports(api):
         assert "were abandoned (up to about 4s of them)" in text
-        assert "the 1m1s outage that followed lost no more, unless the host" in text
+        assert "no more was lost in the 1m1s outage, unless the host" in text
         assert f"took writes until {format_time(failover.stopped_by_ms)}" in text
     detail = found(api.world).detail
     assert len(detail) < DETAIL_CHARS_MAX and not jargon_in(detail)
@@ -205,3 +205,17 @@ async def test_dead_host_is_to_be_removed_once_a_replacement_works() -> None:
             assert "add a host" not in text
     mark(world, "n4")
     assert "node rm" not in message(found(world, FindingCode.NODE_DOWN))
+
+
+async def test_message_about_a_failover_does_not_also_resolve_its_volume(api: Served) -> None:
+    failed_over = found(api.world)
+    waiting = FailoverPossible("shop_media", "", cause=failed_over.cause).record()
+    assert "resolved" in compose("prod", [Notice(1, 0, (), (waiting,))]).body
+    notice = Notice(1, 0, (failed_over.record(),), (waiting,))
+    assert "resolved" not in compose("prod", [notice]).body
+
+
+async def test_salvage_is_the_next_step_only_once_the_old_host_is_back(api: Served) -> None:
+    assert "can be read: cube volume salvage shop" in (await cube(api, "volume ls")).err
+    come_back(api.world, files=2)
+    assert "next: cube volume salvage shop" in (await cube(api, "volume ls")).err

@@ -130,7 +130,7 @@ async def test_every_view_of_a_lost_node_names_the_same_second(
     [
         (0, "n1", "Cube asks first"),
         (90_000, "n1", "fails over automatically"),
-        (90_000, "n2", "no quorum, so no failover"),
+        (90_000, "n2", "quorum would be lost, so no failover"),
     ],
 )
 async def test_list_shows_the_standby_and_who_starts_a_failover(

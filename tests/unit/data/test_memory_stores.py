@@ -7,15 +7,18 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from cube.data.explain.aftermath import describe_failover
 from cube.data.specs.memory_stores import groups_to_configure, groups_to_examine
 from cube.model.commands.storage import RecordSaving
 from cube.model.task import Saving
 from cube.scheduler.weakenings import of_deploy
 from tests.fakes.served import served
 from tests.support.api.forecast import three
+from tests.support.cli.failover import mark
 from tests.support.command_line import cube
 from tests.support.compose_cluster import LINE, ComposeCluster, Tree, service
 from tests.support.scheduler.project_verdicts import write
+from tests.support.volume_operations import finish_failover, start
 from tests.support.volumes.memory_stores import with_queue
 
 
@@ -139,6 +142,32 @@ def test_deploy_asks_if_the_data_cannot_be_converted(
     spec = cluster.command({"queue": service("redis", mount, command=command)}).spec
     losses = of_deploy(cluster.state, spec, cluster.shop.spelling)
     assert [question in loss for loss in losses] == ([True] if question else [])
+
+
+@pytest.mark.parametrize(
+    ("command", "period_s"),
+    [("redis-server", 20), ("--save 60 1", 20), ("--save 900 1 7 1", 7), ("--appendonly yes", 0)],
+)
+async def test_stated_losses_include_the_writes_that_are_only_in_memory(
+    command: str, period_s: int
+) -> None:
+    def forecast_loss_ms(cluster: ComposeCluster) -> int:
+        jobs = (job for host in cluster.forecast().hosts for job in host.jobs)
+        return max(group.loses_ms or 0 for job in jobs for group in job.groups)
+
+    cluster = with_queue("redis", command=command)
+    assert forecast_loss_ms(cluster) - forecast_loss_ms(with_queue("web")) == period_s * 1000
+    async with served(cluster, "a") as api:
+        listed = await cube(api, "volume ls")
+    assert (f"up to {period_s}s unsaved" in listed.out) == bool(period_s)
+
+    [home], [standby] = cluster.hosts("queue"), cluster.state.storage.standbys
+    cluster.now_ms += 60_000  # see finish_failover
+    mark(cluster, home)
+    start(cluster, "failover", home, cluster.state.name_of_node(standby.target), standby.names)
+    finish_failover(cluster)
+    notice = describe_failover(cluster.state, cluster.state.storage.failovers[-1])
+    assert (f"queue also lost up to {period_s}s" in notice) == bool(period_s)
 
 
 def test_server_on_a_tmpfs_is_not_protected() -> None:

@@ -135,16 +135,17 @@ function Measure({ node, copies, onSizes }) {
 }
 
 // As in cube/cli/commands/volumes/listing.py.
-function loss({ backup, standby, unchanged, wal_archived }) {
+function loss({ backup, standby, unchanged, wal_archived, save_period }) {
   if (unchanged) return "lose nothing";
   const at = standby?.good_until;
   const utc = (time) => `${time.slice(0, 19).replace("T", " ")} UTC`;
-  const who = standby?.keeps_quorum === false ? "no quorum, so no failover" : "Cube asks first";
+  const who = standby?.keeps_quorum === false ? "quorum would be lost, so no failover" : "Cube asks first";
   if (standby?.in_sync) return `in sync: lose nothing${standby.automatic ? "" : `; ${who}`}`;
   if (standby?.unprotected_since && !standby.outlook) return `unprotected since ${utc(standby.unprotected_since)}`;
   if (!at || backup?.at.slice(0, 19) > at.slice(0, 19)) return wal_archived ? "lose about the last minute" : backup ? `lose the last ${age(backup.at)}` : "lose everything";
-  if (standby.outlook) return `lose writes after ${utc(at)}`;
-  return `lose the last ${age(at)}; ${standby.automatic ? "fails over automatically" : who}`;
+  const unsaved = save_period ? `, and up to ${save_period} s unsaved` : "";
+  if (standby.outlook) return `lose writes after ${utc(at)}${unsaved}`;
+  return `lose the last ${age(at)}${unsaved}; ${standby.automatic ? "fails over automatically" : who}`;
 }
 
 function Running({ operation }) {

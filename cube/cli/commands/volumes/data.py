@@ -412,5 +412,7 @@ def _operation_row(operation: OperationView) -> list[str]:
 
 
 def _set_aside_row(copy: SetAsideView) -> list[str]:
-    kept = "until you remove it" if copy.expires_at is None else f"for {until(copy.expires_at)}"
+    kept = "until a standby reuses it, or you remove it" if copy.lossless else "until you remove it"
+    if copy.expires_at is not None:
+        kept = f"for {until(copy.expires_at)}"
     return [copy.reference, copy.node_name, copy.replaced_by, local_time(copy.at), kept]

@@ -249,7 +249,7 @@ def _row(style: Style, slots: Sequence[VolumeView], disks: Mapping[str, Disk]) -
     if volume.backup_failure is not None:
         backup += f" (last attempt {style.state('failed')})"
     if (standby := volume.standby) is not None and volume.is_standby_newest:
-        loss = _standby_loss(standby)
+        loss = _standby_loss(standby, volume.save_period)
     if standby is not None and standby.unprotected_since and not standby.outlook:
         loss = f"unprotected since {utc_time(standby.unprotected_since)}"
     return [
@@ -284,16 +284,17 @@ def _standby_cell(style: Style, standby: StandbyView | None) -> str:
     return f"{text} ({style.state(standby.status)})" if is_behind else text
 
 
-def _standby_loss(standby: StandbyView) -> str:
+def _standby_loss(standby: StandbyView, save_period_s: float) -> str:
     """Say what a failover would give up, and who starts it."""
+    unsaved = f", and up to {save_period_s:g}s unsaved" if save_period_s else ""
     if standby.outlook and not standby.in_sync:  # the loss no longer grows with the age
-        return f"lose writes after {utc_time(standby.good_until)}"
+        return f"lose writes after {utc_time(standby.good_until)}{unsaved}"
     who = "fails over automatically" if standby.automatic else "Cube asks first"
     if not standby.keeps_quorum:
-        who = "no quorum, so no failover"
+        who = "quorum would be lost, so no failover"
     if standby.in_sync:
         return "in sync: lose nothing" + ("" if standby.automatic else f"; {who}")
-    return f"lose the last {age(standby.good_until)}; {who}"
+    return f"lose the last {age(standby.good_until)}{unsaved}; {who}"
 
 
 def _other_row(node: str, item: NodeVolumeView, disks: Mapping[str, Disk]) -> list[str]:

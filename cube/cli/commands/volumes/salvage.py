@@ -197,7 +197,9 @@ def abandoned_notes(set_aside: Sequence[SetAsideView]) -> Iterator[str]:
 def salvage_note(name: str, copies: Sequence[SetAsideView]) -> str:
     """Say where there may be files to salvage, or return ""."""
     nodes = _nodes([copy for copy in copies if copy.files != 0])
-    return nodes and f"{nodes} may have files that {name} lacks. next: cube volume salvage {name}"
+    # A copy's files are counted as soon as its host is up.
+    lead = "next" if any(copy.files for copy in copies) else "once its copy can be read"
+    return nodes and f"{nodes} may have files that {name} lacks. {lead}: cube volume salvage {name}"
 
 
 def _removal_note(name: str, copies: Sequence[SetAsideView]) -> str:
