@@ -8,14 +8,16 @@ Debian's packages.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import ssl
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import yaml
 
-from tests.application.base_images import DJANGO, NGINX, POSTGRES, import_image
+from tests.application.base_images import CADDY, DJANGO, NGINX, POSTGRES, import_image
 from tests.contract.private_engine import private_engine
 from tests.documented.pages import ROOT, read_page
 from tests.documented.shell import Step, first_missing_line, steps_of
@@ -24,6 +26,7 @@ from tests.faults.networks import CLIENTS
 from tests.faults.traffic.visitor import Visitor
 from tests.support.hosts.debian_server import write_files
 from tests.support.hosts.rented_hosts import OPEN_PORTS, Bed, rented_hosts
+from tests.support.hosts.systemd_host import SystemdHost
 from tests.support.programs import find_program
 from tests.support.servers.bind import Bind
 from tests.support.servers.pebble import Pebble
@@ -162,6 +165,18 @@ def new_reader(directory: Path, hosts: int = 3) -> Iterator[Reader]:
             "ntfys://ntfy.sh": f"json://{CLIENTS}:{phone.port}",
         }
         yield Reader(bed, bed.laptop.home / "notes", bind, phone, tls, own_values, bucket)
+
+
+def load_public_images(
+    hosts: Sequence[SystemdHost], images: Sequence[str] = (POSTGRES, CADDY)
+) -> None:
+    """Give each host the images that it would pull from Docker Hub."""
+    engines = [f"unix://{host.path('/run/docker.sock')}" for host in hosts]
+    with ThreadPoolExecutor() as pool:
+        for image in images:
+            list(pool.map(import_image, engines, itertools.repeat(image)))
+    for host in hosts:
+        host.run("sync", "--file-system", "/var/lib/docker")  # no host could fetch them again
 
 
 def keep_own_proxy(reader: Reader) -> None:

@@ -23,9 +23,18 @@ from pathlib import Path
 
 import pytest
 
-from tests.application.base_images import CADDY, POSTGRES, import_image
+from tests.application.base_images import POSTGRES
 from tests.application.recording import Timeline
-from tests.application.story import COMPOSE, SITE, STEPS, WAIT_S, Reader, keep_own_proxy, new_reader
+from tests.application.story import (
+    COMPOSE,
+    SITE,
+    STEPS,
+    WAIT_S,
+    Reader,
+    keep_own_proxy,
+    load_public_images,
+    new_reader,
+)
 from tests.application.writer import SYNCED, Writer
 from tests.e2e.harness import wait_for
 from tests.faults.networks import CLIENTS
@@ -202,18 +211,6 @@ def install_docker(hosts: Sequence[SystemdHost]) -> None:
         host.run("apt-get", "install", "-y", "--no-install-recommends", "docker.io")
         host.run("systemctl", "start", "docker")
     load_public_images(hosts)
-
-
-def load_public_images(
-    hosts: Sequence[SystemdHost], images: Sequence[str] = (POSTGRES, CADDY)
-) -> None:
-    """Give each host the images that it would pull from Docker Hub."""
-    engines = [f"unix://{host.path('/run/docker.sock')}" for host in hosts]
-    with ThreadPoolExecutor() as pool:
-        for image in images:
-            list(pool.map(import_image, engines, itertools.repeat(image)))
-    for host in hosts:
-        host.run("sync", "--file-system", "/var/lib/docker")  # no host could fetch them again
 
 
 def stored_notes(reader: Reader) -> set[str]:
