@@ -86,6 +86,8 @@ def live_and_die_on_one_host(bank: Bank, repository: Path) -> None:
     cube("volume", "backup", "bank")
     with bank.writing():
         began_at = time.time()
+        # The state is saved only after a change, and the backup's may have been saved already.
+        cube("secret", "set", "change", stdin="1")
         for tag in "cluster-state:", "wal-piece:":
             bank.wait(tag, lambda: newest_snapshot(repository, tag)[0] > began_at)  # noqa: B023
         bank.pull_plug(host)
