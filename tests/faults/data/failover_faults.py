@@ -11,10 +11,11 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
-from tests.e2e.harness import wait_for
+from tests.e2e.harness import Json, wait_for
 from tests.faults.cluster import Agent
 from tests.faults.data.databases import connect
 from tests.faults.data.failovers import (
+    DATA,
     FAILOVER_AFTER_S,
     LOST_AFTER_S,
     MAX_LOSS_S,
@@ -34,6 +35,8 @@ ELECTION_MARGIN_S = 8
 LEASE_MARGIN_S = 2  # the leader waits this much longer than a lease and its stop_timeout
 # A fault that need not cause a failover lasts this long after one would be due.
 OUTAGE_MARGIN_S = 6
+CHURN_S = 40  # long enough for several rounds
+_CHURN = f"while :; do echo changed 1<> {DATA}/churn; done"
 
 Failure = Callable[[Agent], contextlib.AbstractContextManager[None]]
 
@@ -192,13 +195,28 @@ class Strike:
         if not lead_s and self._is_copy_recent():
             wait_for("the failover begins", has_begun, TIMEOUT_S)
 
-    def wait_for_freeze(self, action: str) -> None:
-        """Wait until the home's engine reports `action` (pause or unpause) for the database."""
-        filters = {"event": action, "label": f"{TASK_LABEL}={self.job}.db.0"}
+    def wait_for_round(self) -> None:
+        """Wait until the standby has a new copy, and then until the next round is due."""
+
+        def standby() -> Json:
+            return dict(self.banks.volume(self.job)["standby"])
+
+        before = standby()
+        wait_for("a round ends", lambda: standby()["good_until"] != before["good_until"], TIMEOUT_S)
+        due_in_s = seconds(standby()["good_until"]) + before["interval"] - time.time()
+        time.sleep(min(max(0, due_in_s), before["interval"]))  # the home's clock may be wrong
+
+    def provoke_freeze(self) -> None:
+        """Keep a file changing until the database is frozen. Most rounds need no freeze."""
+        label = f"{TASK_LABEL}={self.job}.db.0"
         with connect(self.banks.cluster.network.engine(self.home.number)) as client:
-            until = int(time.time()) + TIMEOUT_S
-            with contextlib.closing(client.events(until=until, filters=filters)) as events:
-                assert next(events, None), "no round began"
+            [container] = client.containers(filters={"label": label})
+            since = int(time.time())
+            churn = client.exec_create(container, ["timeout", str(CHURN_S), "sh", "-c", _CHURN])
+            client.exec_start(churn, detach=True)
+            events = client.events(since, since + CHURN_S, {"event": "pause", "label": label})
+            with contextlib.closing(events):
+                assert next(events, None), "the database was not frozen"
 
     # Faults
 
@@ -226,7 +244,7 @@ class Strike:
     def clock_is_wrong(self, agent: Agent) -> None:
         """Set a clock wrong during a round, and then fail the home."""
         with self.wrong_clock(agent):
-            self.wait_for_freeze("unpause")
+            self.wait_for_round()
             self.pause(2, 4)
             with self.any_failure(self.home):
                 self.expect_failover()
@@ -249,19 +267,19 @@ class Strike:
             self.approach_failover()
 
     def home_fails_in_freeze(self) -> None:
-        self.wait_for_freeze("pause")
+        self.provoke_freeze()
         with self.any_failure(self.home):
             self.expect_failover()
 
     def home_fails_in_transfer(self) -> None:
-        self.wait_for_freeze("unpause")
+        self.wait_for_round()
         self.pause(0, 1.5)
         with self.any_failure(self.home):
             self.expect_failover()
 
     def standby_loses_power_in_transfer(self) -> None:
         """Fail the home too before the standby is back, so that its disk's copy must be used."""
-        self.wait_for_freeze("unpause")
+        self.wait_for_round()
         self.pause(0, 3)
         with contextlib.ExitStack() as stack:
             with self.power_cut(self.standby):
