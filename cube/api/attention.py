@@ -19,7 +19,13 @@ from cube.api.recoveries import (
 )
 from cube.api.shortfalls import Gap, JobGaps, shortfall, trimmed
 from cube.api.slots import JobStatus, SlotsOfJobs, count_everywhere
-from cube.data.explain.aftermath import describe_loss, describe_remains, main_reference, project_of
+from cube.data.explain.aftermath import (
+    describe_loss,
+    describe_remains,
+    describe_unsaved,
+    main_reference,
+    project_of,
+)
 from cube.data.explain.backups import (
     BackupStatus,
     describe_backup_failure,
@@ -94,9 +100,9 @@ from cube.model.job import DriverName, JobType, Overlap
 from cube.model.launch import DriverInfo
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.reasons import NodeReason
+from cube.model.storage.copy_names import is_test_copy
 from cube.model.storage.operations import Abandonment, FailureCode
 from cube.model.storage.standbys import Failover
-from cube.model.storage.verifications import is_test_copy
 from cube.model.task import Task
 from cube.model.units import format_duration, format_time, listed
 from cube.model.views.volumes import FailureView
@@ -599,9 +605,9 @@ def _describe_switch(state: ClusterState, watched: WatchedSet, now_ms: int) -> s
         else f"is from {format_time(copy.at_ms)}; later writes stay on {watched.primary}"
     )
     holder = state.name_of_node(copy.node_id)
-    return (
-        f"{describe_data(state, watched.names)} is switching to its copy on {holder}, which {loss}"
-    )
+    subject = describe_data(state, watched.names)
+    switch = f"{subject} is switching to its copy on {holder}, which {loss}"
+    return "; ".join((switch, *describe_unsaved(state, watched.names)))
 
 
 def _cause_of_lag(state: ClusterState, watched: WatchedSet) -> str:

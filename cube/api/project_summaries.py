@@ -25,7 +25,7 @@ from cube.model.lifecycle import NodeStatus
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.previews import is_preview
 from cube.model.reasons import NodeReason
-from cube.model.storage.verifications import is_test_copy
+from cube.model.storage.copy_names import is_test_copy
 from cube.model.views.forecast import ProjectView
 from cube.model.views.summary import ProjectSummary
 from cube.scheduler.restart import has_finished

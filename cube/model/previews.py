@@ -15,7 +15,7 @@ from cube.model.cluster import ClusterState, Job, without_ports
 from cube.model.derived import once_per_change
 from cube.model.ids import JobId
 from cube.model.security.apps import App, NameKind
-from cube.model.storage.verifications import is_test_copy
+from cube.model.storage.copy_names import is_test_copy
 
 PREVIEW_PRIORITY = 0  # below any that a file can give
 

@@ -9,7 +9,7 @@ import pytest
 from playwright.async_api import Page
 
 from cube.model.diagnostics.event_text import describe_event
-from cube.model.storage.verifications import COPY_PREFIX
+from cube.model.storage.copy_names import COPY_PREFIX
 from tests.dashboard.browser import launch_browser
 from tests.fakes.served import served
 from tests.support.builders import World

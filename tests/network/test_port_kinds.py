@@ -142,7 +142,7 @@ def test_internal_task_reaches_its_peers_and_nothing_else(lab: Lab) -> None:
         assert lab.ask_udp("1t2", gateway(RANGE, 1), 53) == f"names saw {WEB}"
 
 
-def test_internal_task_reaches_a_process_task_only_by_its_service_address(lab: Lab) -> None:
+def test_internal_task_cannot_reach_a_process_task_at_the_hosts_address(lab: Lab) -> None:
     node, client = lab.cluster.tasks[WEB]
     lab.cluster.tasks[WEB] = (node, msgspec.structs.replace(client, is_internal=True))
     process = (Endpoint(gateway(RANGE, 1), 6000),)
@@ -155,6 +155,27 @@ def test_internal_task_reaches_a_process_task_only_by_its_service_address(lab: L
         assert set(lab.ask("1t2", service_address(RANGE, 9), 80)) == {f"process saw {WEB}"}
         for port in (6000, 8090):
             assert set(lab.ask("1t2", lab.address(1), port)) == {"ConnectionRefusedError"}
+
+
+@pytest.mark.parametrize("host", [1, 2])
+def test_sealed_task_reaches_its_peers_but_no_process_task(lab: Lab, host: int) -> None:
+    node, client = lab.cluster.tasks[WEB]
+    sealed = msgspec.structs.replace(client, is_internal=True, is_sealed=True)
+    lab.cluster.tasks[WEB] = (node, sealed)
+    lab.cluster.processes = {host: ((TCP, 6000),)}
+    lab.cluster.by_port = {9: (PortEndpoints(TCP, 80, (Endpoint(gateway(RANGE, host), 6000),)),)}
+    lab.cluster.services = {9: ()}
+    lab.apply()
+    with lab.listening(host, "process", "", 6000):
+        for address, port in (gateway(RANGE, host), 6000), (service_address(RANGE, 9), 80):
+            assert all(seen.startswith("process saw") for seen in lab.ask("1t3", address, port))
+            # A reset from a reserved port is dropped, so a refusal may be silent.
+            [outcome] = lab.ask("1t2", address, port, timeout_s=SILENCE_S)
+            assert outcome.endswith("Error")
+    assert set(lab.ask("1t2", DB2)) == {f"2t2 saw {WEB}"}
+    for resolver in 1, 2:  # another node answers while the task's own agent restarts
+        with lab.resolving(resolver, "names", gateway(RANGE, resolver)):
+            assert lab.ask_udp("1t2", gateway(RANGE, 1), 53) == f"names saw {WEB}"
 
 
 def test_task_that_becomes_internal_loses_only_its_outbound_connections(lab: Lab) -> None:

@@ -20,6 +20,7 @@ from cube.model.errors import Unavailable, VolumeFailed
 from cube.model.ids import NodeId
 from cube.model.job import MountType
 from cube.model.launch import Launch, RunState
+from cube.model.storage.copy_names import is_test_volume
 from cube.model.storage.operations import FailureCode, VolumeOperation, engine_name
 from cube.model.storage.requests import (
     StartFailover,
@@ -29,7 +30,6 @@ from cube.model.storage.requests import (
     is_for_drain,
 )
 from cube.model.storage.standbys import Standby, log_id
-from cube.model.storage.verifications import is_test_volume
 from cube.ports.standbys import Promoter, RoundResult
 from cube.ports.volumes import LocalVolumes, OnProgress
 from cube.volumes.core.standby_rounds import copied_set, may_run

@@ -18,7 +18,7 @@ def is_protected(node: Node, project: str) -> bool:
 
 
 def shows_protection(forecast: Json, volumes: list[Json], project: str) -> bool:
-    """Decide as is_protected() does, from the JSON of `cube plan lose` and `cube volume ls`."""
+    """Return True if `cube plan lose` and `cube volume ls` both show the project as protected."""
     has_verdict = any(one["job"] == project and one["is_protected"] for one in forecast["projects"])
     return has_verdict and are_standbys_automatic(volumes, project)
 

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Sequence
 import msgspec
 from msgspec.structs import replace
 
+from cube.data.volumes.owners import external_volumes, is_prefixed
 from cube.model.cluster import ClusterState, Job
 from cube.model.ids import NodeId
 from cube.model.images.references import digest_in
@@ -101,35 +102,16 @@ def app_of_job(state: ClusterState, job: str) -> str:
     return app if app and state.apps[app].previews else ""
 
 
-def external_volumes(job: Job) -> set[str]:
-    """Return the volumes that any version of the job mounts but does not own.
-
-    A compose job's volume also counts as external if it is not named after the project.
-    """
-    names: set[str] = set()
-    for entry in job.versions:
-        names.update(name for name, options in entry.spec.volumes.items() if options.external)
-        if entry.format == "compose":
-            names.update(
-                name for name in named_volumes_of(entry.spec) if not _is_prefixed(job.name, name)
-            )
-    return names
-
-
 def _is_external(job: Job, ref: StoredRef) -> bool:
     """Return True if any version of the job does not own the secret or config.
 
     As with volumes, a compose job owns only those that are named after the project.
     """
-    is_foreign = not _is_prefixed(job.name, ref.name.replace(".", "-"))
+    is_foreign = not is_prefixed(job.name, ref.name.replace(".", "-"))
     return any(
         ref.key in entry.spec.external or (is_foreign and entry.format == "compose")
         for entry in job.versions
     )
-
-
-def _is_prefixed(job: str, name: str) -> bool:
-    return has_prefix(job, NameKind.VOLUME.of(name.replace("_", "-")))
 
 
 def is_from_project(job: str, name: str) -> bool:

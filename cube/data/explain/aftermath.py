@@ -62,15 +62,15 @@ def describe_loss(state: ClusterState, failover: Failover, remains: str = "") ->
         loss = f"no commit in {', '.join(failover.in_sync)} was lost; other {loss}"
     if failover.stopped_by_ms:
         loss += f" (up to about {_span(failover.good_until_ms, failover.last_seen_ms)} of them)"
-    parts = loss, remains, *_describe_unsaved(state, failover), _describe_outage(failover)
+    parts = loss, remains, *describe_unsaved(state, failover.names), _describe_outage(failover)
     return "; ".join(filter(None, parts))
 
 
-def _describe_unsaved(state: ClusterState, failover: Failover) -> Iterator[str]:
+def describe_unsaved(state: ClusterState, names: tuple[str, ...]) -> Iterator[str]:
     """Name the servers whose copies also lack the writes that were only in their memory."""
-    if (job := protected_owner(state, failover.names)) is None:
+    if (job := protected_owner(state, names)) is None:
         return
-    groups = {record.group for name in failover.names for record in records_named(state, name)}
+    groups = {record.group for name in names for record in records_named(state, name)}
     for name, period_ms in save_periods_ms(state, job.spec).items():
         if name in groups:
             yield f"{name} also lost up to {format_duration(period_ms)} that it had not saved yet"

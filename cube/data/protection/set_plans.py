@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping
 from msgspec.structs import replace
 
 from cube.data.specs.plan import Part, parts_by_volume, parts_of, streamed_volume
+from cube.data.volumes.owners import ownership_rank
 from cube.data.volumes.sets import VolumeSet, app_of, is_tied_to_node, jobs_of_set, sets_on
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.derived import once_per_change
@@ -19,8 +20,8 @@ from cube.model.ids import JobId, NodeId
 from cube.model.job import DriverName, FailoverMode
 from cube.model.lifecycle import NodeStatus
 from cube.model.security.apps import NameKind
+from cube.model.storage.copy_names import is_test_volume
 from cube.model.storage.protected_sets import ProtectedSet
-from cube.model.storage.verifications import is_test_volume
 from cube.model.storage.volumes import Volume
 
 FAILOVER_NODES_MIN = 3  # the nodes that remain after a failure must be a quorum
@@ -165,13 +166,13 @@ def protecting_jobs(state: ClusterState, volume_set: VolumeSet) -> list[Job]:
 def _guest_ids(state: ClusterState, volume_set: VolumeSet) -> set[JobId]:
     """Return the jobs that mount a volume to which another job has a better claim."""
 
-    def ownership_rank(record: Volume) -> tuple[bool, bool, int]:  # the lowest wins
+    def rank(record: Volume) -> tuple[int, ...]:
         is_borrowed = bool(borrowed_volumes(state, record.job, [record.name]))
-        return is_borrowed, record.is_external, record.created_at_ms
+        return is_borrowed, *ownership_rank(state, record)
 
     records = [record for record in volume_set.records if record.job_id in state.jobs]
     owners: dict[str, JobId] = {}
-    for record in sorted(records, key=ownership_rank):
+    for record in sorted(records, key=rank):
         owners.setdefault(record.name, record.job_id)
     return {record.job_id for record in records if record.job_id != owners[record.name]}
 

@@ -29,7 +29,7 @@ from cube.model.job import (
 )
 from cube.model.network.service_names import split
 from cube.model.security.privileges import adds_rights, required_privileges
-from cube.model.storage.requests import copied_name
+from cube.model.storage.copy_names import copied_name
 
 STOP_TIMEOUT_MS = 1_000  # the data is deleted anyway
 # A service may fail until its database is ready, whatever the file says about restarts.

@@ -6,14 +6,12 @@ after that, so that it can be replayed to the instant of the freeze.
 
 from __future__ import annotations
 
-import enum
 from collections.abc import Iterable
 
-from cube.data.deploys.belongings import external_volumes
 from cube.data.recovery.volume_options import archives_wal, backup_options
 from cube.data.specs.plan import Exemption, parts_of
 from cube.data.volumes.claims import names_protected_project, records_named
-from cube.data.volumes.owners import is_external
+from cube.data.volumes.owners import claim_of
 from cube.data.volumes.sets import VolumeSet, app_of, jobs_of_set, set_or_alone
 from cube.model.cluster import ClusterState
 from cube.model.job import JobSpec
@@ -21,15 +19,7 @@ from cube.model.levels import LEVEL_0_7
 from cube.model.security.apps import NameKind
 from cube.model.storage.operations import OperationStep
 from cube.model.storage.requests import StartBackup, StartVolumeOperation
-from cube.model.storage.volumes import Volume, VolumeKind, named_volumes_of, retired_id, written_by
-
-
-class _Claim(enum.IntEnum):
-    """A job's claim to a volume that others mount too. The volume belongs to the highest."""
-
-    GUEST = 0  # it declares the volume external
-    FIXED_NAME = 1  # the volume is not named after it
-    OWNER = 2
+from cube.model.storage.volumes import Volume, VolumeKind, retired_id, written_by
 
 
 def project_records(state: ClusterState, project: str) -> list[Volume]:
@@ -47,8 +37,9 @@ def _is_own(state: ClusterState, record: Volume) -> bool:
     if _is_withheld(state, record):
         return False
     others = (other for other in records_named(state, record.name) if other.job != record.job)
-    rivals = (_claim(state, other) for other in others if not other.is_retired)
-    return all(rival <= _claim(state, record) for rival in rivals)
+    rivals = (claim_of(state, other) for other in others if not other.is_retired)
+    # Equal claims both count, because two projects from Cube 0.6 may each have data of this name.
+    return all(claim_of(state, record) <= rival for rival in rivals)
 
 
 def _is_withheld(state: ClusterState, record: Volume) -> bool:
@@ -60,20 +51,6 @@ def _is_withheld(state: ClusterState, record: Volume) -> bool:
     if state.level < LEVEL_0_7 or not app or record.is_anonymous:
         return False
     return not state.apps[app].may_use(name)
-
-
-def _claim(state: ClusterState, record: Volume) -> _Claim:
-    """Return the job's claim to the volume, according to the last version that mounted it."""
-    job = state.jobs.get(record.job_id)
-    if job is None or state.level < LEVEL_0_7:
-        return _Claim.GUEST if record.is_external else _Claim.OWNER
-    specs = (entry.spec for entry in reversed(job.versions))
-    spec = next((spec for spec in specs if record.name in named_volumes_of(spec)), job.spec)
-    if is_external(spec, record.name):
-        return _Claim.GUEST
-    # A record is not marked until the job's next version.
-    is_marked = record.is_external or record.name in external_volumes(job)
-    return _Claim.FIXED_NAME if is_marked else _Claim.OWNER
 
 
 def project_sets(state: ClusterState, project: str) -> list[VolumeSet]:

@@ -13,7 +13,7 @@ from cube.model.job import DriverName, GroupSpec, JobType
 from cube.model.lifecycle import PARTITIONED, TaskState
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.reasons import StopReason
-from cube.model.storage.verifications import is_test_copy
+from cube.model.storage.copy_names import is_test_copy
 from cube.model.storage.volumes import Volume, is_host_directory, volumes_of
 from cube.model.task import Task
 

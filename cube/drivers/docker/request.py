@@ -19,7 +19,7 @@ from cube.model.images.references import pinned
 from cube.model.job import PIDS_MAX, PIDS_UNLIMITED, UNMASKED_PATHS, DockerOptions, MountType
 from cube.model.launch import Launch
 from cube.model.security import privileges as allowed
-from cube.model.storage.verifications import is_test_copy
+from cube.model.storage.copy_names import is_test_copy
 from cube.model.storage.volumes import plain_path
 
 CPU_PERIOD_US = 100_000  # the kernel's default CPU period

@@ -8,6 +8,7 @@ from typing import ClassVar
 import msgspec
 
 from cube.model.ids import NodeId
+from cube.model.storage.copy_names import copied_name
 from cube.model.storage.volumes import VolumeKey
 
 
@@ -183,10 +184,3 @@ def written_names(request: Request) -> tuple[str, ...]:
     if request.project:
         return tuple(copied_name(name, request.project, other) for name in request.names)
     return (other,)
-
-
-def copied_name(name: str, project: str, other: str) -> str:
-    """Return the name that a project's volume has when its file is deployed as `other`."""
-    prefix = name[: len(project)].replace("_", "-")  # a job's name has no underscores
-    rest = name[len(project) :]
-    return other + rest if prefix == project and rest[:1] in ("", "_", ".") else f"{other}_{name}"

@@ -7,17 +7,13 @@ The copy is a preview (see cube.model.previews) without a way out, and is delete
 from __future__ import annotations
 
 import enum
-import re
 
 import msgspec
 
 from cube.model.ids import JobId, NodeId
+from cube.model.storage.copy_names import COPY_PREFIX
 from cube.model.storage.operations import FailureCode, VolumeFailure
 
-COPY_PREFIX = "cube-verify-"
-ID_CHARS = 8
-_COPY = re.compile(rf"{COPY_PREFIX}[0-9a-f]{{{ID_CHARS}}}")
-_COPY_VOLUME = re.compile(rf"{_COPY.pattern}([_.].*)?")
 # These failures say nothing about the backup.
 _INCONCLUSIVE = (
     FailureCode.CANCELLED,
@@ -34,14 +30,6 @@ _INCONCLUSIVE = (
     FailureCode.REFUSED,
     FailureCode.UNREACHABLE,
 )
-
-
-def is_test_copy(job: str) -> bool:
-    return _COPY.fullmatch(job) is not None
-
-
-def is_test_volume(volume: str) -> bool:
-    return _COPY_VOLUME.fullmatch(volume) is not None
 
 
 class Excuse(enum.StrEnum):

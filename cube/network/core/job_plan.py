@@ -39,6 +39,7 @@ from cube.model.network.ingress import FORWARDED_PORT, HTTP_PORT, INGRESS_JOB
 from cube.model.network.templates import hostname_of
 from cube.model.parsing.addresses import PORT_MAX, is_loopback
 from cube.model.reasons import TaskReason
+from cube.model.storage.copy_names import is_test_copy
 from cube.model.storage.volumes import shared_by, volumes_of
 from cube.model.task import Task, TaskPort
 from cube.network.core.forwarding import forwards, own_addresses
@@ -252,7 +253,14 @@ class _JobPartBuilder:
             networks = (*networks, ingress_network(self._job.name, name))
         links = tuple([(alias, target.lower()) for target, alias in name_pairs(group.links)])
         is_internal = group.internal or self._state.settings.network.is_closed
-        client = DnsClient(self._job.id, name, networks, is_internal=is_internal, links=links)
+        client = DnsClient(
+            self._job.id,
+            name,
+            networks,
+            is_internal=is_internal,
+            is_sealed=is_test_copy(self._job.name),
+            links=links,
+        )
         unready: list[_Backend] = []
         hostnames: dict[str, tuple[str, ...]] = {}
         backends: list[_Backend] = []

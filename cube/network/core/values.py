@@ -190,6 +190,7 @@ class DnsClient(msgspec.Struct, frozen=True):
     group: str
     networks: tuple[str, ...]
     is_internal: bool = False  # the task may reach nothing outside the cluster
+    is_sealed: bool = False  # it may not reach process tasks either, which have no networks
     links: tuple[tuple[str, str], ...] = ()  # (alias, name) pairs that only this group can use
 
 

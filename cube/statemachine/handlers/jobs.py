@@ -14,7 +14,7 @@ from cube.model.network.ingress import INGRESS_JOB
 from cube.model.outcome import Done, JobAccepted, Outcome, Rejected, RejectReason
 from cube.model.previews import is_preview
 from cube.model.reasons import StopReason
-from cube.model.storage.verifications import is_test_copy
+from cube.model.storage.copy_names import is_test_copy
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import (
     cycles,

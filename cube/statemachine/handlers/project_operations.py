@@ -13,6 +13,7 @@ from cube.model.cluster import ClusterState
 from cube.model.job import JobSpec
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.security.apps import NameKind, owner_of
+from cube.model.storage.copy_names import copied_name
 from cube.model.storage.operations import (
     PARTS_MAX,
     AdvanceVolumeOperation,
@@ -29,7 +30,6 @@ from cube.model.storage.requests import (
     StartRestore,
     StartUndo,
     StartVolumeOperation,
-    copied_name,
     new_name,
     written_names,
 )

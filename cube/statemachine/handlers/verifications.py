@@ -11,6 +11,7 @@ from cube.model.cluster import JOBS_MAX, ClusterState, Job, JobVersion, Node, in
 from cube.model.job import DriverName, JobType
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.previews import is_preview
+from cube.model.storage.copy_names import is_test_copy
 from cube.model.storage.operations import DETAIL_CHARS_MAX, FailureCode, VolumeFailure
 from cube.model.storage.requests import new_name
 from cube.model.storage.standbys import DISCARDED_MAX, DiscardedCopy
@@ -21,7 +22,6 @@ from cube.model.storage.verifications import (
     StartVerification,
     Verification,
     VerifyCommand,
-    is_test_copy,
 )
 from cube.model.storage.volumes import retired_id
 from cube.statemachine.actors import announce, failure_detail

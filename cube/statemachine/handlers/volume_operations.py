@@ -42,6 +42,7 @@ from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.previews import room_for
 from cube.model.reasons import StopReason
 from cube.model.resources import NOTHING
+from cube.model.storage.copy_names import is_test_copy
 from cube.model.storage.operations import (
     ACTIVE_OPERATIONS_MAX,
     COPY_SEPARATOR,
@@ -81,7 +82,6 @@ from cube.model.storage.requests import (
     written_names,
 )
 from cube.model.storage.standbys import Failover
-from cube.model.storage.verifications import is_test_copy
 from cube.model.storage.volumes import is_host_directory, volumes_of
 from cube.statemachine.actors import announce, failure_detail
 from cube.statemachine.draft import Draft

@@ -11,7 +11,6 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
-from cube.data.deploys.belongings import external_volumes
 from cube.data.deploys.database_accounts import accounts_of
 from cube.data.deploys.database_outsiders import has_had_outsiders, is_outsider
 from cube.data.deploys.major_upgrades import database_volumes
@@ -20,6 +19,7 @@ from cube.data.specs.anonymous_volumes import is_scratch, keeps_volume_at
 from cube.data.volumes import owners as volume_owners
 from cube.data.volumes.claims import records_named
 from cube.data.volumes.dropped_volumes import is_due_back, is_due_to_drop
+from cube.data.volumes.owners import external_volumes
 from cube.data.volumes.replaced_volumes import replaced_volumes
 from cube.data.volumes.sets import VolumeSet, set_or_alone, tasks_of_set
 from cube.model.cluster import Job, Node

@@ -21,15 +21,10 @@ from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId
 from cube.model.job import JobSpec
 from cube.model.lifecycle import Health, TaskState
+from cube.model.storage.copy_names import ID_CHARS
 from cube.model.storage.operations import FailureCode, OperationStep, VolumeFailure
 from cube.model.storage.requests import OperationKind, StartProjectOperation, StartRestore, new_name
-from cube.model.storage.verifications import (
-    ID_CHARS,
-    Excuse,
-    RestoreTest,
-    StartVerification,
-    VerifyResult,
-)
+from cube.model.storage.verifications import Excuse, RestoreTest, StartVerification, VerifyResult
 from cube.model.task import Task
 from cube.ports.cluster import MemberStats
 from cube.ports.volumes import VolumeSnapshot

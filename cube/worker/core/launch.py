@@ -32,9 +32,9 @@ from cube.model.network.addressing import DOMAIN
 from cube.model.network.templates import expand, hostname_of
 from cube.model.parsing.addresses import join_address
 from cube.model.security.apps import NODE_IMAGES, App, NameKind, owner_of
+from cube.model.storage.copy_names import is_test_copy
 from cube.model.storage.operations import ANONYMOUS_NAME
 from cube.model.storage.stored_values import KIND_OF_MOUNT, StoredKind, StoredRef, refs_in_tasks
-from cube.model.storage.verifications import is_test_copy
 from cube.model.task import Task
 
 EVERYWHERE = ("0.0.0.0", "::")

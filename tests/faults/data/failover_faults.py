@@ -213,7 +213,7 @@ class Strike:
             [container] = client.containers(filters={"label": label})
             since = int(time.time())
             churn = client.exec_create(container, ["timeout", str(CHURN_S), "sh", "-c", _CHURN])
-            client.exec_start(churn, detach=True)
+            client.exec_start(churn["Id"], detach=True)
             events = client.events(since, since + CHURN_S, {"event": "pause", "label": label})
             with contextlib.closing(events):
                 assert next(events, None), "the database was not frozen"

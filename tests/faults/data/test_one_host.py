@@ -86,7 +86,7 @@ def live_and_die_on_one_host(bank: Bank, repository: Path) -> None:
     cube("volume", "backup", "bank")
     with bank.writing():
         began_at = time.time()
-        # The state is saved only after a change, and the backup's may have been saved already.
+        # Cube saves the cluster's state only when it changes, so make a change.
         cube("secret", "set", "change", stdin="1")
         for tag in "cluster-state:", "wal-piece:":
             bank.wait(tag, lambda: newest_snapshot(repository, tag)[0] > began_at)  # noqa: B023

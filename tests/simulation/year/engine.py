@@ -14,8 +14,8 @@ from cube.model.job import MountType
 from cube.model.launch import Launch
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage import operations
+from cube.model.storage.copy_names import is_test_copy, is_test_volume
 from cube.model.storage.operations import Contents
-from cube.model.storage.verifications import is_test_copy, is_test_volume
 from cube.ports.volumes import AnonymousVolume, FoundVolume
 from tests.fakes.driver import FakeAttempt
 from tests.simulation.cluster import Cluster

@@ -12,8 +12,8 @@ import math
 from collections.abc import Callable, Container, Iterable, Iterator
 from typing import NamedTuple
 
+from cube.model.storage.copy_names import is_test_volume
 from cube.model.storage.operations import STAGING_PREFIX
-from cube.model.storage.verifications import is_test_volume
 from tests.simulation.cluster import Cluster
 from tests.simulation.host import Host, wall_ms
 from tests.simulation.volumes import Data

@@ -207,7 +207,7 @@ async def test_dead_host_is_to_be_removed_once_a_replacement_works() -> None:
     assert "node rm" not in message(found(world, FindingCode.NODE_DOWN))
 
 
-async def test_message_about_a_failover_does_not_also_resolve_its_volume(api: Served) -> None:
+async def test_message_that_reports_a_failover_does_not_say_resolved(api: Served) -> None:
     failed_over = found(api.world)
     waiting = FailoverPossible("shop_media", "", cause=failed_over.cause).record()
     assert "resolved" in compose("prod", [Notice(1, 0, (), (waiting,))]).body

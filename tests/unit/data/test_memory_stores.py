@@ -10,11 +10,12 @@ from msgspec.structs import replace
 from cube.data.explain.aftermath import describe_failover
 from cube.data.specs.memory_stores import groups_to_configure, groups_to_examine
 from cube.model.commands.storage import RecordSaving
+from cube.model.finding_records import FindingCode
 from cube.model.task import Saving
 from cube.scheduler.weakenings import of_deploy
 from tests.fakes.served import served
 from tests.support.api.forecast import three
-from tests.support.cli.failover import mark
+from tests.support.cli.failover import finding, mark
 from tests.support.command_line import cube
 from tests.support.compose_cluster import LINE, ComposeCluster, Tree, service
 from tests.support.scheduler.project_verdicts import write
@@ -164,6 +165,9 @@ async def test_stated_losses_include_the_writes_that_are_only_in_memory(
     [home], [standby] = cluster.hosts("queue"), cluster.state.storage.standbys
     cluster.now_ms += 60_000  # see finish_failover
     mark(cluster, home)
+    switch = finding(cluster, FindingCode.FAILOVER_POSSIBLE)
+    assert switch is not None and "is switching" in switch.detail
+    assert (f"queue also lost up to {period_s}s" in switch.detail) == bool(period_s)
     start(cluster, "failover", home, cluster.state.name_of_node(standby.target), standby.names)
     finish_failover(cluster)
     notice = describe_failover(cluster.state, cluster.state.storage.failovers[-1])

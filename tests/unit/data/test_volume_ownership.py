@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+import itertools
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
+from cube.data.protection.set_plans import protecting_jobs
 from cube.data.recovery.project_backups import project_records
 from cube.data.specs.database_servers import server_of
 from cube.data.volumes import owners as volume_owners
+from cube.data.volumes.sets import sets_on
 from cube.model import commands as c
 from cube.model.levels import OLDEST_LEVEL
 from cube.model.outcome import JobAccepted, Outcome, PlanApplied, Rejected
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.spelling import COMPOSE_FILE
 from cube.scheduler.why.explain import explain
-from tests.support.compose_cluster import ComposeCluster, Tree, service
+from tests.support.compose_cluster import LINE, ComposeCluster, Tree, service
 from tests.unit.compose.composing import around, composed
 
 PGDATA = "/var/lib/postgresql/data"
@@ -119,6 +122,28 @@ def test_shared_volume_is_restored_only_with_its_owner(
     assert restored_with(cluster, "report") == set()
 
 
+@pytest.mark.parametrize("order", list(itertools.permutations(["audit", "report", "shop"])))
+def test_owner_protects_and_restores_a_volume_that_two_guests_mount(order: tuple[str, ...]) -> None:
+    cluster = ComposeCluster()
+    submit(cluster, "shop", {"web": WEB})
+    for project in order:
+        top = {"volumes": NAMED, **LINE} if project == "shop" else {"volumes": EXTERNAL}
+        cluster.do(cluster.command({"web": WEB | {"user": "1"}}, name=project, **top))
+        cluster.roll()
+    assert [found.members for found in cluster.state.storage.protected] == [("files",)]
+    assert [project for project in order if restored_with(cluster, project)] == ["shop"]
+
+
+def test_guest_does_not_decide_the_protection_after_the_owner_is_redeployed() -> None:
+    cluster = ComposeCluster("a")
+    cluster.do(cluster.command({"web": WEB}, volumes=NAMED, **LINE))
+    submit(cluster, "report", {"web": WEB}, EXTERNAL)
+    cluster.do(cluster.command({"web": WEB | {"user": "1"}}, volumes=NAMED, **LINE))
+    cluster.roll()
+    [volume_set] = sets_on(cluster.state, cluster.node("a"))
+    assert [job.name for job in protecting_jobs(cluster.state, volume_set)] == ["shop"]
+
+
 @pytest.mark.parametrize("is_removed", [False, True])
 def test_former_guest_does_not_restore_the_volume(is_removed: bool) -> None:
     cluster = ComposeCluster()
@@ -132,7 +157,7 @@ def test_former_guest_does_not_restore_the_volume(is_removed: bool) -> None:
     assert restored_with(cluster, "report") == set()
 
 
-def test_external_volume_is_restored_with_its_only_user_until_the_grant_is_revoked() -> None:
+def test_project_cannot_restore_a_volume_after_losing_its_grant() -> None:
     cluster = ComposeCluster()
     submit(cluster, "shop", {"web": WEB})
     cluster.do(c.DeleteJob("shop"))
@@ -165,6 +190,7 @@ def test_projects_that_shared_a_volume_before_the_upgrade_can_still_be_deployed(
     for name in ("shop", "staging"):
         assert isinstance(submit(cluster, name, {"web": WEB | {"image": "web:2"}}), JobAccepted)
         assert homes(cluster, name, "web") == ["a"]
+    assert restored_with(cluster, "shop") == restored_with(cluster, "staging") == {"files"}
 
 
 SERVERS: list[Tree] = [

@@ -26,6 +26,7 @@ from cube.model.job import (
 from cube.model.outcome import Done, Rejected
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.security.trust import TokenRole, secret_hash
+from cube.model.storage.copy_names import copied_name
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
     BackupRecord,
@@ -33,7 +34,7 @@ from cube.model.storage.operations import (
     OperationStep,
     VolumeFailure,
 )
-from cube.model.storage.requests import StartProjectOperation, StartVolumeOperation, copied_name
+from cube.model.storage.requests import StartProjectOperation, StartVolumeOperation
 from cube.ports.volume_backups import StoredBackup
 from cube.ports.volumes import VolumeSnapshot
 from cube.postgres.core.archive import Archive, expired_pieces, owner_tag, with_pins

@@ -25,6 +25,7 @@ from cube.model.storage.verifications import (
     StartVerification,
     VerifyResult,
 )
+from cube.network.core.plan import Planner
 from cube.volumes.core import backup_schedule, verification
 from tests.fakes.served import served
 from tests.support.api.auth import SECRET, bearer
@@ -95,7 +96,7 @@ def test_copy_runs_the_version_of_its_backup_and_leaves_nothing_behind() -> None
     assert [one.name for one in state.storage.discarded] == [f"{cluster.test.copy}_uploads"]
 
 
-def test_events_of_a_test_do_not_say_that_the_projects_volumes_were_restored() -> None:
+def test_verifying_a_backup_announces_no_restore() -> None:
     cluster = Verifying()
     earlier = len(cluster.steps)
     cluster.start_copy()
@@ -103,6 +104,23 @@ def test_events_of_a_test_do_not_say_that_the_projects_volumes_were_restored() -
     events = (event for step in cluster.steps[earlier:] for event in step.events)
     kinds = [event.kind for event in events if isinstance(event, ClusterEvent)]
     assert kinds == ["restore_test_started", "restore_test_passed"]
+
+
+def test_only_the_copy_is_sealed_off_from_process_tasks() -> None:
+    cluster = Verifying()
+    cluster.start_copy()
+    plan = Planner(cluster.node("a")).plan(cluster.state)
+    assert plan is not None
+    is_sealed = {client.job_id: client.is_sealed for client in plan.clients.values()}
+    assert is_sealed == {cluster.shop.id: False, cluster.copy.id: True}
+
+
+def test_copy_keeps_volumes_apart_whose_names_differ_only_in_the_projects_prefix() -> None:
+    cluster = ComposeCluster()
+    web = service("web", "uploads:/uploads", "fixed:/fixed")
+    spec = cluster.command({"web": web}, volumes={"uploads": {}, "fixed": {"name": "uploads"}}).spec
+    [copy] = isolated(spec, COPY, cluster.node("a")).groups.values()
+    assert len({mount.source for mount in copy.mounts}) == 2
 
 
 def verdict_on(cluster: Verifying, *callers: str) -> VerifyResult | None:

@@ -90,5 +90,5 @@ def test_only_some_network_modes_hold_a_task(mode: str, is_held: bool) -> None:
         MountSpec(MountType.FILESYSTEM, "/uploads", ":/uploads", fs_type="nfs"),
     ],
 )
-def test_mount_that_reaches_the_host_counts_as_a_way_out(mount: MountSpec) -> None:
+def test_container_that_mounts_part_of_the_host_is_not_isolated(mount: MountSpec) -> None:
     assert way_out(container(mounts=(mount,)), has_address=True)

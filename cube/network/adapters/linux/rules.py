@@ -391,6 +391,7 @@ def _input(wanted: NodeNetwork, names: Names, port: int, all_interfaces: str, tu
     iifname {names.tunnel} ip daddr {gate} udp dport {INBOUND_PORT} {accept}
     iifname {names.gateway} ip saddr . tcp dport @dashboard {accept}
     iifname {names.gateway} ip saddr @internal ct original ip daddr != {wanted.range} goto refuse
+    iifname {names.gateway} ip saddr @sealed meta l4proto != icmp goto refuse
     iifname {{ {all_interfaces} }} meta l4proto . th dport @processes {accept}
     ct status & dnat == dnat meta l4proto . th dport @processes {accept}
     iifname {{ {names.tunnel}, {names.inbound} }} icmp type echo-request {accept}
@@ -440,6 +441,7 @@ def _forward(wanted: NodeNetwork, names: Names, ours: str) -> str:
   chain from_internal {{
     ct direction original ct original ip daddr != {wanted.range} goto refuse
     ct state invalid,untracked ip daddr != {wanted.range} drop
+    ct direction original ip saddr @sealed ip daddr @gateways th dport != {NAMES_PORT} goto refuse
   }}
   chain to_cluster {{
     {await_flush}

@@ -74,7 +74,7 @@ def filled(
         yield NftSet("set", name, f"typeof {port}", taken)
     yield from _range_maps(wanted)
     yield from _forwards(wanted)
-    yield _internal(wanted)
+    yield from _confined(wanted)
     served = [address for address, _ in _vips(wanted)]
     yield NftSet("set", "served", "type ipv4_addr", served)
     processes = [f"{protocol} . {number}" for protocol, number in wanted.process_ports]
@@ -166,13 +166,14 @@ def _forwards(wanted: NodeNetwork) -> Iterator[NftSet]:
     yield NftSet("set", "direct", "type ipv4_addr . ipv4_addr", list(direct))
 
 
-def _internal(wanted: NodeNetwork) -> NftSet:
-    internal = [
-        task.address
-        for task in wanted.local_tasks
-        if (client := wanted.clients.get(task.address)) and client.is_internal
-    ]
-    return NftSet("set", "internal", "type ipv4_addr", internal)
+def _confined(wanted: NodeNetwork) -> Iterator[NftSet]:
+    """Yield the sets of local tasks that may reach less than others."""
+    addresses = (task.address for task in wanted.local_tasks)
+    clients = [(one, wanted.clients[one]) for one in addresses if one in wanted.clients]
+    internal = [address for address, client in clients if client.is_internal]
+    sealed = [address for address, client in clients if client.is_sealed]
+    yield NftSet("set", "internal", "type ipv4_addr", internal)
+    yield NftSet("set", "sealed", "type ipv4_addr", sealed)
 
 
 def interval(ports: range) -> str:
