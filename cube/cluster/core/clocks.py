@@ -9,7 +9,8 @@ effect. If there are two clocks and one of them jumps, cluster time keeps follow
 A delayed heartbeat makes the sender's clock appear slow, so the largest of the last few epochs is
 used. An overloaded leader receives all heartbeats late, and must not conclude that its own clock is
 ahead. A clock that is behind by no more than a heartbeat can be delayed therefore counts only after
-several readings.
+several readings. So does any clock that would set an established time back, because TCP may deliver
+a heartbeat from before a partition minutes after it has healed.
 """
 
 from __future__ import annotations
@@ -68,7 +69,9 @@ class Clocks:
             for node_id, (at_ms, epochs) in self._readings.items()
             if now_ms - at_ms <= silent_ms_max
         }
-        found = sorted(epoch for epoch in map(self._epoch_of, self._readings) if epoch is not None)
+        doubted = set(filter(self._may_be_late, self._readings)) if last_ms is None else set()
+        trusted = map(self._epoch_of, self._readings.keys() - doubted)
+        found = sorted(epoch for epoch in trusted if epoch is not None)
         has_majority = 2 * len(found) > nodes
         if has_majority:
             lower, upper = found[(len(found) - 1) // 2], found[len(found) // 2]
@@ -100,10 +103,15 @@ class Clocks:
             return None
         _, epochs = self._readings[node_id]
         epoch_ms = max(epochs)
-        may_be_late = node_id != self._leader and len(epochs) < SAMPLES_MIN
-        if may_be_late and TIME_OFF_MS // 2 < self.epoch_ms - epoch_ms <= DELAY_MS_MAX:
+        if self._may_be_late(node_id) and self.epoch_ms - epoch_ms <= DELAY_MS_MAX:
             return None
         return epoch_ms
+
+    def _may_be_late(self, node_id: NodeId) -> bool:
+        """Return True if a node's clock seems to be behind, but has been read only a few times."""
+        _, epochs = self._readings[node_id]
+        is_behind = self.epoch_ms - max(epochs) > TIME_OFF_MS // 2
+        return is_behind and node_id != self._leader and len(epochs) < SAMPLES_MIN
 
 
 def is_off(off_ms: int) -> bool:

@@ -73,6 +73,32 @@ def test_clock_offset_ignores_slow_heartbeats_but_detects_a_backward_jump() -> N
     assert clocks.off_ms(node) == -2 * DELAY_MS_MAX
 
 
+@pytest.mark.parametrize("late_ms", [DELAY_MS_MAX + 1, 51_000, HOUR_MS])
+@pytest.mark.parametrize("is_sender_known", [False, True])
+def test_heartbeats_that_a_partition_held_up_do_not_set_the_time_back(
+    late_ms: int, is_sender_known: bool
+) -> None:
+    leader, *others = map(NodeId, "abc")
+    clocks = Clocks(0, leader)
+    for node in [leader, *others] * SAMPLES_MAX if is_sender_known else [leader]:
+        clocks.record(node, HOUR_MS, HOUR_MS)
+    for node in others:
+        clocks.record(node, HOUR_MS - late_ms, HOUR_MS)
+    clocks.agree(HOUR_MS, 3)
+    assert clocks.epoch_ms == 0
+
+
+def test_time_follows_a_majority_of_clocks_that_stay_behind() -> None:
+    leader, *others = map(NodeId, "abc")
+    clocks = Clocks(0, leader)
+    for node in leader, *others:
+        clocks.record(node, HOUR_MS, HOUR_MS)
+    for node in others * SAMPLES_MIN:
+        clocks.record(node, 0, HOUR_MS)
+    assert clocks.agree(HOUR_MS, 3)
+    assert clocks.epoch_ms == -HOUR_MS
+
+
 def test_small_backward_jump_counts_once_the_earlier_readings_are_gone() -> None:
     leader, node = NodeId("leader"), NodeId("a")
     clocks = Clocks(0, leader)
