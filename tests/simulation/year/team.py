@@ -25,6 +25,7 @@ from tests.simulation.year.ledger import FAILOVER, RESTORE, UNDO
 from tests.simulation.year.project import GUEST, STAGING, Project
 from tests.simulation.year.terminal import Result, Terminal, suggestions
 
+GAP_CLOSED_S = 120.0
 MAJOR_MAX = 17  # the next one needs another mount point
 EXPERIMENT = 900  # a release that only staging may run
 ATTEMPTS_MAX = 10
@@ -179,6 +180,10 @@ class Team:
 
     async def verify_the_backup(self, _project: Project) -> None:
         result = await self.cube("volume verify shop")
+        if "its archived WAL has a gap" in result.output:
+            # That is true just after the line has been put back, and Cube must then close the gap.
+            await asyncio.sleep(GAP_CLOSED_S)
+            result = await self.cube("volume verify shop")
         self._cluster.counts[f"team: a restore test exits with {result.code}"] += 1
         if "has failed its test" in result.output:
             self.failures.append(result.output)
