@@ -1,4 +1,4 @@
-"""Count a protected service's failed requests while the hosts' links lose packets. Requires root.
+"""Measure a protected service's outage while the hosts' links lose packets. Requires root.
 
 The client's own link is sound, and it asks the service's host four times a second. Packets are lost
 for a minute, and the requests continue for 15 seconds longer. All settings have their defaults.
@@ -53,13 +53,16 @@ def _is_served(cluster: Networked, host: int) -> bool:
         return False
 
 
-def _ask_for(cluster: Networked, host: int, duration_s: float) -> list[bool]:
-    answers = []
+def _failures_during(cluster: Networked, host: int, duration_s: float) -> list[float]:
+    """Keep sending requests, and return the seconds from each failed one to the next request."""
+    failures_s = []
     end_s = time.monotonic() + duration_s
-    while time.monotonic() < end_s:
-        answers.append(_is_served(cluster, host))
+    while (sent_s := time.monotonic()) < end_s:
+        is_served = _is_served(cluster, host)
         time.sleep(REQUEST_INTERVAL_S)
-    return answers
+        if not is_served:
+            failures_s.append(time.monotonic() - sent_s)
+    return failures_s
 
 
 def _home(cluster: Networked) -> int:
@@ -73,12 +76,12 @@ def _measure(cluster: Networked, percent: int) -> dict[str, Any]:
     wait_for("shop answers", lambda: _is_served(cluster, home), TIMEOUT_S)
     cluster.network.heal()  # creates the firewall chain
     cluster.network.lose(percent)
-    answers = _ask_for(cluster, home, LOSS_S)
+    failures_s = _failures_during(cluster, home, LOSS_S)
     cluster.network.heal()
-    answers += _ask_for(cluster, home, RECOVERY_S)
+    failures_s += _failures_during(cluster, home, RECOVERY_S)
     return {
-        "requests": len(answers),
-        "failed_requests": answers.count(False),
+        "failed_requests": len(failures_s),
+        "outage_s": round(sum(failures_s), 1),
         "has_moved": _home(cluster) != home,
     }
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import json
 import re
 import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import NamedTuple
 
 from benches._everyday import loads
@@ -17,6 +17,7 @@ from benches._everyday.trial import Trial, failure_times, parse_attempts, percen
 
 from tests.faults.networked import ask
 
+_LOG_TIME = re.compile(r'(?<="time":")[^.]+\.\d')  # up to the tenths of a second
 IDLE_S = 10  # a multiple of the health checks' interval
 SINGLE_SERVICES = 3  # client, front and origin
 RECOVERED_AFTER_S = 4  # without a failed request
@@ -85,16 +86,26 @@ def one_off_run(trial: Trial) -> None:
 
 def _write_logs(trial: Trial, burst_lines: int, spaced_lines: int) -> None:
     host, find_pid = trial.lab.last, trial.system.find_pid
-    host.run(f"seq -f 'GET /orders/%.0f 200 1ms' {burst_lines} >/proc/{find_pid('client')}/fd/1")
-    # A real log has pauses between its lines. To save hours, write that one into the engine's file.
+    for service, count in (("client", burst_lines), ("front", spaced_lines)):
+        host.run(f"seq -f 'GET /orders/%.0f 200 1ms' {count} >/proc/{find_pid(service)}/fd/1")
     container = re.findall(r"[0-9a-f]{64}", host.run(f"cat /proc/{find_pid('front')}/cgroup"))[0]
-    now_s = time.time()
-    with (host.home / f"docker/containers/{container}/{container}-json.log").open("a") as file:
-        for number in range(spaced_lines, 0, -1):
-            at = f"{datetime.fromtimestamp(now_s - number / 10, UTC):%FT%T.%fZ}"
-            entry = {"log": f"GET /orders/{number} 200 1ms\n", "stream": "stdout", "time": at}
-            print(json.dumps(entry), file=file)
+    log = host.home / f"docker/containers/{container}/{container}-json.log"
+    wait_until(lambda: f"/orders/{spaced_lines} " in log.read_text())
+    _backdate(log)
     host.run("sync -f /var/lib")
+
+
+def _backdate(log: Path) -> None:
+    """Put 0.1 s between the lines of an engine's log file, which saves waiting for them.
+
+    The file must keep its size, because the engine reads only as many bytes as it has written.
+    """
+    lines = log.read_text().splitlines(keepends=True)
+    now = datetime.now(UTC)
+    with log.open("r+") as file:
+        for number, line in enumerate(lines):
+            at = now - timedelta(milliseconds=100 * (len(lines) - number))
+            file.write(_LOG_TIME.sub(f"{at:%FT%T}.{at.microsecond // 100_000}", line))
 
 
 def read_logs(trial: Trial) -> None:
