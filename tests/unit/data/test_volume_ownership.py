@@ -134,7 +134,7 @@ def test_owner_protects_and_restores_a_volume_that_two_guests_mount(order: tuple
     assert [project for project in order if restored_with(cluster, project)] == ["shop"]
 
 
-def test_guest_does_not_decide_the_protection_after_the_owner_is_redeployed() -> None:
+def test_owner_still_protects_a_shared_volume_after_a_redeploy() -> None:
     cluster = ComposeCluster("a")
     cluster.do(cluster.command({"web": WEB}, volumes=NAMED, **LINE))
     submit(cluster, "report", {"web": WEB}, EXTERNAL)
