@@ -116,9 +116,10 @@ class Ledger:
         current.written_s = self.now_s
 
     def agree_to_rewind(self, cause: str, question: str) -> None:
+        """Allow a rewind of the volumes that the question names, or of all if it names the project."""
         self.may_rewind.add(cause)
         for name in self.current:
-            if f"shop_{name}" in question:
+            if f"shop_{name}" in question or "project shop " in question:
                 self._unseen.setdefault(name, set()).add(cause)
 
     def is_being_rewound(self, name: str, mounted: Container[str]) -> bool:

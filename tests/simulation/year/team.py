@@ -181,7 +181,7 @@ class Team:
     async def verify_the_backup(self, _project: Project) -> None:
         result = await self.cube("volume verify shop")
         if "its archived WAL has a gap" in result.output:
-            # That is true just after the line has been put back, and Cube must then close the gap.
+            # The WAL is not archived without `max_loss`. Once that is back, Cube must close the gap.
             await asyncio.sleep(GAP_CLOSED_S)
             result = await self.cube("volume verify shop")
         self._cluster.counts[f"team: a restore test exits with {result.code}"] += 1

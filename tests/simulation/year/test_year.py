@@ -67,6 +67,11 @@ def test_months_of_changes_and_faults_show_no_unknown_fault() -> None:
     assert summary["happened"]["checked: a change without a question"] > 0
 
 
+def test_agreed_restore_of_the_project_may_show_only_after_a_reboot() -> None:
+    code, _, report = simulate("--year", "--months", 1, "--seed", 42387)
+    assert code == 0, report
+
+
 def test_same_seed_produces_the_same_month() -> None:
     first, second = (simulate("--year", "--months", 1, "--seed", SEED)[1] for _ in range(2))
     assert first["history"] == second["history"]
