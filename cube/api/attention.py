@@ -22,7 +22,7 @@ from cube.api.slots import JobStatus, SlotsOfJobs, count_everywhere
 from cube.data.explain.aftermath import (
     describe_loss,
     describe_remains,
-    describe_unsaved,
+    describe_unsaved_loss,
     main_reference,
     project_of,
 )
@@ -607,7 +607,7 @@ def _describe_switch(state: ClusterState, watched: WatchedSet, now_ms: int) -> s
     holder = state.name_of_node(copy.node_id)
     subject = describe_data(state, watched.names)
     switch = f"{subject} is switching to its copy on {holder}, which {loss}"
-    return "; ".join((switch, *describe_unsaved(state, watched.names)))
+    return "; ".join((switch, *describe_unsaved_loss(state, watched.names)))
 
 
 def _cause_of_lag(state: ClusterState, watched: WatchedSet) -> str:

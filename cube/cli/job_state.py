@@ -23,6 +23,14 @@ def serves(task: TaskView) -> bool:
     return task.state == "running" and task.health in (None, "healthy")
 
 
+def wants_task(job: JobView, name: str) -> bool:
+    """Return True if the job should now be running the task with a name such as `shop.web.2`."""
+    job_name, group, slot = name.split(".")
+    if job.name != job_name or job.status in ("stopping", "stopped"):
+        return False
+    return group in job.groups and int(slot) < job.groups[group].count
+
+
 def exits_cleanly(task: TaskView) -> bool:
     """Return True if the task was restarted because it had exited with code 0."""
     return task.reason == TaskReason.CLEAN_EXIT and task.state not in ENDED

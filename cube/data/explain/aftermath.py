@@ -62,11 +62,11 @@ def describe_loss(state: ClusterState, failover: Failover, remains: str = "") ->
         loss = f"no commit in {', '.join(failover.in_sync)} was lost; other {loss}"
     if failover.stopped_by_ms:
         loss += f" (up to about {_span(failover.good_until_ms, failover.last_seen_ms)} of them)"
-    parts = loss, remains, *describe_unsaved(state, failover.names), _describe_outage(failover)
+    parts = loss, remains, *describe_unsaved_loss(state, failover.names), _describe_outage(failover)
     return "; ".join(filter(None, parts))
 
 
-def describe_unsaved(state: ClusterState, names: tuple[str, ...]) -> Iterator[str]:
+def describe_unsaved_loss(state: ClusterState, names: tuple[str, ...]) -> Iterator[str]:
     """Name the servers whose copies also lack the writes that were only in their memory."""
     if (job := protected_owner(state, names)) is None:
         return

@@ -81,7 +81,7 @@ def claim_of(state: ClusterState, record: Volume) -> Claim:
     spec = next((spec for spec in specs if record.name in named_volumes_of(spec)), job.spec)
     if is_external(spec, record.name):
         return Claim.GUEST
-    # A record is not marked until the job's next version.
+    # The record's `is_external` changes only with the job's next version, so ask the job too.
     is_marked = record.is_external or record.name in external_volumes(job)
     return Claim.FIXED_NAME if is_marked else Claim.OWNER
 

@@ -1,4 +1,4 @@
-"""The names of a project's copies and of their volumes. Cube names the copies that test backups."""
+"""The names of a copied project's volumes, and of the temporary copies that test backups."""
 
 from __future__ import annotations
 

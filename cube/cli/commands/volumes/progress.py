@@ -12,7 +12,7 @@ import click
 from cube.cli.context import Settings
 from cube.cli.errors import to_command_error
 from cube.cli.exits import FAILED, INTERRUPTED, NO_CLUSTER, TIMED_OUT, CommandError
-from cube.cli.job_state import ENDED, serves
+from cube.cli.job_state import ENDED, serves, wants_task
 from cube.cli.output import note
 from cube.cli.waiting.progress import Display
 from cube.cli.waiting.watching import display, retry_during_outages
@@ -151,7 +151,11 @@ def _until_running(
             if task.name in names and task.desired == "run" and task.state not in ENDED
         }
         shown.update([tasks[name] for name in sorted(tasks)])
-        waiting = [name for name in names if name not in tasks or not serves(tasks[name])]
+        waiting = [name for name, task in sorted(tasks.items()) if not serves(task)]
+        if missing := [name for name in names if name not in tasks]:
+            # An undo may return to a version with fewer tasks, and a user may change the job too.
+            current = settings.client.jobs()
+            waiting += [name for name in missing if any(wants_task(job, name) for job in current)]
         if not waiting:
             return
         if time.monotonic() > deadline:

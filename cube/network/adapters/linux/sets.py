@@ -167,7 +167,7 @@ def _forwards(wanted: NodeNetwork) -> Iterator[NftSet]:
 
 
 def _confined(wanted: NodeNetwork) -> Iterator[NftSet]:
-    """Yield the sets of local tasks that may reach less than others."""
+    """Yield the addresses of the local tasks whose outgoing traffic is restricted."""
     addresses = (task.address for task in wanted.local_tasks)
     clients = [(one, wanted.clients[one]) for one in addresses if one in wanted.clients]
     internal = [address for address, client in clients if client.is_internal]
