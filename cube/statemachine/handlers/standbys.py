@@ -92,9 +92,8 @@ def _assign(draft: Draft, body: AssignStandby) -> Outcome:
     copies: list[StandbyCopy] = []
     for old in draft.storage.standbys:
         is_replaced = old.source == body.source and not names.isdisjoint(old.names)
-        is_missing = is_replaced and draft.storage.missing(old.source, old.names)
-        if is_missing and (untouched := _untouched(draft, old)):
-            _set_aside(draft, untouched, ())
+        if is_replaced:
+            _keep_untouched(draft, old)
         others.append(_narrowed(old, set(old.names) - names) if is_replaced else old)
         if is_replaced and (part := _narrowed(old, names)) and part.copy is not None:
             # Commits wait for the old standby only until the primary has heard of the new one.
@@ -140,6 +139,16 @@ def _keep_until_superseded(draft: Draft, source: NodeId, copy: StandbyCopy) -> N
         aside = _as_set_aside(copy, name, OperationKind.RESTORE)
         series = draft.storage.data_of(source, name).series
         set_aside(draft, msgspec.structs.replace(aside, stands_in_for=series))
+
+
+def _keep_untouched(draft: Draft, replaced: Standby) -> None:
+    """Keep the earlier primary's copy that a replaced standby had taken, as it may be the only one."""
+    if (copy := _untouched(draft, replaced)) is None:
+        return
+    if draft.storage.missing(replaced.source, replaced.names):
+        _set_aside(draft, copy, ())
+    elif draft.level >= LEVEL_0_7:
+        _keep_until_superseded(draft, replaced.source, copy)
 
 
 def _discard_superseded(draft: Draft, standby: Standby) -> None:

@@ -238,6 +238,17 @@ def test_old_home_stays_set_aside_until_the_new_server_has_run(switch: Action) -
     assert OLD_HOME not in cluster.set_aside() | cluster.discarded()
 
 
+@pytest.mark.parametrize("switch", [fail_over_and_reassign, Streaming.swap])
+def test_untouched_old_home_is_kept_until_another_standby_is_in_sync(switch: Action) -> None:
+    cluster = Streaming()
+    switch(cluster)
+    cluster.prepare("1")
+    assert cluster.assign_standby("c", "b", id_="unfinished") == Done()
+    assert OLD_HOME in cluster.set_aside() - cluster.discarded()
+    cluster.protect("b", "c")
+    assert OLD_HOME in cluster.discarded() - cluster.set_aside()
+
+
 def test_copy_whose_server_does_not_start_is_not_offered() -> None:
     cluster = Streaming()
     crash = VolumeFailure(FailureCode.NOT_STARTING, "FATAL: no such directory")
