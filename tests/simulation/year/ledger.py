@@ -115,11 +115,14 @@ class Ledger:
         current.records = records
         current.written_s = self.now_s
 
-    def agree_to_rewind(self, cause: str, question: str) -> None:
-        """Allow a rewind of the volumes that the question names, or of all if it names the project."""
+    def agree_to_rewind(self, cause: str, reference: str, question: str) -> None:
+        """Allow a rewind of the whole project, or of the volumes that the question names.
+
+        `reference` is the command's argument.
+        """
         self.may_rewind.add(cause)
         for name in self.current:
-            if f"shop_{name}" in question or "project shop " in question:
+            if reference == "shop" or f"shop_{name}" in question:
                 self._unseen.setdefault(name, set()).add(cause)
 
     def is_being_rewound(self, name: str, mounted: Container[str]) -> bool:

@@ -68,8 +68,8 @@ class Team:
             match arguments.split():
                 case ["volume", "rm", *_]:
                     self._world.ledger.may_delete = True
-                case ["volume", verb, *_] if verb in _REWINDS:
-                    self._world.ledger.agree_to_rewind(_REWINDS[verb], result.output)
+                case ["volume", verb, reference, *_] if verb in _REWINDS:
+                    self._world.ledger.agree_to_rewind(_REWINDS[verb], reference, result.output)
             result = await self._terminal.run(f"cube --timeout 3m {arguments} --yes")
         if result.code == TIMED_OUT or (result.code and arguments.startswith("run")):
             self.failures.append(result.output)

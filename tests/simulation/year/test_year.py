@@ -67,7 +67,7 @@ def test_months_of_changes_and_faults_show_no_unknown_fault() -> None:
     assert summary["happened"]["checked: a change without a question"] > 0
 
 
-def test_agreed_restore_of_the_project_may_show_only_after_a_reboot() -> None:
+def test_ledger_accepts_a_confirmed_restore_whose_first_write_follows_a_reboot() -> None:
     code, _, report = simulate("--year", "--months", 1, "--seed", 42387)
     assert code == 0, report
 
