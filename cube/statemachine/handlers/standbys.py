@@ -142,7 +142,10 @@ def _keep_until_superseded(draft: Draft, source: NodeId, copy: StandbyCopy) -> N
 
 
 def _keep_untouched(draft: Draft, replaced: Standby) -> None:
-    """Keep the earlier primary's copy that a replaced standby had taken, as it may be the only one."""
+    """Keep the old primary's copy that this standby was going to rewind.
+
+    Until the next standby is in sync, no other host has a second copy of the database.
+    """
     if (copy := _untouched(draft, replaced)) is None:
         return
     if draft.storage.missing(replaced.source, replaced.names):

@@ -249,6 +249,17 @@ def test_untouched_old_home_is_kept_until_another_standby_is_in_sync(switch: Act
     assert OLD_HOME in cluster.discarded() - cluster.set_aside()
 
 
+@pytest.mark.parametrize("switch", [fail_over_and_reassign, Streaming.swap])
+def test_untouched_old_home_is_kept_if_the_standby_returns_to_its_host(switch: Action) -> None:
+    cluster = Streaming()
+    switch(cluster)
+    cluster.prepare("1")
+    assert cluster.assign_standby("c", "b", id_="elsewhere") == Done()
+    assert cluster.assign_standby("a", "b", id_="returned") == Done()
+    cluster.prepare("1")
+    assert OLD_HOME in cluster.set_aside() - cluster.discarded()
+
+
 def test_copy_whose_server_does_not_start_is_not_offered() -> None:
     cluster = Streaming()
     crash = VolumeFailure(FailureCode.NOT_STARTING, "FATAL: no such directory")
