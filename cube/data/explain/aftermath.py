@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from cube.data.explain.standbys import describe_data, failovers_of, present_primary, remaining_names
 from cube.data.recovery.abandoned_copies import copies_left_by
-from cube.data.recovery.project_backups import is_project, project_records
+from cube.data.recovery.project_backups import is_project, project_records, retired_records
 from cube.data.specs.memory_stores import save_periods_ms
 from cube.data.specs.project_files import FILE_VOLUME_SUFFIX, main_volume
 from cube.data.volumes.claims import records_named, volume_reference
@@ -24,8 +24,9 @@ def project_of(state: ClusterState, volumes: tuple[str, ...]) -> str:
 
 
 def failovers_of_project(state: ClusterState, project: str) -> list[Failover]:
-    """Return the failovers of a project's volumes, oldest first."""
-    places = {(record.node_id, record.name) for record in project_records(state, project)}
+    """Return the failovers of a project's present and former volumes, oldest first."""
+    records = *project_records(state, project), *retired_records(state, project)
+    places = {(record.node_id, record.name) for record in records}
     ids = {failover.id for place in places for failover in failovers_of(state, *place)}
     return [failover for failover in state.storage.failovers if failover.id in ids]
 

@@ -31,6 +31,16 @@ def project_records(state: ClusterState, project: str) -> list[Volume]:
     return [records[key] for key in sorted(records) if _is_own(state, records[key])]
 
 
+def retired_records(state: ClusterState, project: str) -> list[Volume]:
+    """Return the records of the volumes that a job no longer mounts, and no other job has used."""
+    return [
+        record
+        for record in state.volumes.get(retired_id(project), {}).values()
+        if all(other.job == project for other in records_named(state, record.name))
+        if not _is_withheld(state, record)
+    ]
+
+
 def _is_own(state: ClusterState, record: Volume) -> bool:
     if record.is_dropped or record.kind is VolumeKind.HOST_DIRECTORY:
         return False

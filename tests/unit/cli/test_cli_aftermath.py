@@ -8,6 +8,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from cube.data.recovery.abandoned_copies import abandoned_copies
+from cube.data.volumes.claims import records_named
 from cube.model import commands as c
 from cube.model.errors import DriverFailed
 from cube.model.finding_records import FindingCode
@@ -219,3 +220,23 @@ async def test_salvage_is_the_next_step_only_once_the_old_host_is_back(api: Serv
     assert "can be read: cube volume salvage shop" in (await cube(api, "volume ls")).err
     come_back(api.world, files=2)
     assert "next: cube volume salvage shop" in (await cube(api, "volume ls")).err
+
+
+@pytest.mark.parametrize("has_line", [True, False])
+@pytest.mark.parametrize("command", ["volume ack shop", "volume salvage shop"])
+async def test_notice_can_be_dismissed_once_the_project_no_longer_mounts_the_volumes(
+    api: Served, command: str, has_line: bool
+) -> None:
+    world = api.world
+    come_back(world, 0)
+    world.do(c.DeleteJob("shop"))
+    for task in world.state.tasks.values():
+        world.report(task, "completed")
+    services = {"web": service("web", "files:/files")}
+    tree = {"name": "shop", "services": services, "volumes": {"files": {}}}
+    world.running(composed(tree | (LINE if has_line else {}), FILES).spec, "n1", format_="compose")
+    assert all(record.is_retired for record in records_named(world.state, "shop_media"))
+    assert "failed over" in (await cube(api, "volume history shop")).out
+    done = await cube(api, command, stdin=TerminalInput("y\n" * 3))
+    assert done.code == 0, done.err
+    assert world.state.storage.failovers[0].is_acknowledged
