@@ -25,6 +25,7 @@ from cube.postgres.core.archive import (
     Position,
     expired_pieces,
     has_gap,
+    is_clock_behind,
     needs_base,
     next_piece,
 )
@@ -183,7 +184,7 @@ class _Archiver:
         self._archive: Archive | None = None
         self._uploaded: Position | None = None
         self._uploading = asyncio.Lock()
-        self._base_at_ms = 0
+        self._last_base_ms = -BASE_MS_MIN
         self._backup: BackupRecord | None = None  # the last one before the previous upload
 
     async def run(self) -> None:
@@ -204,7 +205,7 @@ class _Archiver:
                 if is_first:
                     pause_s = FIRST_BASE_S if position else STARTING_S
                 elif position is not None:
-                    await self._ensure_base(position.chain(self._timeline))
+                    await self._ensure_base(position)
                 if position is not None or not self._is_on:
                     await self._loop.on_up_to_date(self._name)
             except VolumeFailed as error:
@@ -239,15 +240,18 @@ class _Archiver:
             self._archive = await self._store.read()
             return self._archive
 
-    async def _ensure_base(self, chain: str) -> None:
+    async def _ensure_base(self, position: Position) -> None:
         """Start a base backup if one is needed. Raise VolumeFailed while the WAL has a gap."""
+        chain = position.chain(self._timeline)
         now_ms = self._loop.node.clock.now_ms()
         if not needs_base(self._archive or Archive(), chain, now_ms):
             return
         archive = await self._read()  # one may have been made meanwhile
-        is_due = now_ms >= self._base_at_ms and needs_base(archive, chain, now_ms)
+        is_too_soon = 0 <= now_ms - self._last_base_ms < BASE_MS_MIN
+        must_wait = is_too_soon or is_clock_behind(archive, position, now_ms)
+        is_due = needs_base(archive, chain, now_ms) and not must_wait
         if is_due and await self._loop.start_backup(self._name):
             _log.info("base_backup_started volume=%s", self._name)
-            self._base_at_ms = now_ms + BASE_MS_MIN
+            self._last_base_ms = now_ms
         if has_gap(archive, chain, now_ms):
             raise VolumeFailed(FailureCode.WAL_GAP)

@@ -9,12 +9,16 @@ always finds a commit to stop at, and PostgreSQL itself fails if any WAL before 
 
 No replication slot holds WAL back for the archive, so a repository that is down cannot fill the
 disk. If the server has dropped WAL that was not uploaded, a new base backup is made.
+
+The times are the server's. Recovery stops at the first commit that is later than its target, so it
+cannot get past commits that a wrong clock has dated in the future. That counts as a gap too.
 """
 
 from __future__ import annotations
 
 import itertools
 import re
+from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
 from typing import Annotated, NamedTuple
 
@@ -26,6 +30,7 @@ WINDOW_MS = 7 * 86_400_000
 # A piece repeats the files of the previous one until it is this large, so that few need to be kept.
 PIECE_BYTES = 64 << 20
 PIECE_FILES_MAX = 2_048  # a longer backlog counts as a gap
+SETBACK_MS = 60_000  # a smaller correction of the clock is not worth a base backup
 
 _SEGMENT = re.compile(r"[0-9A-F]{24}")
 _TAG = re.compile(r"wal-(piece|base):([a-z0-9.-]+)" + r":([0-9]{1,20})" * 4)
@@ -119,9 +124,25 @@ def archive_of(snapshots: Iterable[tuple[str, Sequence[str]]]) -> Archive:
                 bases.append(Base(*values))
             else:
                 pieces.append(Piece(*values))
-    return Archive(
-        sorted(bases, key=lambda one: one.at_ms), sorted(pieces, key=lambda one: one.at_ms)
-    )
+    pieces = _oldest_first(pieces)
+    usable = (base for base in bases if not _is_misdated(base, bases, pieces))
+    return Archive(sorted(usable, key=lambda one: one.at_ms), pieces)
+
+
+def _oldest_first(pieces: Iterable[Piece]) -> list[Piece]:
+    """Sort the pieces by time, except that those of one timeline follow the order of their WAL."""
+    by_time = sorted(pieces, key=lambda one: one.at_ms)
+    by_timeline: dict[tuple[str, int], deque[Piece]] = defaultdict(deque)
+    for piece in sorted(by_time, key=lambda one: one.end):
+        by_timeline[piece.chain, piece.timeline].append(piece)
+    return [by_timeline[piece.chain, piece.timeline].popleft() for piece in by_time]
+
+
+def _is_misdated(base: Base, bases: Iterable[Base], pieces: Sequence[Piece]) -> bool:
+    """Return True if the base backup is dated in the future, and a newer one can take its place."""
+    if not pieces or base.at_ms <= pieces[-1].at_ms + SETBACK_MS:
+        return False
+    return any(other.chain == base.chain and other.start > base.start for other in bases)
 
 
 def with_pins(archive: Archive, backups: Sequence[VolumeSnapshot]) -> Archive:
@@ -189,12 +210,22 @@ def spans(archive: Archive) -> dict[str, WalSpan]:
     """Return the times that replay_to() reaches from each base backup, by its snapshot."""
     found = {}
     for base, following in itertools.zip_longest(archive.bases, archive.bases[1:]):
-        end_ms = max(one.at_ms for one in (base, *_continuing(archive, base)))
-        is_cut = bool(archive.pieces) and archive.pieces[-1].at_ms > end_ms
+        continuing = _continuing(archive, base)
+        end_ms = max(one.at_ms for one in (base, *continuing))
         if following is not None:
             end_ms = min(end_ms, following.at_ms)
-        found[base.snapshot] = WalSpan(base.at_ms, end_ms, is_cut)
+        found[base.snapshot] = WalSpan(base.at_ms, end_ms, _is_cut(archive, base, continuing))
     return found
+
+
+def _is_cut(archive: Archive, base: Base, continuing: Sequence[Piece]) -> bool:
+    """Return True if the newest WAL, of the backup's chain or a later one, does not continue it."""
+    own = _pieces_of(archive, base.chain)
+    if own and own[-1] not in continuing:
+        return True
+    parts: list[Base | Piece] = [*archive.bases, *archive.pieces]
+    begun = {one.chain for one in parts if one.at_ms <= base.at_ms}
+    return any(piece.chain not in begun for piece in archive.pieces)
 
 
 def last_covered_ms(archive: Archive, before_ms: int) -> int | None:
@@ -208,6 +239,15 @@ def needs_base(archive: Archive, chain: str, now_ms: int) -> bool:
     """Return True unless the chain's WAL is complete since a base backup in the window."""
     has_base = any(one.chain == chain for one in _recent_bases(archive, now_ms))
     return not has_base or has_gap(archive, chain, now_ms)
+
+
+def is_clock_behind(archive: Archive, position: Position, now_ms: int) -> bool:
+    """Return True if the server's clock has fallen behind both its own WAL and cluster time.
+
+    A base backup would then be misdated, and be used for restores to times before it was made.
+    """
+    latest_ms = max((piece.at_ms for piece in archive.pieces), default=0)
+    return position.at_ms < min(latest_ms, now_ms) - SETBACK_MS
 
 
 def has_gap(archive: Archive, chain: str, now_ms: int) -> bool:
@@ -229,7 +269,7 @@ def expired_pieces(archive: Archive, now_ms: int) -> list[str]:
         for piece in _pieces_of(archive, chain)
     }
     kept = {one for one in longest.values() if one.at_ms >= oldest_ms}
-    distinct = Archive(archive.bases, sorted(longest.values(), key=lambda piece: piece.at_ms))
+    distinct = Archive(archive.bases, _oldest_first(longest.values()))
     for at_ms in archive.pinned_ms:
         if replay := replay_to(distinct, at_ms):
             kept.update(replay.pieces)
@@ -259,7 +299,16 @@ def _continuing(archive: Archive, base: Base) -> list[Piece]:
         if piece.start <= reached:
             pieces.append(piece)
             reached = max(reached, piece.end)
-    return pieces
+    return _until_setback([one for one in pieces if one.end > base.start] or pieces[-1:])
+
+
+def _until_setback(pieces: list[Piece]) -> list[Piece]:
+    """Leave out the pieces since the clock was set back, unless it has caught up again."""
+    if not pieces:
+        return []
+    latest = max(pieces, key=lambda one: one.at_ms)
+    is_set_back = pieces[-1].at_ms < latest.at_ms - SETBACK_MS
+    return pieces[: pieces.index(latest) + 1] if is_set_back else pieces
 
 
 def _back_to(base: Base, pieces: Sequence[Piece]) -> list[Piece]:

@@ -43,6 +43,7 @@ class Store:
         self.clock, self.chain = VirtualClock(), f"{timeline}.7"
         self.segment, self.commits = 1, 0
         self.kept_segments = 1
+        self.clock_error_ms = 0  # the server's, compared with cluster time
         self.is_prepared = False
         self.refusal: FailureCode | None = None
         self.is_busy, self.is_down, self.is_locked = True, False, False
@@ -56,7 +57,7 @@ class Store:
             system_id=7,
             timeline=1,
             flushed=self.segment * SEGMENT + self.commits,
-            at_ms=self.clock.now_ms(),
+            at_ms=self.clock.now_ms() + self.clock_error_ms,
             segment_bytes=SEGMENT,
             files=tuple(f"00000001{self.segment - n:016X}" for n in range(self.kept_segments)),
             activity=str(self.commits),
@@ -124,6 +125,22 @@ async def test_base_backup_follows_an_outage_only_if_wal_was_dropped() -> None:
             store.segment, store.is_down = store.segment + dropped, False
             await asyncio.sleep(120)
             assert len(store.bases) == bases
+
+
+@pytest.mark.parametrize(("error_ms", "bases"), [(3_600_000, 2), (-3_600_000, 1), (30_000, 1)])
+@virtual
+async def test_base_backup_follows_a_wrong_clock_only_if_commits_are_dated_in_the_future(
+    error_ms: int, bases: int
+) -> None:
+    cluster = Streaming()
+    async with archiving(cluster) as store:
+        await asyncio.sleep(3700)
+        store.clock_error_ms = error_ms
+        await asyncio.sleep(180)
+        store.clock_error_ms = 0
+        store.segment, store.kept_segments = 2, 2
+        await asyncio.sleep(180)
+        assert (len(store.bases), details(cluster)) == (bases, [])
 
 
 @pytest.mark.parametrize("has_gap", [False, True])

@@ -8,9 +8,11 @@ import pytest
 
 from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import FailureCode
+from cube.ports.volumes import WalSpan
 from cube.postgres import wal_archives
 from cube.postgres.core.archive import (
     Archive,
+    Base,
     Piece,
     Position,
     archive_of,
@@ -151,6 +153,55 @@ def test_backup_with_commits_that_a_failover_gave_up_is_not_continued() -> None:
     archive = Archive([base("A", 5.5, 100)], pieces)
     assert spans(archive)["A"].end_ms == 150_000
     assert needs_base(archive, CHAIN, 310_000)
+
+
+def listed(*parts: Base | Piece) -> Archive:
+    """Return the archive as it is read from a repository that has these snapshots."""
+    return archive_of((part.snapshot, [part.tag]) for part in parts)
+
+
+# The server's clock was an hour ahead for the second piece.
+CORRECTED = (
+    base("A", 1.5, 100),
+    piece("a", 1, 2.1, 150),
+    piece("ahead", 1, 2.3, 3800),
+    piece("b", 1, 2.5, 250),
+)
+
+
+def test_wal_is_cut_where_the_clock_was_set_back() -> None:
+    archive = listed(*CORRECTED)
+    assert spans(archive)["A"].is_cut
+    assert needs_base(archive, CHAIN, 260_000)
+
+
+@pytest.mark.parametrize("others", [[], [base("early", 2.2, 3790)]], ids=["piece", "base too"])
+def test_new_base_backup_reaches_the_last_commit_after_a_setback(others: list[Base]) -> None:
+    archive = listed(*CORRECTED, *others, base("B", 2.6, 270), piece("c", 1, 2.7, 300))
+    name, span = max(spans(archive).items(), key=lambda item: item[1].end_ms)
+    assert (name, span) == ("B", WalSpan(270_000, 300_000))
+    assert replay_to(archive, span.last_ms) == (base("B", 2.6, 270), [piece("c", 1, 2.7, 300)])
+    assert not needs_base(archive, CHAIN, 310_000)
+    assert "c" not in expired_pieces(archive, 310_000)
+
+
+@pytest.mark.parametrize("wrong_s", [-3600, -30], ids=["an hour", "seconds"])
+def test_wal_continues_once_a_clock_that_was_behind_is_right_again(wrong_s: int) -> None:
+    pieces = piece("a", 1, 2.1, 5000), piece("behind", 1, 2.3, 5000 + wrong_s)
+    archive = listed(base("A", 1.5, 100), *pieces, piece("b", 1, 2.5, 5100))
+    assert spans(archive) == {"A": WalSpan(100_000, 5_100_000)}
+
+
+@pytest.mark.parametrize("late_s", [400, 3800], ids=["replaced primary", "clock ahead"])
+def test_late_piece_of_an_earlier_chain_is_no_gap(late_s: int) -> None:
+    old = base("A", 1.5, 100), piece("late", 1, 2.3, late_s)
+    archive = listed(*old, base("B", 2.1, 270, "new.7"), piece("c", 2, 2.7, 300, chain="new.7"))
+    assert spans(archive)["B"] == WalSpan(270_000, 300_000)
+
+
+def test_chain_without_a_base_backup_cuts_the_previous_one() -> None:
+    pieces = piece("a", 1, 2.3, 150), piece("b", 2, 2.7, 300, chain="new.7")
+    assert spans(listed(base("A", 1.5, 100), *pieces))["A"].is_cut
 
 
 @pytest.mark.parametrize(("at_s", "covered_ms"), [(97, None), (550, 399_000), (9999, 949_000)])
