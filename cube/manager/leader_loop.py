@@ -315,16 +315,21 @@ class LeaderLoop:
         has_watched = self._checked_term == term
         self._checked_term = term
         ahead_ms = state.now_ms - now_ms
+        jump_ms = (now_ms - was_ms) - (monotonic_ms - at_ms)
+        misdates_copies = has_watched and abs(jump_ms) > TIME_OFF_MS and state.storage.standbys
+        setback_ms = -jump_ms if misdates_copies and jump_ms < 0 else 0
         skipped_to_ms = 0
         if ahead_ms <= TIME_OFF_MS:
-            ahead_ms = min(0, monotonic_ms - at_ms - (now_ms - was_ms))
-            if has_watched and -ahead_ms > TIME_OFF_MS and state.storage.standbys:
+            ahead_ms = min(0, -jump_ms)
+            if misdates_copies and jump_ms > 0:
                 skipped_to_ms = now_ms
-            elif -ahead_ms <= SUSPICIOUS_GAP_MS or not has_deadlines(state):
+            cuts_deadlines = jump_ms > SUSPICIOUS_GAP_MS and has_deadlines(state)
+            if not (misdates_copies or cuts_deadlines):
                 return False
         _log.warning("time_corrected ahead_ms=%d", ahead_ms)
         decided = jobs_that_ran_early(state.jobs.values(), now_ms)
-        if await self._try_propose(CorrectTime(term, ahead_ms, decided, skipped_to_ms)) is None:
+        body = CorrectTime(term, ahead_ms, decided, skipped_to_ms, setback_ms)
+        if await self._try_propose(body) is None:
             await asyncio.sleep(REFUSED_PAUSE_MS / 1000)
         return True
 

@@ -38,6 +38,7 @@ SINCE: dict[str, int] = {
     "ClockJump": 8,
     "ClockJumps": 8,
     "ClosedPort.is_redirecting": 8,
+    "CorrectTime.setback_ms": 8,
     "CorrectTime.skipped_to_ms": 8,
     "EndVerification": 8,
     "FailureCode.DAMAGED": 8,

@@ -737,7 +737,8 @@ def histories(draw: st.DrawFn, size: int = 30) -> list[c.Entry]:
         if isinstance(body, c.CorrectTime):  # As the leader does, list the jobs that ran early.
             decided = jobs_that_ran_early(state.jobs.values(), at_ms)
             skipped_to_ms = draw(st.sampled_from([0, at_ms]))
-            body = c.CorrectTime(body.term, body.ahead_ms, decided, skipped_to_ms)
+            setback_ms = draw(st.sampled_from([0, 3_000]))
+            body = c.CorrectTime(body.term, body.ahead_ms, decided, skipped_to_ms, setback_ms)
         entries.append(c.Entry(index, term, at_ms, c.Command(id_, body)))
         state = apply(state, entries[-1]).state
     return entries

@@ -64,13 +64,15 @@ class CorrectTime(msgspec.Struct, frozen=True, tag="time"):
     are then extended by the size of the jump, because no progress was possible during it.
 
     `skipped_to_ms` is the time just after a jump forward, if the leader's monotonic clock shows that
-    no time has really passed. It is 0 after an outage.
+    no time has really passed. It is 0 after an outage. `setback_ms` is the size of a jump back, by the
+    same clock. It exceeds `ahead_ms` by the time that had passed since the last entry.
     """
 
     term: int
     ahead_ms: int
     decided: tuple[JobId, ...] = ()
     skipped_to_ms: int = 0
+    setback_ms: int = 0
 
 
 class RegisterNode(msgspec.Struct, frozen=True, tag="register"):

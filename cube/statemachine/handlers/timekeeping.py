@@ -9,6 +9,7 @@ there is no such gap, the clock was wrong from the start and all timestamps move
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, pairwise
 from operator import attrgetter, is_not
@@ -144,8 +145,10 @@ def corrected(state: ClusterState, entry: c.Entry, body: c.CorrectTime) -> Clust
         passed = msgspec.structs.replace(state, now_ms=max(state.now_ms, entry.at_ms))
         if body.term != entry.term:
             return passed
+        passed = _with_older_copies(passed, body.setback_ms)
         return _resumed(_with_skip(passed, body), -body.ahead_ms)
-    shift = _TimeShift(state, ahead_ms)
+    state = _with_older_copies(state, body.setback_ms - ahead_ms)
+    shift = _TimeShift(ahead_ms, _last_before_jump_ms(state, ahead_ms))
     moved_jobs = shift.map(state.jobs)
     jobs = moved_jobs.mutate()
     for job_id, job in moved_jobs.items():
@@ -179,6 +182,14 @@ def corrected(state: ClusterState, entry: c.Entry, body: c.CorrectTime) -> Clust
         acme_challenges=shift.map(state.acme_challenges),
         repositories=shift.map(state.repositories),
     )
+
+
+def _with_older_copies(state: ClusterState, by_ms: int) -> ClusterState:
+    """Move only the LOWER_BOUNDS back, for the part of a setback that the log's times do not show."""
+    if by_ms <= 0:
+        return state
+    shift = _TimeShift(by_ms, jump_ms=sys.maxsize)
+    return msgspec.structs.replace(state, storage=shift.of(state.storage))
 
 
 def _with_skip(state: ClusterState, body: c.CorrectTime) -> ClusterState:
@@ -257,21 +268,26 @@ def _schedule(before: CronState, after: CronState, now_ms: int, *, is_decided: b
     return msgspec.structs.replace(after, runs=tuple(runs))
 
 
+def _last_before_jump_ms(state: ClusterState, ahead_ms: int) -> int:
+    """Return the timestamp before the newest gap of about `ahead_ms`, or 0 if there is none."""
+    stamps = {state.now_ms}
+    for part in _parts(state):
+        _collect_timestamps(tuple(part), stamps)
+    newest_first = sorted((at_ms for at_ms in stamps if at_ms <= state.now_ms), reverse=True)
+    gaps = (
+        earlier
+        for later, earlier in pairwise(newest_first)
+        if later - earlier >= ahead_ms - TIME_OFF_MS
+    )
+    return next(gaps, 0)
+
+
 class _TimeShift:
     """A helper that shifts back the timestamps recorded after a clock jump, preserving their order."""
 
-    def __init__(self, state: ClusterState, ahead_ms: int) -> None:
+    def __init__(self, ahead_ms: int, jump_ms: int) -> None:
         self._ahead_ms = ahead_ms
-        stamps = {state.now_ms}
-        for part in _parts(state):
-            _collect_timestamps(tuple(part), stamps)
-        newest_first = sorted((at_ms for at_ms in stamps if at_ms <= state.now_ms), reverse=True)
-        gaps = (
-            earlier
-            for later, earlier in pairwise(newest_first)
-            if later - earlier >= ahead_ms - TIME_OFF_MS
-        )
-        self._jump_ms = next(gaps, 0)
+        self._jump_ms = jump_ms
 
     def time(self, at_ms: int) -> int:
         if at_ms <= self._jump_ms:

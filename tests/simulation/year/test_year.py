@@ -72,6 +72,11 @@ def test_ledger_accepts_a_confirmed_restore_whose_first_write_follows_a_reboot()
     assert code == 0, report
 
 
+def test_setback_of_an_idle_clusters_clocks_makes_no_copy_look_newer() -> None:
+    code, _, report = simulate("--year", "--months", 1, "--seed", 42745)
+    assert code == 0, report
+
+
 def test_same_seed_produces_the_same_month() -> None:
     first, second = (simulate("--year", "--months", 1, "--seed", SEED)[1] for _ in range(2))
     assert first["history"] == second["history"]

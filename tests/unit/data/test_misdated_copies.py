@@ -29,10 +29,12 @@ HOUR_MS = 3_600_000
 
 def jump(cluster: Machine, by_ms: int) -> None:
     """Change all clocks, and record that as a leader does which has watched it happen."""
-    cluster.do(c.Noop())
     cluster.now_ms += by_ms
-    skipped_to_ms = cluster.now_ms if by_ms > 0 else 0
-    cluster.do(c.CorrectTime(cluster.term, -by_ms, (), skipped_to_ms))
+    if by_ms > 0:
+        cluster.do(c.CorrectTime(cluster.term, -by_ms, skipped_to_ms=cluster.now_ms))
+    else:
+        ahead_ms = max(0, cluster.state.now_ms - cluster.now_ms)
+        cluster.do(c.CorrectTime(cluster.term, ahead_ms, setback_ms=-by_ms))
 
 
 def fails_over(cluster: StandbyCluster) -> bool:
@@ -49,7 +51,9 @@ def fails_over(cluster: StandbyCluster) -> bool:
 
 @pytest.mark.parametrize(("age_ms", "is_recent"), [(20_000, True), (40_000, False)])
 @pytest.mark.parametrize(
-    "jumps_ms", [[45_000], [HOUR_MS], [HOUR_MS, -HOUR_MS], [-HOUR_MS, HOUR_MS]], ids=str
+    "jumps_ms",
+    [[45_000], [HOUR_MS], [-15_000], [-HOUR_MS], [HOUR_MS, -HOUR_MS], [-HOUR_MS, HOUR_MS]],
+    ids=str,
 )
 def test_only_the_true_age_of_a_copy_decides_whether_it_fails_over(
     jumps_ms: list[int], age_ms: int, is_recent: bool
