@@ -12,24 +12,25 @@ lack() {
   exit 1
 }
 
-# Find a suitable Python. If $PYTHON is set, consider only that one.
+# Print the real path of a suitable Python. If $PYTHON is set, consider only that one.
 find_python() {
-  local candidate
-  for candidate in ${PYTHON:-python3 /usr/bin/python3 python3.11 python3.12 python3.13 python3.14}; do
-    if command -v "$candidate" >/dev/null &&
-      "$candidate" -c 'import os, sys; os.pidfd_open; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
-      printf '%s\n' "$candidate"
+  local candidate version
+  version=$(cat "$ROOT/.python-version")
+  for candidate in ${PYTHON:-python3 python$version}; do
+    if "$candidate" -c "import sys; sys.exit(sys.version_info < (${version/./, }))" 2>/dev/null; then
+      "$candidate" -c 'import os, sys; print(os.path.realpath(sys.executable))'
       return
     fi
   done
-  lack "Cube needs Python 3.11 or newer with os.pidfd_open, which conda's builds lack${PYTHON:+ (tried $PYTHON)}" \
-    "sudo apt-get install -y python3 python3-venv"
+  lack "Cube needs Python $version or newer${PYTHON:+ (tried $PYTHON)}" \
+    "uv python install $version    see https://docs.astral.sh/uv/"
 }
 
-# Succeed if the virtual environment is complete, works, and uses $PYTHON where that is set.
+# Succeed if the virtual environment is complete, works, is new enough, and uses $PYTHON if that is set.
 is_made() {
-  local which='import sys; print(sys.version, sys.base_prefix)' made
+  local which='import os, sys; print(sys.version, os.path.realpath(sys.base_prefix))' made
   [ -x "$BIN/pip" ] && [ ! -e "$VENV/.interrupted" ] || return
+  (PYTHON=$BIN/python find_python) >/dev/null 2>&1 || return
   made=$("$BIN/python" -c "$which" 2>/dev/null) || return
   [ -z "${PYTHON:-}" ] || [ "$made" = "$("$PYTHON" -c "$which" 2>/dev/null)" ]
 }
@@ -48,7 +49,7 @@ install() {
     trap 'rm -rf "$VENV" "$scratch"; exit 130' INT TERM HUP
     TMPDIR=$scratch "$python" -m venv --clear "$VENV" >&2 || {
       rm -rf "$VENV" "$scratch"
-      lack "python3 cannot create virtual environments" "sudo apt-get install -y python3-venv"
+      lack "$python cannot create virtual environments" "install its venv module, or set PYTHON to another Python"
     }
     rm -rf "$scratch"
   fi
@@ -62,7 +63,7 @@ install() {
   trap 'touch "$VENV/.interrupted"; exit 130' INT TERM HUP
   "$BIN/python" -m pip install -qq --no-compile --disable-pip-version-check \
     --constraint "$ROOT/scripts/constraints.txt" --editable "$ROOT[agent${extra:+,$extra}]" ||
-    lack "the packages could not be installed" "read pip's message above, and check the network connection"
+    lack "the packages could not be installed" "read pip's message above; it needs the network, gcc and Python's headers"
   trap - INT TERM HUP
   printf '%s\n' "$target" >"$stamp"
 }

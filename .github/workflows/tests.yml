@@ -18,11 +18,9 @@ jobs:
     timeout-minutes: 150
     # The tests need Debian's packages, and start Docker engines, namespaces and loop devices.
     container:
-      image: debian:12
+      image: python:3.15-bookworm
       options: --privileged --init --volume /tmp --volume /var/tmp
     steps:
-      - name: Install Git and Python
-        run: apt-get update -q && apt-get install -y -q ca-certificates git python3-venv
       - uses: actions/checkout@v4
         with:
           persist-credentials: false

@@ -25,6 +25,6 @@ def require_node_support(command: str) -> None:
         raise CommandError(
             FAILED,
             f"`cube {command}` needs the immutables library",
-            "on Python 3.14 and later, it must be compiled, so it is installed only on request",
-            "pipx install --force '.[agent]'    in a clone of Cube; needs gcc and python3-dev",
+            "it must be compiled, so it is installed only on request",
+            "pipx install --force '.[agent]'    in a clone of Cube; needs gcc and Python's headers",
         ) from None

@@ -87,7 +87,7 @@ def _schedule_problem(schedule: str) -> str:
         next(CronSim(schedule, start))
     except (CronSimError, StopIteration):
         return f"{shown(schedule)} would never run: that date does not exist"
-    # cronsim 2.8 raises these errors for fields such as "1L,2" or "5L/2"
+    # cronsim 2.9 raises these errors for fields such as "1L,2" or "5L/2"
     except (AssertionError, TypeError, ValueError):
         return f"{shown(schedule)} is not a valid schedule"
     return ""

@@ -73,7 +73,9 @@ def without_preview_load(state: ClusterState) -> ClusterState:
     for task in holders:
         if task.node_id in reserved:
             reserved = reserved.set(task.node_id, reserved[task.node_id] - task.resources)
-    return _ProductionState(**asdict(without_ports(state, holders)) | {"reserved": reserved})
+    fields = asdict(without_ports(state, holders))
+    fields["reserved"] = reserved
+    return _ProductionState(**fields)
 
 
 def room_for(state: ClusterState, *jobs: Job) -> ClusterState:

@@ -9,7 +9,6 @@ import hashlib
 import http.client
 import io
 import os
-import subprocess
 import tarfile
 import tempfile
 import urllib.request
@@ -140,7 +139,7 @@ def read_package(pin: Pin, path: Path, library: str) -> Files:
             yield name.removeprefix("./usr/"), read
     elif url.endswith(".tar.bz2"):  # conda's older format
         yield from _read_tar(path.read_bytes())
-    else:  # the source of a pure Python package that has no wheel
+    else:  # the source of a package that has no wheel
         for name, read in _read_tar(path.read_bytes()):
             inside = name.partition("/")[2]
             if inside.startswith((f"{pin.name}/", "LICENSE")):
@@ -161,14 +160,18 @@ def _read_tar(data: bytes) -> Files:
 
 def _decompress_zstd(data: bytes) -> bytes:
     try:
-        import zstandard
-    except ImportError:  # the scripts also run outside the virtual environment
-        try:
-            return subprocess.check_output(["zstd", "-dc"], input=data)
-        except FileNotFoundError:
-            why = "neither the zstd program nor the zstandard library is installed"
-            raise BuildError("cannot unpack Python", why, "sudo apt-get install -y zstd") from None
-    return zstandard.ZstdDecompressor().stream_reader(data, read_across_frames=True).read()
+        from compression import zstd
+    except ImportError:
+        raise _missing_module("zstd") from None
+    return zstd.decompress(data)
+
+
+def _missing_module(name: str) -> BuildError:
+    return BuildError(
+        "cannot unpack the packages for the hosts' executable",
+        f"this Python was built without the {name} module",
+        "uv tool install --managed-python --force .    in a clone of Cube",
+    )
 
 
 def _debian_data(package: bytes) -> bytes:
@@ -176,9 +179,7 @@ def _debian_data(package: bytes) -> bytes:
     try:
         import lzma
     except ImportError:
-        why = "this Python was built without the lzma module"
-        hint = "uv tool install --managed-python --force .    in a clone of Cube"
-        raise BuildError("cannot unpack a package from Debian", why, hint) from None
+        raise _missing_module("lzma") from None
     start = _AR_MAGIC_BYTES
     size = 0
     for _ in range(3):

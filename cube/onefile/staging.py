@@ -16,27 +16,22 @@ import cube
 from cube.onefile import elf
 from cube.onefile.downloads import Report, download, read_package, read_pins
 
-LIB = "lib/python3.11"
+LIB = "lib/python3.15"
 PYTHON = "bin/cube-python"
 RESTIC = "libexec/restic"  # see cube.volumes.adapters.toolbox_image.find_program
 BUNDLED = "onefile/bundled/"  # these modules go next to the standard library
+COMPILED = "onefile/compiled/"  # has the extension modules for each architecture that PyPI lacks
 DIGEST_CHARS = 10
-# Appended to the source of the `signal` module. See bundled/newer_glibc.py.
-IN_SIGNAL = """
-def pidfd_send_signal(pidfd, signalnum, siginfo=None, flags=0):
-    import newer_glibc
-    newer_glibc.pidfd_send_signal(pidfd, signalnum, flags)
-"""
 # Files that Python, editors and file managers leave among the sources.
 _LITTER = re.compile(r"(?:^|/)(?:[.#]|__pycache__/)|(?:~|\.pyc|\.orig|\.rej)$")
 
 # Package files that Cube never loads, matched by their path in the build.
 _LEFT_OUT = re.compile(
     rf"""^(?:
-      {LIB}/(?:test|idlelib|tkinter|turtledemo|turtle|lib2to3|ensurepip|pydoc_data|distutils|venv|unittest|
+      {LIB}/(?:test|idlelib|tkinter|turtledemo|turtle|_pyrepl|ensurepip|pydoc_data|profiling|venv|unittest|
         curses|dbm|xmlrpc|__phello__|site-packages|config-[^/]*|cffi|pycparser)(?:/|\.py$)
-    | {LIB}/lib-dynload/(?:_test|xx|_xx|_tkinter|_curses|_ctypes_test|readline|nis|ossaudiodev|spwd
-        |_crypt|audioop|_dbm|_gdbm|_uuid|_bz2|_lzma|pyexpat|_elementtree)
+    | {LIB}/lib-dynload/(?:_test|xx|_xx|_tkinter|_curses|_ctypes_test|readline|_interp
+        |_remote_debugging|_dbm|_gdbm|_uuid|_bz2|_lzma|_zstd|pyexpat|_elementtree)
     | {LIB}/numpy/(?:f2py|testing|random|fft|polynomial|ma|distutils|doc|ctypeslib|_core/include|_core/lib)/
     | {LIB}/numpy/_core/(?:_simd|_\w+_tests)\.
     | {LIB}/numpy/linalg/lapack_lite\.
@@ -46,7 +41,7 @@ _LEFT_OUT = re.compile(
     )""",
     re.VERBOSE,
 )
-_LIBRARY = re.compile(r"^lib/lib(ssl|crypto|ffi|z|sqlite3|gcc_s|stdc\+\+)\.so\.\d+$")
+_LIBRARY = re.compile(r"^lib/lib(ssl|crypto|ffi|z|mpdec|sqlite3|gcc_s|stdc\+\+)\.so\.\d+$")
 _LICENSE = re.compile(r"(?:^|/)(?:[^/]+\.dist-info|info)/licenses/(.+)$|/(LICENSE[^/]*|copyright)$")
 
 
@@ -89,11 +84,19 @@ def stage(architecture: str, sources: Mapping[str, bytes], report: Report) -> di
                 files[destination] = File(pin.name, _patch(destination, read()))
     stamped = _stamp(sources["__init__.py"], version_of(sources), build_name(architecture))
     for name, data in {**sources, "__init__.py": stamped}.items():
-        path = name.removeprefix(BUNDLED) if name.startswith(BUNDLED) else f"cube/{name}"
-        files[f"{LIB}/{path}"] = File("cube", data)
+        if (in_library := _source_destination(name, architecture)) is not None:
+            files[f"{LIB}/{in_library}"] = File("cube", data)
     files.pop(f"{LIB}/__init__.py", None)  # that of BUNDLED
     files["licenses/cube/LICENSE"] = files.pop(f"{LIB}/cube/LICENSE")
     return files
+
+
+def _source_destination(name: str, architecture: str) -> str | None:
+    """Return the path below LIB of one of Cube's files, or None if the file should be omitted."""
+    for prefix in (BUNDLED, f"{COMPILED}{architecture}/"):
+        if name.startswith(prefix):
+            return name.removeprefix(prefix)
+    return None if name.startswith(COMPILED) else f"cube/{name}"
 
 
 def _destination(path: str, package: str) -> str | None:
@@ -112,8 +115,6 @@ def _destination(path: str, package: str) -> str | None:
 
 
 def _patch(path: str, data: bytes) -> bytes:
-    if path == f"{LIB}/signal.py":
-        return data + IN_SIGNAL.encode()
     # numpy's sanity check multiplies matrices, which requires OpenBLAS. The build omits that
     # library.
     if path == f"{LIB}/numpy/__init__.py":
@@ -143,8 +144,8 @@ def _use_hosts_certificates(data: bytes) -> bytes:
 
 
 def _stamp(source: bytes, version: str, build: str) -> bytes:
-    """Return Cube's __init__.py with the version and build, and with an import of newer_glibc."""
+    """Return Cube's __init__.py with the version and build."""
     text, versions = re.subn(r'(?m)^(__version__ = ").*"', rf'\g<1>{version}"', source.decode())
     text, builds = re.subn(r'(?m)^(BUILD = ").*"', rf'\g<1>{build}"', text)
     assert (versions, builds) == (1, 1)
-    return f"{text}\nimport newer_glibc\n".encode()
+    return text.encode()

@@ -41,7 +41,7 @@ pytestmark = [
 WAIT_S = 180.0
 ACTION_PATH = ROOT / ".github/actions/deploy"
 ACTION = yaml.safe_load((ACTION_PATH / "action.yml").read_text())
-INSTALL, DEPLOY = ACTION["runs"]["steps"]
+_, INSTALL, DEPLOY = ACTION["runs"]["steps"]
 COMMAND, WORKFLOW, GITLAB, PREVIEW_DOTENV = (
     block.text for block in read_page(ROOT / "docs/guides/pipelines.md").blocks
 )
@@ -95,7 +95,7 @@ class Runner:
 
     def install(self) -> None:
         environment = os.environ | {
-            "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+            "PYTHON": sys.executable,
             "RUNNER_TEMP": str(self.home),
             "GITHUB_ACTION_PATH": str(ACTION_PATH),
         }

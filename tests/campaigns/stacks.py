@@ -348,8 +348,8 @@ def as_table(results: list[Result]) -> str:
     lines = [f"{'FILE':<52} {'ACCEPTED':<9} {'WORKS':<6} REASON"]
     for one in results:
         reason = one.reasons[0] if one.reasons else ""
-        accepted, works = ("yes" if flag else "no" for flag in (one.accepted, one.works))
-        lines.append(f"{one.file:<52} {accepted:<9} {works:<6} {reason}"[:200])
+        accepted, worked = ("yes" if flag else "no" for flag in (one.accepted, one.works))
+        lines.append(f"{one.file:<52} {accepted:<9} {worked:<6} {reason}"[:200])
     accepts, works, images = (
         sum(getattr(one, what) for one in results)
         for what in ("accepted", "works", "works_with_images")

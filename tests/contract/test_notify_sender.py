@@ -82,6 +82,7 @@ async def test_heartbeat_trusts_authorities_that_were_hidden_while_aiohttp_was_i
     [
         "syslog://",
         "DBUS://",
+        "swiftdialog://",
         "discord://1234567890/abcdefghijklmnop?template=/etc/passwd",
         "mailto://u:p@example.com?pgp%70rv=/etc/passwd",
         "fcm://project/device?keyfile=/etc/passwd",

@@ -67,6 +67,13 @@ def test_single_file_build_is_reproducible(built: Path) -> None:
     assert hashlib.sha256(first).digest() == hashlib.sha256(second).digest()
 
 
+@pytest.mark.needs("aarch64-linux-gnu-gcc-12")
+def test_compiled_modules_match_their_sources(tmp_path: Path) -> None:
+    subprocess.run([ROOT / "scripts/tools/compile-immutables", tmp_path], check=True)
+    committed = staging.read_sources(ROOT / "cube" / staging.COMPILED)
+    assert staging.read_sources(tmp_path) == committed, "try: scripts/tools/compile-immutables"
+
+
 @pytest.fixture
 def host(built: Path, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[CleanRoot]:
     root = CleanRoot(tmp_path / "host", getattr(request, "param", ""))
@@ -86,6 +93,8 @@ def test_single_file_runs_processes_and_containers_on_host_without_python(
         assert host.run("cube version") == version_line()
         # Every command must load without the modules that the build omits.
         host.run(f"/opt/cube/*/bin/cube-python -IS -c '{LOAD_COMMANDS}'")
+        # Without its extension module, immutables would silently fall back to slow Python code.
+        host.run("/opt/cube/*/bin/cube-python -IS -c 'import immutables._map'")
         # A cube.py in the working directory must not shadow the bundled package.
         (host.root / "cube.py").write_text("raise SystemExit('not this one')")
         log = host.root / "tmp" / "dev.log"

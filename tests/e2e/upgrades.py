@@ -27,6 +27,11 @@ def released(release: Release | None, directory: Path) -> Path:
     if release is None:
         return ROOT
     _extract(release.commit, directory, "cube")
+    if not (directory / "cube/newer_glibc.py").exists():
+        # Release 0.6.0 adds the functions that conda-forge's Python lacks only in its executable.
+        shutil.copy(ROOT / "cube/newer_glibc.py", directory / "cube")
+        with (directory / "cube/__init__.py").open("a") as source:
+            source.write("from cube import newer_glibc\nnewer_glibc.install()\n")
     return _compiled(directory)
 
 

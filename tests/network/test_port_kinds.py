@@ -8,6 +8,7 @@ import socket
 import threading
 from collections.abc import Callable, Iterator
 from ipaddress import IPv4Address, IPv4Network
+from typing import Any
 
 import msgspec
 import pytest
@@ -31,8 +32,9 @@ def own_cluster(lab: Lab) -> Iterator[None]:
     """Undo the test's changes, because the lab is shared."""
     before = lab.cluster
     names = "published", "host_ports", "services", "by_port", "processes"
-    fresh: dict[str, object] = {name: {} for name in names}
-    lab.cluster = type(before)(**vars(before) | fresh | {"tasks": dict(before.tasks)})
+    fresh: dict[str, Any] = {name: {} for name in names}
+    fresh["tasks"] = dict(before.tasks)
+    lab.cluster = type(before)(**vars(before) | fresh)
     yield
     lab.cluster = before
     lab.apply()

@@ -41,7 +41,7 @@ _PROTOCOL: Any = SimpleNamespace(
 _TRANSPORT = SimpleNamespace(
     get_extra_info=lambda *_: None, get_protocol=lambda: None, is_closing=lambda: False
 )
-_CONNECTION = {"protocol": _PROTOCOL, "transport": _TRANSPORT, "writer": None}
+_CONNECTION: dict[str, Any] = {"protocol": _PROTOCOL, "transport": _TRANSPORT, "writer": None}
 
 
 class InProcessApi:

@@ -31,10 +31,19 @@ inputs:
 runs:
   using: composite
   steps:
+    - name: Install Python
+      id: python
+      uses: actions/setup-python@v6
+      with:
+        python-version: "3.15"
+        update-environment: false # the job's other steps keep their own Python
+
     - name: Install Cube
       shell: bash
+      env:
+        PYTHON: ${{ steps.python.outputs.python-path }}
       run: |
-        python3 -m venv "$RUNNER_TEMP/cube"
+        "$PYTHON" -m venv "$RUNNER_TEMP/cube"
         "$RUNNER_TEMP/cube/bin/pip" install --quiet "$GITHUB_ACTION_PATH/../../.."
 
     - name: Deploy

@@ -26,7 +26,20 @@ from cube.ports.notify import Message
 LIFETIME_S = 60  # ends the process if its agent dies before it can enforce a timeout
 # services that act on the node itself, or that need a key file
 LOCAL_SCHEMES = frozenset(
-    {"blink1", "dbus", "gio", "glib", "gnome", "kde", "macosx", "qt", "syslog", "vapid", "windows"}
+    {
+        "blink1",
+        "dbus",
+        "gio",
+        "glib",
+        "gnome",
+        "kde",
+        "macosx",
+        "qt",
+        "swiftdialog",
+        "syslog",
+        "vapid",
+        "windows",
+    }
 )
 _FILE_OPTION = re.compile(r"[?&;]\s*(keyfile|subfile|pgp\w*)\s*=", re.IGNORECASE)
 _STATUS = re.compile(r"error=([1-5]\d\d)\b")

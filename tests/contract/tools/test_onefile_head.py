@@ -306,8 +306,7 @@ def test_bundled_dependency_versions_match_the_tested_ones(architecture: str) ->
     assert packed == {name: tested[name] for name in packed}, "try: scripts/tools/pin-packages"
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     wanted = {re.split(r"[=>]", one)[0] for one in project["dependencies"]}
-    # Only a build needs zstandard, and the executable builds nothing.
-    assert wanted - set(packed) == {"zstandard"}, "name it in scripts/tools/pin-packages"
+    assert wanted <= set(packed), "name it in scripts/tools/pin-packages"
 
 
 def test_the_scheduler_needs_no_linear_algebra() -> None:

@@ -67,7 +67,8 @@ def test_each_outage_may_be_at_most_five_seconds_longer(
 def test_alarm_needs_an_outage_or_a_crash_of_its_subject(
     field: str, kind: str, alarms: list[str], changes: dict[str, Any], is_false: bool
 ) -> None:
-    assert kinds(replace(CALM, **changes | {field: alarms})) == ([kind] if is_false else [])
+    fields: dict[str, Any] = {**changes, field: alarms}
+    assert kinds(replace(CALM, **fields)) == ([kind] if is_false else [])
 
 
 @pytest.mark.parametrize("event", ["clean_exit", "host_pause"])

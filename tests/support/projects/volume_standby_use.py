@@ -22,5 +22,5 @@ class Hosts(TestCluster):
         return kind in self.nodes[0].read("/v1/events?follow=false&tail=200").decode()
 
     def last_operation(self) -> Json:
-        operations = self.nodes[0].get("/v1/volume-operations")["items"]
+        operations: list[Json] = self.nodes[0].get("/v1/volume-operations")["items"]
         return max(operations, key=lambda operation: operation["started_at"])

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import os
 import pty
+import subprocess
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -84,11 +86,13 @@ async def test_common_mistakes_when_setting_a_value_get_helpful_errors(
 
 async def test_secret_prompt_asks_twice_and_does_not_echo(api: Served) -> None:
     def type_it() -> tuple[int, bytes]:
-        pid, terminal = pty.fork()
-        if pid == 0:
-            os.chdir(ROOT)
-            words = ("-m", "cube", "--addr", api.address, "secret", "set", "db")
-            os.execv(sys.executable, (sys.executable, *words))
+        terminal, its_end = pty.openpty()
+        process = subprocess.Popen(
+            [sys.executable, "-m", "cube", "--addr", api.address, "secret", "set", "db"],
+            cwd=ROOT,
+            preexec_fn=functools.partial(os.login_tty, its_end),
+        )
+        os.close(its_end)
         shown = b""
         try:
             for prompt in (b"Value of db", b"Repeat"):
@@ -102,7 +106,7 @@ async def test_secret_prompt_asks_twice_and_does_not_echo(api: Served) -> None:
             pass
         finally:
             os.close(terminal)
-        return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]), shown
+        return process.wait(), shown
 
     code, shown = await asyncio.to_thread(type_it)
     assert code == 0, shown

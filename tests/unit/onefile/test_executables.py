@@ -9,7 +9,7 @@ import zipfile
 from pathlib import Path
 
 import pytest
-import zstandard
+from compression import zstd
 
 import cube
 from cube.cli.errors import to_command_error
@@ -30,14 +30,14 @@ class Laptop:
         (self.sources / "__init__.py").write_text('__version__ = "1"\nBUILD = "development"\n')
         (self.sources / "LICENSE").write_text("MIT")
         self.package = directory / "python.conda"
-        content, entry = io.BytesIO(), tarfile.TarInfo("bin/python3.11")
+        content, entry = io.BytesIO(), tarfile.TarInfo("bin/python3.15")
         with tarfile.open(fileobj=content, mode="w") as tar:
             tar.addfile(entry, io.BytesIO())
         with zipfile.ZipFile(self.package, "w") as packed:
-            packed.writestr("pkg-python.tar.zst", zstandard.compress(content.getvalue()))
+            packed.writestr("pkg-python.tar.zst", zstd.compress(content.getvalue()))
         self.urls = [self.package.as_uri()]
         sha256 = hashlib.sha256(self.package.read_bytes()).hexdigest()
-        self.pins = [Pin("python", "3.11", sha256, self.urls)]
+        self.pins = [Pin("python", "3.15", sha256, self.urls)]
 
 
 @pytest.fixture
@@ -60,11 +60,21 @@ def test_executable_holds_python_and_cube_and_names_its_platform(laptop: Laptop)
     files = payload_of(executable)
     assert set(files) == {
         "bin/cube-python",
-        "lib/python3.11/cube/__init__.py",
+        "lib/python3.15/cube/__init__.py",
         "licenses/cube/LICENSE",
     }
-    assert b'BUILD = "linux/arm64"' in files["lib/python3.11/cube/__init__.py"]
+    assert b'BUILD = "linux/arm64"' in files["lib/python3.15/cube/__init__.py"]
     assert b" machine=aarch64 " in executable.read_bytes()
+
+
+def test_executable_holds_only_its_own_architectures_compiled_modules(laptop: Laptop) -> None:
+    for architecture in ("amd64", "arm64"):
+        directory = laptop.sources / staging.COMPILED / architecture / "library"
+        directory.mkdir(parents=True)
+        (directory / "module.so").write_text(architecture)
+    files = payload_of(executable_for("arm64"))
+    modules = {name: data for name, data in files.items() if name.endswith(".so")}
+    assert modules == {"lib/python3.15/library/module.so": b"arm64"}
 
 
 def test_second_call_uses_the_cache_and_reports_nothing(laptop: Laptop) -> None:
@@ -89,7 +99,7 @@ def test_changed_sources_give_new_versions_offline_and_old_ones_are_deleted(lapt
     versions = set()
     for number in range(EXECUTABLES_KEPT + 1):
         (laptop.sources / "new.py").write_text(f"{number}")
-        versions.add(payload_of(executable_for("amd64"))["lib/python3.11/cube/__init__.py"])
+        versions.add(payload_of(executable_for("amd64"))["lib/python3.15/cube/__init__.py"])
         laptop.package.unlink(missing_ok=True)
     assert len(versions) == EXECUTABLES_KEPT + 1
     assert len(list(laptop.cache.glob("*/cube-*"))) == EXECUTABLES_KEPT

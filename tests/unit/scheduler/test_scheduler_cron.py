@@ -76,6 +76,7 @@ def test_schedule_gets_past_clocks_that_go_back_across_midnight() -> None:
             ["2025-03-29T01:30", "2025-03-30T01:00", "2025-03-31T00:30"],
         ),
         ("*/20 * * * *", "2025-03-30T00:30", ["2025-03-30T00:40", "2025-03-30T01:00", "2025-03-30T01:20"]),
+        ("5-5/10 * * * *", "2025-01-01T00:00", ["2025-01-01T00:05", "2025-01-01T01:05"]),
         # Clocks go back from 3:00 to 2:00 (1:00 UTC). A job with a fixed time runs once, and an
         # hourly job still runs every hour.
         (

@@ -32,7 +32,8 @@ STOP_FIRST = UpdatePolicy()
 
 def running(cluster: Cluster, **changes: Any) -> Cluster:
     """Deploy version 1 of the three-task `web` job until it is healthy, and return the cluster."""
-    cluster.submit(web(**({"update": STOP_FIRST} | changes)))
+    changes.setdefault("update", STOP_FIRST)
+    cluster.submit(web(**changes))
     cluster.roll()
     assert cluster.deployment().status is DeploymentStatus.SUCCESSFUL
     return cluster

@@ -34,7 +34,8 @@ A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
 
 
 def create(hash_: bytes = HASH, **changes: Any) -> c.CreateJoinToken:
-    return c.CreateJoinToken(hash_, **({"lifetime_ms": HOUR_MS, "uses": 1} | changes))
+    fields: dict[str, Any] = {"lifetime_ms": HOUR_MS, "uses": 1, **changes}
+    return c.CreateJoinToken(hash_, **fields)
 
 
 def use(node_id: NodeId = A, hash_: bytes = HASH) -> c.UseJoinToken:

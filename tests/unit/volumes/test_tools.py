@@ -27,8 +27,8 @@ LIVE, COPY, STAGED = "shop_db", "shop_db.cube-abcdef", "cube-staging-n1-abcdef"
 
 
 def tool(purpose: Purpose, **fields: Any) -> Tool:
-    image = "job" if purpose.trust is Trust.JOB_IMAGE else ""
-    return Tool(purpose=purpose, **{"image": image} | fields)
+    fields.setdefault("image", "job" if purpose.trust is Trust.JOB_IMAGE else "")
+    return Tool(purpose=purpose, **fields)
 
 
 def mountable(purpose: Purpose, *, is_writable: bool) -> set[str]:

@@ -165,7 +165,9 @@ def _masked(key: str, value: object, passwords: set[str]) -> object:
 
 def _check_rows(row: ChangeView) -> list[ChangeView]:
     """Split a change to a `healthcheck` into one change per key."""
-    sides = [side if isinstance(side, list) else [] for side in (row.old, row.new)]
+    sides: list[list[dict[str, Any]]] = [
+        side if isinstance(side, list) else [] for side in (row.old, row.new)
+    ]
     if any(len(side) > 1 or side[0].get("type") != "exec" for side in sides if side):
         return [row]  # these checks come from `x-cube`
     old, new = (side[0] if side else {} for side in sides)

@@ -1,26 +1,32 @@
 """Add the `os` and `signal` functions that Python lacks when it is built for glibc 2.17.
 
-conda-forge builds Python for that version. The replacements behave like those in the standard
-library, and call the host's glibc (2.27 or newer).
-
-In the single-file build, `cube` imports this module first. It patches `os` at run time, because
-`os` is a frozen module whose file is never read. The build appends a function to the source of `signal`.
+conda-forge builds Python for that version, and the single-file build contains that Python. The
+replacements behave like the standard library's, and call the host's glibc (2.27 or newer).
 """
 
+import _signal  # type: ignore[import-not-found]
 import ctypes
 import os
+import sys
 
 _LIBC = ctypes.CDLL(None, use_errno=True)
-_PIDFD_SEND_SIGNAL, _PIDFD_OPEN = (
-    424,
-    434,
-)  # Linux system call numbers; these particular numbers are the same on all architectures
+# These system calls have the same numbers on all architectures.
+_PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
+_P_PIDFD = 3
 _SETSIGDEF, _SETSIGMASK, _SETSID = 0x04, 0x08, 0x80  # flags for posix_spawnattr_setflags
-_STRUCT_BYTES = (
-    # buffer size in bytes; enough for posix_spawnattr_t (336), posix_spawn_file_actions_t (80) and
-    # sigset_t (128)
-    512
-)
+# This holds a posix_spawnattr_t (336 bytes), posix_spawn_file_actions_t (80) or sigset_t (128).
+_STRUCT_BYTES = 512
+_spawn = os.posix_spawn
+
+
+def install() -> None:
+    """Add the functions to the standard library's modules."""
+    vars(os).update(
+        P_PIDFD=_P_PIDFD, memfd_create=memfd_create, pidfd_open=pidfd_open, posix_spawn=posix_spawn
+    )
+    # Supervisors save memory by not importing `signal`, which copies its names from `_signal`.
+    for module in (_signal, sys.modules.get("signal", _signal)):
+        vars(module)["pidfd_send_signal"] = pidfd_send_signal
 
 
 def _checked(result):
@@ -38,7 +44,7 @@ def pidfd_open(pid, flags=0):
     return _checked(_LIBC.syscall(_PIDFD_OPEN, pid, flags))
 
 
-def pidfd_send_signal(pidfd, signalnum, flags):
+def pidfd_send_signal(pidfd, signalnum, siginfo=None, flags=0):
     _checked(_LIBC.syscall(_PIDFD_SEND_SIGNAL, pidfd, int(signalnum), None, flags))
 
 
@@ -86,11 +92,3 @@ def _signals(numbers):
 def _strings(texts):
     found = [*texts, None]
     return (ctypes.c_char_p * len(found))(*found)
-
-
-_spawn = os.posix_spawn
-if not hasattr(os, "pidfd_open"):
-    os.P_PIDFD = 3  # type: ignore[misc]  # missing from the bundled Python
-    os.memfd_create = memfd_create
-    os.pidfd_open = pidfd_open
-    os.posix_spawn = posix_spawn
