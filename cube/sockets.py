@@ -1,7 +1,5 @@
 """Socket options for long-lived and high-volume connections."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from typing import Any

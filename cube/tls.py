@@ -5,16 +5,12 @@ the client need it, and neither may import the other. It depends only on `ssl`, 
 Cube.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 # descriptions of date errors, keyed by OpenSSL verification error code (x509_vfy.h)
 _DATE_ERRORS = {9: "is not valid yet", 10: "has expired"}
@@ -26,8 +22,8 @@ def new_context(protocol: int) -> ssl.SSLContext:
     A connection that ends without the peer's close_notify raises SSLError, because an attacker may
     have truncated it.
 
-    The context uses OpenSSL's default verify flags on every Python version.
-    `ssl.create_default_context()` is stricter since 3.13: it rejects certificates that lack an
+    The context uses OpenSSL's default verify flags.
+    `ssl.create_default_context()` is stricter: it rejects certificates that lack an
     authority key identifier, and manually configured servers often use such certificates.
     """
     context = _Context(protocol)
@@ -95,13 +91,8 @@ def explain_date_error(error: BaseException | None) -> str:
 
 
 def is_cut_off(error: BaseException) -> bool:
-    """Return True if the connection ended without the peer's close_notify.
-
-    Python 3.11 has no dedicated exception class for this.
-    """
-    return isinstance(error, ssl.SSLEOFError) or (
-        isinstance(error, ssl.SSLError) and error.reason == "UNEXPECTED_EOF_WHILE_READING"
-    )
+    """Return True if the connection ended without the peer's close_notify."""
+    return isinstance(error, ssl.SSLEOFError)
 
 
 class _Socket(ssl.SSLSocket):
@@ -124,7 +115,7 @@ class _Socket(ssl.SSLSocket):
         return _isolated(super().unwrap)
 
 
-def _isolated(call: Callable[..., T], *arguments: object) -> T:
+def _isolated[T](call: Callable[..., T], *arguments: object) -> T:
     try:
         return call(*arguments)
     except OSError as error:

@@ -1,7 +1,5 @@
 """Give all tests a fixed environment and fixed random seeds, and count or forbid skipped tests."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import os

@@ -8,8 +8,6 @@ source address of the route to the cluster, which the cluster then tests (see
 cube.trust.joining.call_back).
 """
 
-from __future__ import annotations
-
 import functools
 import ipaddress
 import socket
@@ -71,7 +69,7 @@ class SystemHost:
     def _look_up(self, name: str) -> tuple[str, ...]:
         try:
             found = socket.getaddrinfo(name, None, type=socket.SOCK_DGRAM)
-        except (OSError, UnicodeError):
+        except OSError, UnicodeError:
             return ()
         return tuple(dict.fromkeys(str(place[0]) for *_, place in found))
 
@@ -127,7 +125,7 @@ def read_saved_addresses(data_dir: Path) -> SavedAddresses:
         with (data_dir / RECORD).open("rb") as file:
             record = msgspec.json.decode(file.read(RECORD_BYTES_MAX), type=NodeRecord)
         advertise = split_address(record.raft_address)[0]
-    except (OSError, msgspec.MsgspecError, ValueError, RecursionError):
+    except OSError, msgspec.MsgspecError, ValueError, RecursionError:
         return SavedAddresses()  # a damaged record is reported later, when it is loaded
     if record.cluster_id is None:
         return SavedAddresses()

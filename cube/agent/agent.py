@@ -4,8 +4,6 @@ This module only wires components together. Logic that needs testing belongs in 
 state machines.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import logging

@@ -1,7 +1,5 @@
 """The components that an agent has from startup, before its node joins a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from pathlib import Path

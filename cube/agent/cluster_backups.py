@@ -1,7 +1,5 @@
 """Set up the loops that save the cluster's state and images in the backup repository."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache, partial
 from typing import TYPE_CHECKING
@@ -71,6 +69,6 @@ async def _gather_blobs(blobs: BlobKeeper, state: ClusterState) -> list[str]:
             if digest not in blobs.store.sizes:
                 await blobs.transfers.fetch(digest)
             await blobs.find(digest)  # marks it as used, which protects it from cleanup
-        except (Unavailable, KeyError):
+        except Unavailable, KeyError:
             missing.append(digest)
     return missing

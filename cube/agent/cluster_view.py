@@ -1,7 +1,5 @@
 """The API's view of the local node. This module implements ports.cluster.Cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator, Mapping, Sequence

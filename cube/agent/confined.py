@@ -1,7 +1,5 @@
 """Detect whether the host's service manager restricts the agent to running containers."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 CONFINED = "CUBE_CONFINED"  # set by the systemd unit that `cube agent install` creates

@@ -1,7 +1,5 @@
 """The interfaces that a node depends on. Production uses real adapters, and simulations use fakes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass

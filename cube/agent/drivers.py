@@ -1,7 +1,5 @@
 """Create a node's task drivers from its configuration."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Obtain a node's first certificate, by creating the cluster's CA or by presenting a join token."""
 
-from __future__ import annotations
-
 import asyncio
 from codecs import BOM_UTF8
 from collections.abc import Callable, Sequence

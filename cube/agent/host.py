@@ -1,7 +1,5 @@
 """Detect the host's resources and the other details that a node reports to the cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import cube

@@ -1,7 +1,5 @@
 """Set up this node's storage for the cluster's images and its connections to other nodes' stores."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from cube.agent.base import Base

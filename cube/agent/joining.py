@@ -1,7 +1,5 @@
 """Resume, create or join a cluster when the agent starts."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import shutil

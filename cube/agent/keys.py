@@ -1,7 +1,5 @@
 """Keep a node's keys in sync with the cluster, and rotate them if the node is the leader."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from collections.abc import Callable, Sequence
@@ -99,7 +97,7 @@ def _expiry_gauge(until_ms: Callable[[], int]) -> Callable[[], float]:
     def expiry_s() -> float:
         try:
             return until_ms() / 1000
-        except (Unavailable, BadPacket):
+        except Unavailable, BadPacket:
             return 0
 
     return expiry_s

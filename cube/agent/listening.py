@@ -1,7 +1,5 @@
 """Accept connections to a node's API and limit their number."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

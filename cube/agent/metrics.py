@@ -1,7 +1,5 @@
 """Collect an agent's metrics and audit records."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 

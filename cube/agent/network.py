@@ -1,7 +1,5 @@
 """Set up this node's part of the task network, based on the node's configuration and host."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

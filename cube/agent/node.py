@@ -5,8 +5,6 @@ supplies the real adapters, and simulations supply fakes. The agent's other work
 keys, images) runs in separate loops.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

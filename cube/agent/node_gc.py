@@ -1,7 +1,5 @@
 """Build a node's garbage collector, which runs both automatically and on request."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from cube.cluster.state_feed import StateFeed

@@ -1,7 +1,5 @@
 """Run this node's part in notifications while the cluster has targets."""
 
-from __future__ import annotations
-
 from cube.agent.base import Base
 from cube.api.attention import findings
 from cube.api.slots import SlotsOfJobs

@@ -1,7 +1,5 @@
 """Handle HTTP requests from other nodes for joining, log replication, heartbeats and bootstrap."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

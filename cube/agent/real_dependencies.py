@@ -1,7 +1,5 @@
 """Create a node's production dependencies, all of which a simulation replaces with fakes."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import importlib

@@ -5,8 +5,6 @@ can connect to it, so the agent gives the engine a password with each pull. The 
 stored, and changes whenever the agent starts.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import logging
 import secrets

@@ -3,8 +3,6 @@
 Two agents can end up with the same identity if a data directory is copied.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

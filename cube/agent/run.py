@@ -1,7 +1,5 @@
 """The entry point of `cube agent`. It loads the configuration, runs a node and returns an exit code."""
 
-from __future__ import annotations
-
 import asyncio
 import faulthandler
 import logging

@@ -1,7 +1,5 @@
 """Serve sites on this node, and manage site certificates while this node is the leader."""
 
-from __future__ import annotations
-
 import functools
 
 from cube.agent.base import Base

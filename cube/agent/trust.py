@@ -1,7 +1,5 @@
 """Manage a node's own certificate and decide which peers it trusts."""
 
-from __future__ import annotations
-
 import re
 import socket
 import ssl
@@ -256,7 +254,7 @@ class NodeTrust:
         """Return the information about this node's keys that is reported to the cluster."""
         try:
             facts = certificate_facts(self._own_certificate(), self.trusted_cas())
-        except (Unavailable, BadPacket):
+        except Unavailable, BadPacket:
             # without a valid certificate, the node cannot reach the cluster anyway
             return NO_KEY_FACTS
         keys = self._keyring.known.cluster_keys

@@ -1,7 +1,5 @@
 """Set up the services that back up and restore this node's volumes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Container, Coroutine
 from functools import cached_property, partial
@@ -181,7 +179,7 @@ class NodeBackups:
         """Return True if the command is known to have been accepted."""
         try:
             proposed = await self._base.cluster.propose(body, actor=f"node:{self._base.node_id}")
-        except (Unavailable, OutcomeUnknown):
+        except Unavailable, OutcomeUnknown:
             return False
         return isinstance(proposed.outcome, Done)
 

@@ -1,7 +1,5 @@
 """Set up the services that move, back up and restore this node's volumes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -3,8 +3,6 @@
 The application opens only one resource, the client session for requests to other nodes.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import AsyncIterator, Iterable
 

@@ -4,8 +4,6 @@
 rules of their own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace

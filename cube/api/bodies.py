@@ -1,12 +1,10 @@
 """Read request bodies with size and time limits, check their media type, and decode them strictly."""
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import re
 from collections.abc import Callable
-from typing import Annotated, TypeVar, get_args, get_type_hints
+from typing import Annotated, get_args, get_type_hints
 
 import msgspec
 from aiohttp import web
@@ -16,8 +14,6 @@ from cube.api.errors import Problem, did_you_mean, job_problem
 from cube.api.security.auth import Role
 from cube.model.errors import BadConfig
 from cube.model.views.answers import ProblemError
-
-T = TypeVar("T")
 
 
 def within(lowest: int, highest: int | None = None) -> msgspec.Meta:
@@ -111,7 +107,7 @@ async def read_empty_body(call: Call) -> bytes:
     return data
 
 
-async def read_json(call: Call, shape: type[T]) -> tuple[T, bytes]:
+async def read_json[T](call: Call, shape: type[T]) -> tuple[T, bytes]:
     """Return the JSON body decoded as `shape`, along with its raw bytes. May raise Problem.
 
     An empty body is accepted if every field has a default.
@@ -136,7 +132,7 @@ def tree_of(data: bytes, parse: Callable[[bytes], object]) -> object:
         raise job_problem(error, "bad_body") from None
 
 
-def decode_json(data: bytes, shape: type[T]) -> T:
+def decode_json[T](data: bytes, shape: type[T]) -> T:
     try:
         return msgspec.json.decode(data, type=shape)
     except msgspec.ValidationError as error:

@@ -4,8 +4,6 @@ Errors are sent as problem+json. This is one of the three places in Cube that ca
 unexpected exception is a bug, so its traceback is logged. The traceback is not sent to the client.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -4,8 +4,6 @@
 depends on any particular route.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import enum
@@ -14,7 +12,7 @@ import itertools
 import re
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from typing import Any, Generic, TypeVar, TypeVarTuple
+from typing import Any
 
 import msgspec
 from aiohttp import ClientSession, web
@@ -77,9 +75,6 @@ DIFF_IDS_MAX = 10_000
 # number of requests that may list volumes, measure them, or read the backups at the same time;
 # operators have as many slots again
 VOLUME_TOOLS_MAX = 2
-T = TypeVar("T")
-Args = TypeVarTuple("Args")
-View = TypeVar("View")
 # matches an Idempotency-Key; allows enough characters for a UUID and a prefix
 _KEY = re.compile(r"[\x21-\x7e]{1,128}")
 _VERSION = re.compile(r'"(\d{1,15})"')
@@ -134,7 +129,7 @@ READ_PARAMETERS = frozenset({"consistent", "min_index", "index", "wait"})
 PAGE_PARAMETERS = frozenset({"limit", "cursor"})
 
 
-class Reply(web.Response, Generic[View]):
+class Reply[View](web.Response):
     """A response whose body is a `View` encoded as JSON.
 
     The type parameter lets the type checker verify handlers. cube.api.openapi.document also
@@ -401,7 +396,7 @@ class Call:
     def actor(self) -> str:
         return self.identity.actor
 
-    async def run_in_slot(
+    async def run_in_slot[T](
         self, slots: ToolSlots, work: Callable[[], Awaitable[T]], timeout_s: float | None = None
     ) -> T:
         """Run `work` in one of the original caller's slots, even if a node forwarded the request.
@@ -449,7 +444,7 @@ class Call:
         await self.api.cluster.barrier(self.api.settings.barrier_timeout_ms)
         self.state = self.api.cluster.state()
 
-    async def find(self, finder: Callable[[ClusterState, *Args], T], *args: *Args) -> T:
+    async def find[*Args, T](self, finder: Callable[[ClusterState, *Args], T], *args: *Args) -> T:
         """Call `finder` to find the target of a write in the state. May raise Problem or Unavailable.
 
         This node may be behind, so if the lookup fails, catch up with the log and try once more.
@@ -563,7 +558,7 @@ class Call:
             raise Problem("bad_request", 'If-Match must be a job version in quotes, such as "3"')
         return int(version[1])
 
-    async def in_thread(self, work: Callable[[], T], size: int = 1) -> T:
+    async def in_thread[T](self, work: Callable[[], T], size: int = 1) -> T:
         """Wait for the caller's turn, run `work` on a thread and return its result. May raise Problem.
 
         Use this for work that is too slow for the event loop but takes under a second. `size` is
@@ -586,7 +581,7 @@ class Call:
             )
         return slots.of(state, job)
 
-    def json(
+    def json[View](
         self, view: View, status: int = 200, headers: Mapping[str, str] | None = None
     ) -> Reply[View]:
         return Reply(

@@ -4,8 +4,6 @@ Handlers raise a Problem, which cube.api.boundary turns into application/problem
 builds error responses.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from urllib.parse import quote, unquote
@@ -150,7 +148,7 @@ def decode_problem_header(text: str) -> Problem | None:
     try:
         short = msgspec.json.decode(unquote(text), type=_ProblemSummary)
         return Problem(short.code, short.detail, hint=short.hint)
-    except (msgspec.MsgspecError, KeyError, RecursionError):
+    except msgspec.MsgspecError, KeyError, RecursionError:
         return None
 
 

@@ -1,7 +1,5 @@
 """Correct the scheduler's explanations for a caller with a partial view."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from cube.api.call import Call

@@ -1,10 +1,7 @@
 """Ask every node for something that each keeps for itself."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 import aiohttp
 import msgspec
@@ -23,10 +20,8 @@ ASKED_AT_ONCE_MAX = 16
 ALL_ANSWERS_FACTOR = 1.5  # how much longer all nodes may take than one
 SILENT = "the node is not responding"
 
-T = TypeVar("T")
 
-
-async def ask_every_node(
+async def ask_every_node[T](
     call: Call,
     path: str,
     shape: type[T],
@@ -70,7 +65,7 @@ async def ask_every_node(
     return answers, missing
 
 
-async def _ask(call: Call, node: Node, path: str, shape: type[T], timeout_s: float) -> T | None:
+async def _ask[T](call: Call, node: Node, path: str, shape: type[T], timeout_s: float) -> T | None:
     try:
         async with asyncio.timeout(timeout_s), forwarding.opened(call, node, path) as upstream:
             if upstream.status == 404:
@@ -78,5 +73,5 @@ async def _ask(call: Call, node: Node, path: str, shape: type[T], timeout_s: flo
             if upstream.status != 200:
                 raise Unavailable(f"the node returned HTTP status {upstream.status}")
             return msgspec.json.decode(await forwarding.read_short(upstream), type=shape)
-    except (TimeoutError, Problem, aiohttp.ClientError, msgspec.DecodeError):
+    except TimeoutError, Problem, aiohttp.ClientError, msgspec.DecodeError:
         raise Unavailable(SILENT) from None

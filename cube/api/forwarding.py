@@ -4,8 +4,6 @@ The user's token is never forwarded. For actions that a node's own role does not
 receiving node accepts a ticket signed with the token (see cube.api.security.tickets).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Mapping
@@ -16,7 +14,7 @@ import aiohttp
 import msgspec
 from yarl import URL
 
-from cube.api.call import Call, Kind, Reply, View
+from cube.api.call import Call, Kind, Reply
 from cube.api.errors import Problem
 from cube.api.lookup import find_task, shown
 from cube.api.node_connector import WrongNode
@@ -132,7 +130,7 @@ async def ask(
         ) from None
 
 
-async def read_from(
+async def read_from[View](
     call: Call,
     node: Node,
     path: str,

@@ -1,7 +1,5 @@
 """Say how to take a project's data back in time, and what that does to its migrations."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from cube.api.render import rfc3339

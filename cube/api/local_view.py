@@ -5,8 +5,6 @@ state what would have been written: the reports of its own tasks, and the nodes 
 found dead. The copy is only shown, and nothing is ever decided from it.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from cube.model import commands as c

@@ -1,7 +1,5 @@
 """Resolve the references in URL paths. A reference is an id, a unique id prefix or a name."""
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Callable, Mapping

@@ -8,8 +8,6 @@ If aiohttp's parser rejects a request, for example because of a 10 KiB header, a
 responds with a plain-text 400.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 

@@ -1,7 +1,5 @@
 """Connect to other nodes, verifying each peer's identity before any data is sent."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable, Collection
 

@@ -1,7 +1,5 @@
 """Sum up each project: whether it is up, which version it runs, and whether its data is safe."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 

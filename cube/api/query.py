@@ -1,12 +1,9 @@
 """Parse query parameters and paginate lists. Invalid input raises a Problem with status 400."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 import bisect
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TypeVar
 
 import msgspec
 
@@ -21,9 +18,6 @@ LIST_FORMATS = ("json", "prometheus")  # "prometheus" returns scrape targets for
 INTEGER_MAX = (1 << 63) - 1
 _NAME = msgspec.msgpack.Decoder(str)
 _CURSOR_CHARS_MAX = 512  # names are short, so a longer cursor cannot be valid
-
-Item = TypeVar("Item")
-Place = TypeVar("Place")  # the sort key of the last item on a page
 
 
 def group_name(query: Mapping[str, str]) -> str:
@@ -76,7 +70,9 @@ def limit_of(query: Mapping[str, str]) -> int:
     return integer(query, "limit", LIMIT_DEFAULT, 1, LIMIT_MAX)
 
 
-def cursor_of(query: Mapping[str, str], decoder: msgspec.msgpack.Decoder[Place]) -> Place | None:
+def cursor_of[Place](
+    query: Mapping[str, str], decoder: msgspec.msgpack.Decoder[Place]
+) -> Place | None:
     """Decode the cursor that marks the end of the previous page. Raise Problem if it is invalid."""
     text = query.get("cursor")
     if text is None:
@@ -86,7 +82,7 @@ def cursor_of(query: Mapping[str, str], decoder: msgspec.msgpack.Decoder[Place])
             raise ValueError
         data = base64.urlsafe_b64decode(text + "=" * (-len(text) % 4))
         return decoder.decode(data)
-    except (binascii.Error, ValueError, msgspec.MsgspecError):
+    except binascii.Error, ValueError, msgspec.MsgspecError:
         raise Problem(
             "bad_parameter",
             "invalid cursor: it was not returned by this list",
@@ -98,14 +94,14 @@ def cursor_text(place: object) -> str:
     return base64.urlsafe_b64encode(msgspec.msgpack.encode(place)).rstrip(b"=").decode()
 
 
-def sorted_page(
+def sorted_page[Item](
     items: Iterable[Item], name_of: Callable[[Item], str], query: Mapping[str, str]
 ) -> tuple[Sequence[Item], str | None]:
     """Sort the items by name and paginate them with page_by_name()."""
     return page_by_name(sorted(items, key=name_of), name_of, query)
 
 
-def page_by_name(
+def page_by_name[Item](
     items: Sequence[Item], name_of: Callable[[Item], str], query: Mapping[str, str]
 ) -> tuple[Sequence[Item], str | None]:
     """Return one page of `items`, which must be sorted by `name_of`, and the next page's cursor."""

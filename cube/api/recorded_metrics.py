@@ -5,8 +5,6 @@ Each agent has its own registry, because tests run many agents in one process. O
 duration in seconds. Metrics that can be derived from the state are in `state_metrics`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 import msgspec

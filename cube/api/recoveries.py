@@ -1,7 +1,5 @@
 """Say which services a dead host or engine has taken down, and when they will be back."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Sequence
 

@@ -1,7 +1,5 @@
 """Ask a job's nodes which of its tasks the egress rules have refused, for `cube why`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -4,8 +4,6 @@ The registry's routes raise ordinary Problems, which cube.api.boundary converts 
 See "Error Codes" in opencontainers/distribution-spec.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

@@ -3,8 +3,6 @@
 Values derived from more than one object are computed in cube.api.slots.
 """
 
-from __future__ import annotations
-
 import datetime
 import functools
 import heapq

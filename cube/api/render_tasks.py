@@ -1,7 +1,5 @@
 """Pure functions that turn tasks and unfilled slots into API views."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 from typing import cast
 

@@ -1,7 +1,5 @@
 """Convert the records of volume operations and standbys into API views."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec

@@ -4,8 +4,6 @@ cube.api.openapi uses the `body`, `statuses` and `media` fields, and reports an 
 field is missing.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from cube.api.call import Answer, Kind, Route

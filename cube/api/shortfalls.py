@@ -7,8 +7,6 @@ A task that was asked to stop may use its whole grace period, unless its site's 
 meanwhile. The time that its successor may take counts from the exit.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import pairwise

@@ -3,8 +3,6 @@
 The labels name a site as its job does, so nothing that a visitor sends can create a series.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Mapping
 

@@ -3,8 +3,6 @@
 Every desired slot is running, pending, failed or completed, so a group's counts always add up.
 """
 
-from __future__ import annotations
-
 import bisect
 import enum
 import heapq

@@ -8,8 +8,6 @@ The drawback is that cluster-wide metrics disappear while there is no leader, an
 label changes with the leader.
 """
 
-from __future__ import annotations
-
 import platform
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence

@@ -4,8 +4,6 @@ aiohttp reports a disconnected client only on the next write, and a quiet stream
 hours. Every wait in this module is therefore short, and is followed by a check of the connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -5,8 +5,6 @@ starts a trace, because the forwarded request id serves the same purpose. See "t
 in w3.org/TR/trace-context.
 """
 
-from __future__ import annotations
-
 import re
 from contextvars import ContextVar
 

@@ -1,7 +1,5 @@
 """Accept WebSockets, and open them to other nodes, for exec sessions and forwarded ports."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping
 

@@ -1,12 +1,8 @@
 """Keep tasks running after their callers have stopped waiting for them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine, Iterator
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 class BackgroundTasks:
@@ -21,7 +17,7 @@ class BackgroundTasks:
     def __iter__(self) -> Iterator[asyncio.Task[Any]]:
         return iter(tuple(self._tasks))
 
-    def start(self, work: Coroutine[Any, Any, T], name: str | None = None) -> asyncio.Task[T]:
+    def start[T](self, work: Coroutine[Any, Any, T], name: str | None = None) -> asyncio.Task[T]:
         task = asyncio.create_task(work, name=name)
         self._tasks[task] = None
         task.add_done_callback(self._forget)

@@ -1,7 +1,5 @@
 """A counter that can be waited for."""
 
-from __future__ import annotations
-
 import asyncio
 
 

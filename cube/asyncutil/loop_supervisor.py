@@ -1,7 +1,5 @@
 """Restart background loops that crash, so that a bug in one loop does not stop the node."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

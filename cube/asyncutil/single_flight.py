@@ -1,18 +1,13 @@
 """Deduplicate concurrent requests for the same work, so that it runs only once."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from cube.asyncutil.background_tasks import BackgroundTasks
 
-K = TypeVar("K")
-T = TypeVar("T")
 
-
-class SingleFlight(Generic[K, T]):
+class SingleFlight[K, T]:
     """A set of running tasks with at most one task per key.
 
     Callers should wait with asyncio.wait or asyncio.shield, so that they do not cancel the task for

@@ -1,7 +1,5 @@
 """Wait for a socket that has no asyncio transport."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

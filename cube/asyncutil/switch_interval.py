@@ -1,7 +1,5 @@
 """Tune how long a thread may hold the GIL before another thread gets a turn."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """A helper for waiting with a timeout."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 

@@ -1,7 +1,5 @@
 """Limit concurrent work without making short work wait for long work."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import weakref

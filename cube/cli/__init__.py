@@ -1,7 +1,5 @@
 """The `cube` command-line interface. See DESIGN.md."""
 
-from __future__ import annotations
-
 import gc
 import os
 import sys

@@ -1,7 +1,5 @@
 """Print the addresses at which an application is reachable, for `cube run` and `cube status`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from cube.cli.exits import clean

@@ -1,7 +1,5 @@
 """Parse the --at option of `cube volume restore`, and describe backups and other copies."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import re

@@ -7,8 +7,6 @@ early as possible. To avoid even that brief exposure, pass tokens in a file or a
 variable.
 """
 
-from __future__ import annotations
-
 _TOKENS = (b"--token", b"--join-token")
 _JOIN_TOKENS = (b"CUBE_JOIN_TOKEN", b"CUBE_AUTH_JOIN_TOKEN")
 # Indexes of the arg_start and env_start fields in /proc/PID/stat, relative to the first field after
@@ -71,5 +69,5 @@ def _overwrite(field: int, entries: list[bytes], secrets: list[bytes]) -> None:
                 memory.seek(address - len(secret))
                 memory.write(b"x" * len(secret))
                 address += 1  # skip the terminating NUL
-    except (OSError, IndexError):  # an emulator such as QEMU may leave out the addresses
+    except OSError, IndexError:  # an emulator such as QEMU may leave out the addresses
         return

@@ -1,7 +1,5 @@
 """The confirmation prompt shown before a command destroys or replaces data or a running job."""
 
-from __future__ import annotations
-
 import os
 import select
 import sys

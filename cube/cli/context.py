@@ -1,7 +1,5 @@
 """Infrastructure shared by all commands: global options, the API client and help formatting."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

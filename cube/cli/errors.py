@@ -1,7 +1,5 @@
 """Turn exceptions into error messages and exit codes. This module is imported only when an error occurs."""
 
-from __future__ import annotations
-
 import os
 
 from cube.cli.exits import (

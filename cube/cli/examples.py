@@ -5,8 +5,6 @@ explains it. All examples assume a job named shop with the groups web and cache,
 n2 and n3. tests/e2e/jobs/test_examples_run.py runs the examples and lists any that it cannot run.
 """
 
-from __future__ import annotations
-
 import textwrap
 
 COMMENT = "  # "

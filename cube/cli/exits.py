@@ -1,7 +1,5 @@
 """Exit codes, and the `error:` / `why:` / `try:` format shared by all error messages."""
 
-from __future__ import annotations
-
 import re
 import sys
 

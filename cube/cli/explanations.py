@@ -1,7 +1,5 @@
 """Print the scheduler's explanations of why tasks are not placed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from cube.cli.exits import clean

@@ -1,7 +1,5 @@
 """Print the forecast of hosts' losses, for `cube plan`, `cube status` and `cube run`."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection, Sequence
 

@@ -1,7 +1,5 @@
 """Repair the standard streams, signal state and PATH that the process inherited."""
 
-from __future__ import annotations
-
 import io
 import os
 import signal

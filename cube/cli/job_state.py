@@ -1,7 +1,5 @@
 """Helpers that describe the state of tasks and jobs for commands that list or wait for them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -3,8 +3,6 @@
 A group can be written as `shop/web`, `shop.web`, or as the service name `web.shop`.
 """
 
-from __future__ import annotations
-
 import difflib
 
 from cube.cli.exits import NOT_FOUND, USAGE, CommandError

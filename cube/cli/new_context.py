@@ -1,7 +1,5 @@
 """Check a login with the cluster, and save it as the current context."""
 
-from __future__ import annotations
-
 import contextlib
 import tempfile
 from collections.abc import Iterator, Sequence

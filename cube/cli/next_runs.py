@@ -1,7 +1,5 @@
 """Say when a cron job, or a group that has a schedule, runs next."""
 
-from __future__ import annotations
-
 from cube.cli.output import note, until
 from cube.model.views.jobs import JobView
 

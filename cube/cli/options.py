@@ -1,7 +1,5 @@
 """The global options that control a command's output and timeout."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from typing import TextIO

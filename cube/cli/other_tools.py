@@ -4,8 +4,6 @@ The functions in this module are pure. The suggestion tables are consulted only 
 commands, so an entry has no effect if Cube later gains a real command with the same name.
 """
 
-from __future__ import annotations
-
 import difflib
 import shlex
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Helpers that print tables, colours and times for users, and raw API responses for scripts."""
 
-from __future__ import annotations
-
 import datetime
 import re
 import shutil
@@ -9,7 +7,7 @@ import sys
 import textwrap
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from types import MappingProxyType
-from typing import TYPE_CHECKING, TextIO, TypeVar
+from typing import TYPE_CHECKING, TextIO
 
 import click
 import msgspec
@@ -22,7 +20,6 @@ from cube.model.units import format_duration
 if TYPE_CHECKING:
     from cube.client.client import Client
 
-T = TypeVar("T")
 
 COLORS = {
     "green": "32",
@@ -288,7 +285,7 @@ def raw(body: bytes) -> None:
     write(body if body.endswith(b"\n") else body + b"\n")
 
 
-def listing(
+def listing[T](
     options: Options,
     client: Client,
     path: str,

@@ -1,7 +1,5 @@
 """Refuse the commands that do a node's work on a machine that can only be a client."""
 
-from __future__ import annotations
-
 import sys
 
 from cube.cli.exits import FAILED, CommandError

@@ -1,7 +1,5 @@
 """Print the problems that GET /v1/attention lists. The rules are in cube.api.attention."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """The warning printed before a command's output when the cluster has no quorum."""
 
-from __future__ import annotations
-
 from cube.cli.exits import clean
 from cube.cli.output import note
 from cube.client.client import Client

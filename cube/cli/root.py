@@ -1,7 +1,5 @@
 """The root command, which lists the subcommands and imports them lazily."""
 
-from __future__ import annotations
-
 import errno
 import importlib
 import os

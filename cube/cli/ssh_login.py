@@ -1,7 +1,5 @@
 """Log in to a cluster through ssh, which also delivers the CA and, for root, a token."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex
@@ -80,7 +78,7 @@ def parse_config(text: str) -> HostConfig:
     """Parse a host's cube.toml, and return the defaults if it is invalid."""
     try:
         return msgspec.convert(tomllib.loads(text), HostConfig)
-    except (tomllib.TOMLDecodeError, msgspec.ValidationError):
+    except tomllib.TOMLDecodeError, msgspec.ValidationError:
         return HostConfig()
 
 

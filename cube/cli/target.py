@@ -4,8 +4,6 @@ An explicit address takes precedence, followed by the context and then the local
 the local agent is down, its cluster is reached through other nodes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """Read a token privately from a file, standard input, or a terminal with echo turned off."""
 
-from __future__ import annotations
-
 import sys
 from codecs import BOM_UTF8  # some Windows editors write a byte order mark
 

@@ -1,7 +1,5 @@
 """Turn click's usage errors into helpful messages."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

@@ -1,9 +1,7 @@
 """Send API requests and decode the responses. The routes are defined in client.py."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 from urllib.parse import quote
 
 import msgspec
@@ -18,8 +16,6 @@ TIMEOUT_S = 30.0  # longer than the server ever waits while handling an ordinary
 PAGE_LIMIT = "1000"
 JSON = "application/json"
 TOML = "application/toml"
-
-T = TypeVar("T")
 
 
 class BaseClient:
@@ -103,13 +99,13 @@ class BaseClient:
         """Return the items from all pages of a list, as plain dicts."""
         return self._all(path, Page[dict[str, Any]])
 
-    def _send(self, request: Request, shape: type[T]) -> T:
+    def _send[T](self, request: Request, shape: type[T]) -> T:
         return _decode(self._transport.send(request).body, shape)
 
-    def _get(self, path: str, shape: type[T], query: dict[str, str] | None = None) -> T:
+    def _get[T](self, path: str, shape: type[T], query: dict[str, str] | None = None) -> T:
         return self._send(Request("GET", path, query or {}), shape)
 
-    def _plan(
+    def _plan[T](
         self,
         path: str,
         shape: type[T],
@@ -121,7 +117,7 @@ class BaseClient:
         request = Request("POST", path, query or {}, data, headers, reads=True)
         return _decode(self._transport.send(request).body, shape)
 
-    def _all(self, path: str, shape: type[Page[T]], **filters: str) -> list[T]:
+    def _all[T](self, path: str, shape: type[Page[T]], **filters: str) -> list[T]:
         """Fetch every page of a paginated list and return all of the items."""
         query = {**given(**filters), "limit": PAGE_LIMIT}
         items: list[T] = []
@@ -132,7 +128,7 @@ class BaseClient:
                 return items
             query["cursor"] = page.next
 
-    def _write(
+    def _write[T](
         self,
         method: str,
         path: str,
@@ -146,14 +142,14 @@ class BaseClient:
         request = Request(method, path, query or {}, data, keyed, timeout_s=timeout_s)
         return _decode(self._transport.send(request).body, shape)
 
-    def _write_json(
+    def _write_json[T](
         self, method: str, path: str, shape: type[T], value: object, timeout_s: float = 0.0
     ) -> T:
         data = msgspec.json.encode(value)
         return self._write(method, path, shape, data, {"Content-Type": JSON}, timeout_s=timeout_s)
 
 
-def _decode(body: bytes, shape: type[T]) -> T:
+def _decode[T](body: bytes, shape: type[T]) -> T:
     try:
         return msgspec.json.decode(body, type=shape)
     except msgspec.MsgspecError as error:

@@ -1,7 +1,5 @@
 """Explain to the user why a request failed, probing the port again if necessary."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import socket
@@ -81,5 +79,5 @@ def probe_port(host: str, port: int) -> Unreachable | None:
         return Unreachable.SPEAKS_TLS
     except ssl.SSLError as error:
         return Unreachable.RAFT if error.reason == _WANTS_CERTIFICATE else None
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None

@@ -5,8 +5,6 @@ http.client, so that short-lived commands need not import asyncio or aiohttp. Al
 ApiProblem or NoAgent.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Track the cluster time, so that elapsed times are correct even if the local clock is off."""
 
-from __future__ import annotations
-
 import datetime
 
 from cube.model.units import whole_number

@@ -9,8 +9,6 @@
 ~/.config/cube/here.json        this machine's cluster, which needs no login
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re
@@ -102,7 +100,7 @@ class Contexts:
         """Return the name of the current context, or "" if there is none."""
         try:
             return _read(self.directory / "current").decode().strip()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return ""
 
     def ca_file(self, name: str) -> str | None:
@@ -115,7 +113,7 @@ class Contexts:
     def token(self, name: str) -> str | None:
         try:
             return _read(self.token_file(name)).decode("ascii").strip() or None
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
 
     def save(self, context: Context, ca_pem: str, token: str) -> None:
@@ -179,7 +177,7 @@ class Contexts:
     def _answered(self) -> dict[str, str]:
         try:
             return msgspec.json.decode(_read(self.directory / "answered.json"), type=dict[str, str])
-        except (OSError, msgspec.MsgspecError, ValueError, RecursionError):
+        except OSError, msgspec.MsgspecError, ValueError, RecursionError:
             return {}
 
     def _make_private_dir(self, directory: Path) -> None:
@@ -193,7 +191,7 @@ class Contexts:
 def _context(path: Path) -> Context | None:
     try:
         return msgspec.json.decode(_read(path), type=Context)
-    except (OSError, msgspec.MsgspecError, ValueError, RecursionError):
+    except OSError, msgspec.MsgspecError, ValueError, RecursionError:
         return None
 
 

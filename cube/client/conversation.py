@@ -4,8 +4,6 @@ A single thread runs one poll() loop. Input is not read while it cannot be sent,
 received while it cannot be written, so backpressure keeps all buffers bounded.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import http.client
@@ -146,7 +144,7 @@ class ExecSession:
     def _send(self) -> None:
         try:
             sent = self._socket.send(self._unsent)
-        except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        except BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError:
             return
         except OSError as error:
             raise StreamBroken(_broken_connection_message(error)) from None
@@ -155,7 +153,7 @@ class ExecSession:
     def _receive(self, output_fds: dict[int, int]) -> None:
         try:
             data = self._socket.recv(READ_BYTES)
-        except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        except BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError:
             return
         except OSError as error:
             raise StreamBroken(_broken_connection_message(error)) from None

@@ -1,7 +1,5 @@
 """The client's token and trusted CA. By default, both come from the current user's agent."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from pathlib import Path
@@ -78,7 +76,7 @@ def token_file_in(env: Mapping[str, str]) -> Path:
 def _can_read(path: Path) -> bool:
     try:
         return os.access(path, os.R_OK)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 
@@ -86,7 +84,7 @@ def _token_in(path: Path) -> str | None:
     try:
         with open(path, "rb") as file:
             text = file.read(TOKEN_BYTES_MAX).decode("ascii").strip()
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         return None
     return text or None
 
@@ -96,7 +94,7 @@ def _is_insecure(directory: Path) -> bool:
     try:
         data = (directory / NODE_RECORD_FILE).read_bytes()
         return bool(msgspec.json.decode(data, type=_Record).insecure)
-    except (OSError, msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except OSError, msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         return False
 
 

@@ -4,8 +4,6 @@ Only encrypted bytes pass, and no credentials are added. The browser's TLS ends 
 tab that stays open does not send its token to the next program that listens on the port.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import socketserver

@@ -1,7 +1,5 @@
 """Find out whether this machine reaches a cluster through the dashboard's site."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 
@@ -17,5 +15,5 @@ def node_behind(site: str) -> str:
         with contextlib.closing(connection):
             connection.request("GET", "/v1/livez")
             return connection.getresponse().headers.get("X-Cube-Node", "")
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return ""

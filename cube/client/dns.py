@@ -1,7 +1,5 @@
 """The client's methods for the sites' DNS records."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """The exceptions that the API client raises."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Sequence
 

@@ -4,8 +4,6 @@ Browsers use the same technique. Only the connection attempts run concurrently. 
 once, over the first connection that succeeds.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

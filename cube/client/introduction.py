@@ -1,7 +1,5 @@
 """Fetch a cluster's CA certificate on first contact, without sending any credentials."""
 
-from __future__ import annotations
-
 import hashlib
 import http.client
 import ssl

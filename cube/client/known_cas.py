@@ -4,8 +4,6 @@ During a rotation, the file holds both CAs. A client gets the new CA only if it 
 that period. Otherwise the user needs a fresh copy of the file.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """An iterator over lines of task output that resumes after a lost connection."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The client's methods for notification targets."""
 
-from __future__ import annotations
-
 from urllib.parse import quote
 
 from cube.client.base import BaseClient

@@ -4,8 +4,6 @@ Nothing is kept open between connections, and an agent chooses the task anew for
 task or a dead agent therefore affects only the connections that were using it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import queue

@@ -3,8 +3,6 @@
 Source: opencontainers/distribution-spec, "Pushing".
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import urllib.parse

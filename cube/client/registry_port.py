@@ -4,8 +4,6 @@ Docker Engine does not require TLS for registries in 127.0.0.0/8. The proxy forw
 the cluster with the user's token and keeps statistics on the transfer.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json
@@ -94,7 +92,7 @@ class Passed(msgspec.Struct):
         try:
             found = json.loads(self.manifest).get("layers", ())
             return {str(layer["digest"]): int(layer["size"]) for layer in found}
-        except (ValueError, TypeError, KeyError, AttributeError):
+        except ValueError, TypeError, KeyError, AttributeError:
             return {}
 
 

@@ -1,10 +1,7 @@
 """Retry reads during short outages, such as an agent restart or a leader election."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 from cube.client.errors import ApiProblem, NoAgent
 
@@ -12,8 +9,6 @@ RETRY_DELAY_S = 0.5
 REPORT_AFTER_S = 3.0  # most leader elections finish within this time
 # The error codes from cube.api.errors that indicate a temporary condition.
 _TRANSIENT_CODES = frozenset({"unavailable", "not_joined", "not_ready", "behind", "overloaded"})
-
-T = TypeVar("T")
 
 
 class ReadRetries:
@@ -27,7 +22,7 @@ class ReadRetries:
         self._limit_s = limit_s
         self._on_outage = on_outage
 
-    def call(self, ask: Callable[[], T]) -> T:
+    def call[T](self, ask: Callable[[], T]) -> T:
         """Call `ask` and return its result, retrying transient errors until the time limit."""
         started_at = time.monotonic()
         is_reported = False

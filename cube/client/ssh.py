@@ -4,8 +4,6 @@ All calls to a host share one connection, which ssh keeps open in the background
 Cube sets no option about host keys or authentication.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import ipaddress

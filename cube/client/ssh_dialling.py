@@ -5,8 +5,6 @@ overlap, as in `happy_eyeballs`, and therefore never ask the user anything. Only
 does ssh get the terminal, for one host at a time.
 """
 
-from __future__ import annotations
-
 import contextlib
 import queue
 import socket

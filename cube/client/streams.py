@@ -1,7 +1,5 @@
 """Iterators over streamed task output and events. Event streams fail over between agents."""
 
-from __future__ import annotations
-
 import http.client
 import time
 from collections.abc import Iterator
@@ -78,7 +76,7 @@ def read_events(
                 yield event
             if not follow:
                 return
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             pass  # reconnect in the same way as when the stream ends normally
         finally:
             response.close()

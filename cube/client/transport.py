@@ -4,8 +4,6 @@ Any request may be sent twice. That is safe because reads change nothing and wri
 Idempotency-Key.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import http.client
@@ -331,7 +329,7 @@ class Transport:
             connection.sock.settimeout(request.timeout_s)
         try:
             connection.request(request.method, target, body=request.body, headers=headers)
-        except (BrokenPipeError, ConnectionResetError):
+        except BrokenPipeError, ConnectionResetError:
             # The agent may have rejected the request before receiving the whole body, so read the
             # response to find out why.
             if request.body is None or connection.sock is None:

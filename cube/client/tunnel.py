@@ -4,8 +4,6 @@ One thread runs a poll() loop over both sockets. Neither is read while the other
 and a blocked direction does not hold up the opposite one.
 """
 
-from __future__ import annotations
-
 import http.client
 import select
 import socket

@@ -3,8 +3,6 @@
 A `volume` argument is `NAME` or `NAME@NODE`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 from collections.abc import Iterator
@@ -140,7 +138,7 @@ class VolumeClient(BaseClient):
             try:
                 while chunk := response.read(CHUNK_BYTES):
                     yield chunk
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 raise BadAnswer("the download of the archive was interrupted") from None
 
         with contextlib.closing(connection):

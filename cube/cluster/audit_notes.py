@@ -5,8 +5,6 @@ the Raft log, which replicates them to every node. Rate limits ensure that even 
 add only an occasional small entry to the log. The last use of each token is recorded likewise.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The wall clock that most nodes agree on, as computed by cube.cluster.core.clocks."""
 
-from __future__ import annotations
-
 from cube.cluster.core.clocks import Clocks
 from cube.model.ids import NodeId
 from cube.ports.clock import Clock

@@ -5,8 +5,6 @@ protocol decisions. Datagrams that do not fit in the queue are dropped, just as 
 them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter, deque

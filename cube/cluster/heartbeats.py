@@ -1,7 +1,5 @@
 """Send heartbeats to the leader and receive the leases that come back in its replies."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

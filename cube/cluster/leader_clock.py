@@ -1,7 +1,5 @@
 """The clock that the leader uses to timestamp log entries with cluster time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from cube.model.cluster import TIME_OFF_MS

@@ -4,8 +4,6 @@ This is the loop around cube.cluster.core.following. It runs on every node, but 
 their entries from the leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Mapping, Sequence

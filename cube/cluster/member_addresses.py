@@ -3,8 +3,6 @@
 A member is identified by its original address, but may have moved since then.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from cube.cluster.member_list import decode_meta

@@ -3,8 +3,6 @@
 This module also builds the data that this node publishes through gossip.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import logging

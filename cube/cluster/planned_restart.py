@@ -1,7 +1,5 @@
 """Announce an agent's restart to the cluster, so that its tasks are not rescheduled."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Propose typed commands to the log and return their outcomes."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

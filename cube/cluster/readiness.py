@@ -3,8 +3,6 @@
 The reason is reported to clients and to the process that started the node.
 """
 
-from __future__ import annotations
-
 import logging
 
 _log = logging.getLogger(__name__)

@@ -1,7 +1,5 @@
 """Build the message shown when too few voters respond for a node to rejoin its cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from cube.model.cluster import ClusterState

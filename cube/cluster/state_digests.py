@@ -5,8 +5,6 @@ With 100,000 tasks, a digest takes 1.6 s of CPU time, split into short time slic
 digest, and therefore counts as another node that agrees with the diverged state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Collection

@@ -3,8 +3,6 @@
 No other module applies log entries to the state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc
@@ -265,7 +263,7 @@ class StateFeed:
                 with self.large_entries, _gc_disabled():
                     return apply(state, entry)
             return apply(state, entry)
-        except (MemoryError, RecursionError):
+        except MemoryError, RecursionError:
             raise
         except Exception as error:  # noqa: BLE001 - error boundary, see DESIGN.md
             # This is a bug. Every replica hits the same error and keeps the old state, which is

@@ -4,8 +4,6 @@ If this node is the leader, it transfers leadership first. The repair does not t
 The node acts on the new state as it does after loading any snapshot.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Probe the tasks of the nodes whose agents are silent. See cube.scheduler.signs_of_life."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 

@@ -11,8 +11,6 @@ relative to the project directory, so the code that reads a service need not kno
 it.
 """
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Callable, Mapping
 

@@ -3,8 +3,6 @@
 Sources: docker/compose, the build section of the specification, and docker build --help.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Mapping, Sequence

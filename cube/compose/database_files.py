@@ -4,8 +4,6 @@ Such files must not be copied like configuration. The program may still be writi
 deploy would replace some of them and not others.
 """
 
-from __future__ import annotations
-
 import re
 
 HEAD_BYTES = 512

@@ -1,7 +1,5 @@
 """Read `deploy` and its legacy equivalents: replicas, placement, resources and updates."""
 
-from __future__ import annotations
-
 import re
 
 from cube.compose.notes import Weight

@@ -3,8 +3,6 @@
 Each check applies only if the project uses the feature in a way that behaves differently.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Warn when a project's files ask DNS for the replicas of a service that has a virtual address."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

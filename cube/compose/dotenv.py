@@ -1,7 +1,5 @@
 """Parse the NAME=VALUE format that Compose uses for `.env`, env_file and label_file."""
 
-from __future__ import annotations
-
 import re
 from collections import ChainMap
 from collections.abc import Callable, Mapping

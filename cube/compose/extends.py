@@ -1,7 +1,5 @@
 """Resolve `extends` by merging a service over a base service from the same or another file."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

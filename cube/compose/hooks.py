@@ -4,8 +4,6 @@
 and runs once for all replicas, so it becomes a one-shot group that the service depends on.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Container
 

@@ -17,8 +17,6 @@ directory, or of a large one, the directory is left alone.
 What belongs to the user who deploys is given to the task's user. All other owners are kept.
 """
 
-from __future__ import annotations
-
 import posixpath
 import shlex
 import stat

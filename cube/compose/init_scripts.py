@@ -3,8 +3,6 @@
 They would otherwise become a second volume, which would end the database's WAL archive.
 """
 
-from __future__ import annotations
-
 import posixpath
 
 from cube.compose.hostpaths import is_nested, path_name

@@ -4,8 +4,6 @@ Keys are left unchanged. `$$` is a literal dollar sign, and so is a `$` that is 
 name.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 

@@ -12,8 +12,6 @@ Empty values and those in `neutral` request the default behavior, so they are ne
 rejected.
 """
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

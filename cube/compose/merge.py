@@ -6,8 +6,6 @@ services, volumes or labels never affect the merge. List items with the same ide
 mount's target or a port, are deduplicated, and the later item replaces the earlier one entirely.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable
 
 from cube.compose.placed import YamlNode, placed

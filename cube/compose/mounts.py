@@ -1,7 +1,5 @@
 """Read the volumes, bind mounts, tmpfs mounts and devices of a compose service."""
 
-from __future__ import annotations
-
 import posixpath
 import stat
 

@@ -1,7 +1,5 @@
 """Read the resolver settings, external links and Swarm templates of a compose service."""
 
-from __future__ import annotations
-
 from cube.compose.section import ComposeSection, GroupDraft
 from cube.model.network.templates import PLACEHOLDER
 

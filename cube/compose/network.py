@@ -5,8 +5,6 @@ address other than loopback). Each compose network becomes a name in the job fil
 the default network becomes the job's own network.
 """
 
-from __future__ import annotations
-
 import re
 
 import msgspec

@@ -1,7 +1,5 @@
 """Notes about compose settings that Cube treats differently, and their summary for users."""
 
-from __future__ import annotations
-
 import enum
 import re
 from collections.abc import Iterable, Sequence

@@ -5,8 +5,6 @@ for another: an empty path, a service that prepares it, or the web and the worke
 cube.data.specs.peers says who the peers are. This module decides only whether a path is safe to split.
 """
 
-from __future__ import annotations
-
 import posixpath
 from collections import Counter
 

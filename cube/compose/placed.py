@@ -4,8 +4,6 @@ Several files are merged into one tree, and each error is reported where the val
 written.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

@@ -1,7 +1,5 @@
 """The values to store and the images to build before a compose project is submitted."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.compose.surroundings import Bundle

@@ -1,7 +1,5 @@
 """Convert a compose project to a JobSpec, handling top-level and cross-service settings."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from functools import reduce

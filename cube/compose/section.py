@@ -4,8 +4,6 @@ They check each section against the table of keys, accept values in all the form
 allows, and record where each key of the job came from.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterator, Mapping
@@ -286,7 +284,7 @@ class ComposeSection:
             return None
         try:
             return units.parse_cpu_milli(value)
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             self.error(
                 key, f"{shown(value)} is not a valid number of cores", 'use a number such as "0.5"'
             )

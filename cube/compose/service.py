@@ -3,8 +3,6 @@
 Separate modules handle deploy and resources, mounts and devices, and ports and networks.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.compose import deploy, hooks, mounts, network

@@ -4,8 +4,6 @@ The cluster stores them as PROJECT_NAME. The client that submits the job must st
 Composed.to_store).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from cube.compose.preparation import ValueToStore

@@ -1,7 +1,5 @@
 """The external inputs of a compose file: local files and environment variables."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 import msgspec

@@ -1,7 +1,5 @@
 """Read the options of a tmpfs mount, written as for mount(8)."""
 
-from __future__ import annotations
-
 from cube.compose.section import ComposeSection, Reading
 from cube.model.parsing.tree_reader import shown
 from cube.model.storage.filesystems import TMPFS_ACCEPTED, TMPFS_OPTION

@@ -4,8 +4,6 @@ Docker's local driver passes `type`, `device` and `o` to mount(2). A bind become
 mount, so that it passes the same checks. Anything else but a tmpfs becomes a `filesystem` mount.
 """
 
-from __future__ import annotations
-
 from cube.compose.notes import Weight
 from cube.compose.preparation import ValueToStore
 from cube.compose.section import ComposeSection, Reading, storage_name

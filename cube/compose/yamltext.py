@@ -5,8 +5,6 @@ alias's expansion is counted on every use, so a short file cannot grow into a hu
 follow YAML 1.2, as in Compose, so `no`, `on` and `22:22` are strings.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import NoReturn

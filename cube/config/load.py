@@ -3,8 +3,6 @@
 The order of precedence is flags, environment variables, the file, and then the defaults.
 """
 
-from __future__ import annotations
-
 import difflib
 import ipaddress
 import os

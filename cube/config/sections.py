@@ -3,14 +3,12 @@
 Each error names the source of the invalid value.
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 import math
 import re
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -21,7 +19,6 @@ LABELS_MAX = 64
 LIST_MAX = 64
 TEXT_CHARS_MAX = 1024
 
-S = TypeVar("S", bound=msgspec.Struct)
 
 _UNITS = ("_ms", "_bytes", "_milli")
 _LABEL = re.compile(r"[A-Za-z0-9][A-Za-z0-9._/-]{0,127}")
@@ -79,7 +76,9 @@ class SectionReader(Table):
     def at(self, key: str) -> str:
         return self._places.get(key) or join(self.path, key)
 
-    def read(self, type_: type[S], bounds: Mapping[str, tuple[int, int]]) -> dict[str, Any]:
+    def read[S: msgspec.Struct](
+        self, type_: type[S], bounds: Mapping[str, tuple[int, int]]
+    ) -> dict[str, Any]:
         """Return a value for each field of the struct that has a scalar or list type."""
         return {
             field.name: self._field(key, field, bounds.get(f"{self.path}.{key}", (0, INTEGER_MAX)))

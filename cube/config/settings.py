@@ -5,8 +5,6 @@ corresponds to `[cluster] node_grace = "10s"`. cluster.example.toml documents ev
 keeps that file in sync with this module.
 """
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

@@ -6,8 +6,6 @@ complete. If the agent dies first, the process kills the command if it can. Othe
 input open until the next agent has stopped the command.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -4,8 +4,6 @@ A declared port is no proof of ownership: the task may never bind it, and anothe
 take it. The kernel's tables are therefore compared with the descriptors of the task's processes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

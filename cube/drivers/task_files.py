@@ -10,8 +10,6 @@ all users of a container can read is therefore still closed to the host's other 
 Like tasks, the files do not survive a reboot. They can be swapped out like any other memory.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil
@@ -289,6 +287,6 @@ def _is_memory(root: str) -> bool:
                 inside = real == point or real.startswith(point.rstrip("/") + "/")
                 if inside and len(point) >= len(found):
                     found, kind = point, fields[2]
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return False
     return kind in MEMORY_FILESYSTEMS

@@ -1,7 +1,5 @@
 """Read a task's incoming TCP connections from the kernel. See cube.ports.traffic and sock_diag(7)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ctypes
@@ -55,13 +53,13 @@ class ProcessMeter:
     async def read(self) -> Traffic | None:
         try:
             return await asyncio.to_thread(self._read) if self._pid else None
-        except (OSError, struct.error):  # the agent is not root, or the kernel is too old
+        except OSError, struct.error:  # the agent is not root, or the kernel is too old
             return None
 
     async def listeners(self) -> tuple[Listener, ...] | None:
         try:
             return await asyncio.to_thread(self._read_listeners) if self._pid else None
-        except (OSError, struct.error):
+        except OSError, struct.error:
             return None
 
     def _list(self, states: int) -> tuple[list[_Socket], bool]:

@@ -3,8 +3,6 @@
 Each effect is performed once, in order. A failed effect is never fatal.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.gossip.member import Member

@@ -8,8 +8,6 @@ When a member becomes suspect, about four other nodes make it their next probe t
 the suspicion within one period instead of many.
 """
 
-from __future__ import annotations
-
 from cube.gossip.health import LocalHealth
 from cube.gossip.member import Member
 from cube.gossip.outbox import Outbox

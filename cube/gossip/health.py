@@ -3,8 +3,6 @@
 Sources: Lifeguard §III-A (local health multiplier, LHM) and memberlist's awareness.go.
 """
 
-from __future__ import annotations
-
 
 class LocalHealth:
     """A health score, where 0 is healthy. Probe periods and timeouts are multiplied by score + 1."""

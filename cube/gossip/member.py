@@ -5,8 +5,6 @@ apple/swift-cluster-membership, except that alive(N + 1) also overrides dead(N).
 that was declared dead during a partition return with the same identity.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Annotated
 

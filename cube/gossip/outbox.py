@@ -1,7 +1,5 @@
 """Queue outgoing gossip packets and piggyback rumours on them."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.gossip.effects import Effect, Exchange, Send
@@ -52,9 +50,9 @@ class Outbox:
         self._roster.changes.clear()
         return effects
 
-    def _with_rumours(
-        self, packet: Carrier, recipient: NodeId, *, with_stats: bool = True
-    ) -> Carrier:
+    def _with_rumours[P: Carrier](
+        self, packet: P, recipient: NodeId, *, with_stats: bool = True
+    ) -> P:
         free_bytes = PACKET_BYTES_MAX - len(encode(packet)) - _ARRAY_HEADER_GROWTH_BYTES
         rumours: tuple[Rumour, ...] = ()
         known = self._roster.members.get(recipient)

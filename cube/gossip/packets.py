@@ -5,9 +5,7 @@ rumours, fits in PACKET_BYTES_MAX. The exception is Sync, which uses the reliabl
 defines the envelope around the encoded packet.
 """
 
-from __future__ import annotations
-
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 
@@ -97,8 +95,8 @@ class Sync(msgspec.Struct, frozen=True, array_like=True, tag=6):
     members: Annotated[tuple[Member, ...], msgspec.Meta(max_length=MEMBERS_MAX)]
 
 
-Packet = Ping | Ack | PingRequest | Nack | Gossip | Sync
-Carrier = TypeVar("Carrier", Ping, Ack, PingRequest, Nack, Gossip)
+Carrier = Ping | Ack | PingRequest | Nack | Gossip  # the packets that have room for rumours
+Packet = Carrier | Sync
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[Packet] = msgspec.msgpack.Decoder(Packet)

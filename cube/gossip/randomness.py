@@ -1,11 +1,7 @@
 """The gossip state machine's only source of randomness, injected to make runs reproducible."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import Protocol, TypeVar
-
-T = TypeVar("T")
+from typing import Protocol
 
 
 class RandomSource(Protocol):
@@ -17,4 +13,4 @@ class RandomSource(Protocol):
 
     def getrandbits(self, k: int, /) -> int: ...
 
-    def sample(self, population: Sequence[T], k: int) -> list[T]: ...
+    def sample[T](self, population: Sequence[T], k: int) -> list[T]: ...

@@ -12,8 +12,6 @@ A skip makes every other member save its bounds, so the first packet of an unkno
 If that peer has restarted and does reject packets, it says so with a greeting.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Mapping
 

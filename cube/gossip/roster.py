@@ -4,8 +4,6 @@ The roster knows nothing about sockets, probes or scheduling. It takes claims ab
 rumours to the queue and appends events to `changes`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

@@ -3,8 +3,6 @@
 Sources: SWIM §4.1 and memberlist's queue.go:TransmitLimitedQueue.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from operator import attrgetter

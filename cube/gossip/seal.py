@@ -1,7 +1,5 @@
 """The envelope around gossip packets, applied by the I/O loop outside the state machine."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 # maximum size of the envelope, which holds the key id, sender, epoch, counter, nonce and tag

@@ -4,8 +4,6 @@ Sources: SWIM (Das, Gupta, Motivala 2002) and Lifeguard (Dadgar, Phillips, Curre
 follow hashicorp/memberlist's configuration where possible.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -4,8 +4,6 @@ Sources: Lifeguard §III-B (LHA-Suspicion) and memberlist's suspicion.go and
 util.go:suspicionTimeout.
 """
 
-from __future__ import annotations
-
 import math
 
 from cube.gossip.settings import GossipSettings

@@ -7,8 +7,6 @@ See DESIGN.md for the differences from the papers.
 Sources: SWIM (Das et al. 2002), Lifeguard (Dadgar et al. 2017) and memberlist's state.go:pushPull.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 

@@ -4,8 +4,6 @@ asyncio's own servers cope badly with running out of descriptors: they log a hun
 second. They also allocate memory for a connection before the application can reject it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket
@@ -59,7 +57,7 @@ class Acceptor:
         for _ in range(ACCEPTS_PER_TURN_MAX):
             try:
                 connection, peer = self._listener.accept()
-            except (BlockingIOError, InterruptedError):
+            except BlockingIOError, InterruptedError:
                 return
             except ConnectionAbortedError:  # this client gave up, but others may be waiting
                 continue

@@ -4,8 +4,6 @@ Sockets use descriptors too. Without a reserve, unauthenticated connections coul
 descriptors that storage, logging, gossip and the drivers need.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import resource

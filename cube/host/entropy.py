@@ -1,7 +1,5 @@
 """The source of all random values that are stored in the cluster state."""
 
-from __future__ import annotations
-
 import random
 import secrets
 import uuid

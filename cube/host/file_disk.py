@@ -1,7 +1,5 @@
 """Crash-safe storage for small files, using write, fsync and rename."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

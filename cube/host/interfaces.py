@@ -6,8 +6,6 @@ runs `serve`, which lets the kernel kill it in that case. It imports no third-pa
 stay small.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import signal
@@ -63,7 +61,7 @@ def floating_addresses() -> set[str]:
     """Return the floating addresses that this host holds now. Only Linux has any."""
     try:
         return {one.address for one in host_addresses() if one.is_floating}
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return set()
 
 

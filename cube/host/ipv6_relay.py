@@ -4,8 +4,6 @@ The kernel's rules take over from there. A remote client is relayed from an addr
 REMOTE_CLIENTS, which the rules turn into one that no program mistakes for a local address.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import select

@@ -1,7 +1,5 @@
 """Measure this machine's resources and load with psutil."""
 
-from __future__ import annotations
-
 import os
 import platform
 import socket

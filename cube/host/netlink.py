@@ -3,8 +3,6 @@
 This module imports only the standard library, to keep the process of cube.host.interfaces small.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

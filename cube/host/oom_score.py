@@ -5,8 +5,6 @@ memory, and kills the highest. Tasks keep the default score of 0, as under Docke
 largest process is killed first, whether or not it is a task.
 """
 
-from __future__ import annotations
-
 # An agent that runs as root is killed last, because it is needed to restart the killed tasks.
 AGENT_SCORE = -900
 

@@ -4,8 +4,6 @@ Clients try IPv6 first if a name, such as `localhost`, has both kinds of address
 bound but does not listen refuses them, and they continue with IPv4.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 

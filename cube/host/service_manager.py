@@ -1,7 +1,5 @@
 """Send notifications to systemd or another service manager that supports sd_notify(3)."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

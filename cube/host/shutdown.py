@@ -1,7 +1,5 @@
 """Detect whether this host is shutting down or rebooting."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -5,8 +5,6 @@ never follows symlinks. By swapping entries, an attacker can redirect an operati
 that the attacker placed in the tree.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os
@@ -190,7 +188,7 @@ def _directory(top: str, path: str) -> Iterator[int]:
         yield directory
 
 
-def walk(top: int) -> Generator[tuple[int, os.DirEntry[str]], None, None]:
+def walk(top: int) -> Generator[tuple[int, os.DirEntry[str]]]:
     """Yield (parent descriptor, entry) for everything below `top`, then close `top`.
 
     Each descriptor is valid only until the next item is requested. Other file systems and

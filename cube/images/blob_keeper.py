@@ -4,8 +4,6 @@ This implements ports.blobs.ClusterBlobs and, for requests from other nodes,
 ports.blob_parts.BlobServer. cube.images.core.blob_placement decides where blobs are stored.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 
@@ -140,7 +138,7 @@ class BlobKeeper:
 
         try:
             return FoundBlob(await first_answer(self._members.to_ask(digest), ask))
-        except (KeyError, Unavailable):
+        except KeyError, Unavailable:
             return None
 
     async def read(
@@ -319,7 +317,7 @@ class BlobKeeper:
         return Sending(transfer.size_bytes, pieces)
 
 
-async def _read(reader: BlobReader, first: int, last: int | None) -> AsyncGenerator[bytes, None]:
+async def _read(reader: BlobReader, first: int, last: int | None) -> AsyncGenerator[bytes]:
     """Yield the bytes from `first` to `last`, then close the reader."""
     end = reader.size_bytes if last is None else min(last + 1, reader.size_bytes)
     try:

@@ -1,10 +1,7 @@
 """Choose which nodes to ask for a blob, in an order determined by its digest."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import TypeVar
 
 from cube.images.core.blob_placement import COPIES, needed, places, ranked, responding
 from cube.model.cluster import ClusterState
@@ -14,7 +11,6 @@ from cube.model.ids import NodeId
 
 # number of nodes queried at once, after trying the nodes that are assigned to store the blob
 QUERY_BATCH_SIZE = 8
-T = TypeVar("T")
 
 
 class BlobMembers:
@@ -70,7 +66,7 @@ def in_batches(nodes: Sequence[NodeId]) -> list[list[NodeId]]:
     ]
 
 
-async def first_answer(
+async def first_answer[T](
     batches: Iterable[Sequence[NodeId]], ask: Callable[[NodeId], Awaitable[T | None]]
 ) -> T:
     """Query batches of nodes in order, and return the first response that is not None.

@@ -1,7 +1,5 @@
 """Replicate blobs to other nodes, so that an acknowledged push survives the loss of any machine."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 

@@ -1,7 +1,5 @@
 """Download blobs from other nodes. Each blob has one transfer, which any number of readers share."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
@@ -258,7 +256,7 @@ class BlobTransfers:
 
     async def follow(
         self, transfer: Transfer, first: int, last: int | None, *, is_last_sure: bool
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Yield the blob's bytes from `first` to `last` as they arrive.
 
         If `is_last_sure` is true, the final chunk is withheld until the digest has been verified.

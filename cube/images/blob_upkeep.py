@@ -4,8 +4,6 @@ Missing copies are restored when nodes are removed, come back or run out of disk
 blobs are deleted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

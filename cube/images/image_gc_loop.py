@@ -3,8 +3,6 @@
 The records are stored on the node's disk. cube.images.core.image_gc makes the decisions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """The keys of [groups.X.autoscale], and the rules about which groups can be autoscaled."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The value types that describe a command, and the job file keys of hooks. See keys.py."""
 
-from __future__ import annotations
-
 import re
 
 from cube.jobfile.section import REQUIRED, Key, Section

@@ -1,7 +1,5 @@
 """Parse and check the schedule of a job or a group."""
 
-from __future__ import annotations
-
 import datetime
 import difflib
 
@@ -81,14 +79,14 @@ def _schedule_problem(schedule: str) -> str:
         alone[position] = field
         try:
             CronSim(" ".join(alone), start)
-        except (CronSimError, AssertionError, TypeError, ValueError):
+        except CronSimError, AssertionError, TypeError, ValueError:
             return f"{shown(schedule)} is not a valid schedule: invalid {name} {shown(field)}"
     try:
         next(CronSim(schedule, start))
-    except (CronSimError, StopIteration):
+    except CronSimError, StopIteration:
         return f"{shown(schedule)} would never run: that date does not exist"
     # cronsim 2.9 raises these errors for fields such as "1L,2" or "5L/2"
-    except (AssertionError, TypeError, ValueError):
+    except AssertionError, TypeError, ValueError:
         return f"{shown(schedule)} is not a valid schedule"
     return ""
 
@@ -113,6 +111,6 @@ def _is_timezone(name: str) -> bool:
         zoneinfo.ZoneInfo(name)
     # Raised for an unknown time zone, a path traversal attempt or, on some systems, the name of a
     # directory or of a module in the tzdata package.
-    except (KeyError, ValueError, OSError, TypeError):
+    except KeyError, ValueError, OSError, TypeError:
         return False
     return True

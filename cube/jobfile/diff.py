@@ -1,7 +1,5 @@
 """Compare two job specs, reporting the differences with the job file's keys and units."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import msgspec

@@ -1,7 +1,5 @@
 """Parse and validate the job file options that are specific to the docker driver."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 

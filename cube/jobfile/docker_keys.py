@@ -1,7 +1,5 @@
 """The job file keys of the [groups.X.docker] table. See keys.py."""
 
-from __future__ import annotations
-
 import re
 from operator import attrgetter
 

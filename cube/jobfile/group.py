@@ -5,8 +5,6 @@ defaults that depend on the job type, the driver or another key. Relations betwe
 checked in read.py, and the longer sections are parsed in parts.py.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

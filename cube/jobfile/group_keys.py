@@ -1,7 +1,5 @@
 """The keys of the tables inside a group, except for [groups.X.docker]. See keys.py."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -5,8 +5,6 @@ group_keys.py and docker_keys.py. Rules that involve several keys are in the par
 modules it calls).
 """
 
-from __future__ import annotations
-
 import re
 
 from cube.data.specs.plan import MAX_LOSS_MS_MIN

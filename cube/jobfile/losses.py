@@ -1,7 +1,5 @@
 """Describe what replacing a job would lose. The command line and the dashboard ask about it."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Mapping
 
 from cube.data.deploys.mount_changes import storage_changes

@@ -5,8 +5,6 @@ reject along with its whole configuration, and placeholders such as `{file.PATH}
 expand.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from ipaddress import IPv4Network

@@ -1,7 +1,5 @@
 """Check the keys of a mount that only some types of mount have."""
 
-from __future__ import annotations
-
 import re
 
 from cube.data.specs.project_files import is_file_volume

@@ -1,7 +1,5 @@
 """Parse a group's network settings: ports, aliases, networks and ingress sites."""
 
-from __future__ import annotations
-
 import re
 from functools import partial
 

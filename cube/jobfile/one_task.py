@@ -5,8 +5,6 @@ Both inputs are converted to a tree and passed to the job file parser, so the sa
 Error messages about JSON tasks use the book's key names.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 

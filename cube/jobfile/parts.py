@@ -1,7 +1,5 @@
 """Parse the list-valued sections of a group: checks, mounts and placement conditions."""
 
-from __future__ import annotations
-
 import difflib
 import re
 from dataclasses import replace

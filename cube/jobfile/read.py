@@ -1,7 +1,5 @@
 """Parse job files into a JobSpec. Invalid input raises a BadConfig that lists every error."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.jobfile.cron import read_cron

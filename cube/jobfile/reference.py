@@ -1,7 +1,5 @@
 """Format the types and defaults of keys for docs/reference/job-file.md and `cube job init --all`."""
 
-from __future__ import annotations
-
 from cube.jobfile.keys import SECTIONS
 from cube.jobfile.section import REQUIRED
 from cube.jobfile.toml import toml_value

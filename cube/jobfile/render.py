@@ -5,8 +5,6 @@ sizes in bytes and CPU in cores. Unset values are null, and keys that do not app
 job type are omitted.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from cube.jobfile.keys import JOB

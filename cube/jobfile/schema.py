@@ -1,7 +1,5 @@
 """Generate the JSON schema of a job from the table of keys."""
 
-from __future__ import annotations
-
 from cube.jobfile.keys import JOB
 from cube.jobfile.values import Duration, Schema
 

@@ -3,8 +3,6 @@
 The declarations themselves are in keys.py.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass

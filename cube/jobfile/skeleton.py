@@ -4,8 +4,6 @@ A `#key = value` line shows a default, or an example if there is none. Lines tha
 are explanations. The job file parser determines which keys each driver supports.
 """
 
-from __future__ import annotations
-
 import copy
 import re
 import textwrap

@@ -1,7 +1,5 @@
 """Check a job's `max_loss` against its groups."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from msgspec.structs import replace

@@ -5,8 +5,6 @@ under /run/secrets or /run/configs. A process shares the node's file system, so 
 by name in $CUBE_SECRETS_DIR or $CUBE_CONFIGS_DIR. These variables are set in containers too.
 """
 
-from __future__ import annotations
-
 import re
 
 from cube.jobfile.group_keys import MOUNT

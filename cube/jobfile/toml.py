@@ -1,7 +1,5 @@
 """Format a JobSpec as a readable job file, with units and without default values."""
 
-from __future__ import annotations
-
 import json
 import re
 

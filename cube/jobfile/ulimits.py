@@ -1,7 +1,5 @@
 """Parse a group's `ulimits`, the per-process limits (setrlimit) that both drivers support."""
 
-from __future__ import annotations
-
 import difflib
 
 from cube.jobfile.docker_keys import ULIMIT

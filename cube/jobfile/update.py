@@ -4,8 +4,6 @@ Everything that the update does not mention is preserved, including secrets, mou
 settings from a Compose file.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """The types of job file values. Each type can read, render and describe its values."""
 
-from __future__ import annotations
-
 import enum
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Declare and parse [volumes.NAME], the backup, move and standby options of a volume."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any

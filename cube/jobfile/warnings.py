@@ -4,8 +4,6 @@ Each warning names the setting's path, so nothing is ignored silently. There is 
 key; delete the row once the key is fully supported.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from cube.data.specs.project_files import copied_volumes

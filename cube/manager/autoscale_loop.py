@@ -1,7 +1,5 @@
 """The leader's loop that measures autoscaled groups and proposes their counts."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
@@ -136,7 +134,7 @@ class AutoscaleLoop:
         try:
             async with self._requests:
                 return await self._remote.cpu_samples(node.facts.http_address) if node else ()
-        except (Unavailable, Redirected):
+        except Unavailable, Redirected:
             return ()
 
 

@@ -4,8 +4,6 @@ The states before and after are compared slot by slot. This module is pure, so i
 node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

@@ -5,8 +5,6 @@ nothing itself: it watches a simulation (host_loss) of the real scheduler and st
 module is pure.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Collection, Mapping, Sequence
 

@@ -6,8 +6,6 @@ loss, and `group_name` names the group of `job` that is being explained.
 The texts name no other job, because an application's token may read them.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.data.explain.standbys import stream_cause

@@ -1,7 +1,5 @@
 """Simulate the death of one host, with the leader's own rules for replacements and failovers."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

@@ -3,8 +3,6 @@
 The loop runs on every node but is active only while the node is the leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping

@@ -4,8 +4,6 @@ A project counts as protected only if its volumes have failed over in the foreca
 The texts name no other job, because an application's token may read them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 import msgspec

@@ -4,8 +4,6 @@ Simulated workers always succeed immediately, and time is virtual. The state is 
 is just a reference and has no effect on the real cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import Self
 

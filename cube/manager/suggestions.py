@@ -4,8 +4,6 @@ The fork uses the real state machine and scheduler, and only changes that actual
 suggested. This module is pure.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 import msgspec

@@ -3,12 +3,9 @@
 The loop runs on every node but is active only while the node is the leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TypeVar
 
 import msgspec
 
@@ -49,7 +46,6 @@ SUCCESSOR_WAIT_MS = 2_000
 SUCCESSOR_POLL_INTERVAL_S = 0.05
 BROKEN_LINK_MS = 4_000  # gossip would have noticed by now if a silent node were dead
 
-T = TypeVar("T")
 
 _log = logging.getLogger(__name__)
 
@@ -172,7 +168,7 @@ class VoterLoop:
             return self.progress_here()
         return await self._ask_leader(self._remote.progress)
 
-    async def _ask_leader(self, ask: Callable[[str], Awaitable[T]]) -> T:
+    async def _ask_leader[T](self, ask: Callable[[str], Awaitable[T]]) -> T:
         """Call `ask` with the leader's HTTP address. Raise Unavailable if there is no leader."""
         leader = self._leader_http()
         if leader is None:

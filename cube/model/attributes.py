@@ -1,10 +1,7 @@
 """Look up and compare node attributes for constraints and affinities."""
 
-from __future__ import annotations
-
 import functools
 import re
-from typing import TypeVar
 
 from cube.model.cluster import Node
 from cube.model.images.platforms import architecture_of
@@ -13,7 +10,6 @@ from cube.model.parsing import patterns
 
 VERSION_CHARS_MAX = 128  # longer values are compared as text, to avoid parsing huge numbers
 
-_Ordered = TypeVar("_Ordered", float, str, tuple[int, ...])
 _NUMBER = re.compile(r"[+-]?\d+(?:\.\d+)?")
 _VERSION = re.compile(r"v?(?P<dotted>\d+(?:\.\d+)+)(?P<suffix>[-+~.].*)?|v(?P<major>\d+)")
 
@@ -144,5 +140,5 @@ def _parts(dotted: str) -> tuple[int, ...]:
     return tuple(int(part) for part in dotted.lstrip("+-").split("."))
 
 
-def _sign(a: _Ordered, b: _Ordered) -> int:
+def _sign[Ordered: (float, str, tuple[int, ...])](a: Ordered, b: Ordered) -> int:
     return int(a > b) - int(a < b)

@@ -1,7 +1,5 @@
 """A group's autoscaling policy, the leader's decisions under it, and their wording."""
 
-from __future__ import annotations
-
 import enum
 from typing import assert_never
 

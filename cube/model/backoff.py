@@ -1,7 +1,5 @@
 """Exponential backoff for retries."""
 
-from __future__ import annotations
-
 
 def doubling_ms(attempts: int, delay_ms: int, max_delay_ms: int) -> int:
     """Return the delay before retry number `attempts`, counting from 1.

@@ -1,7 +1,5 @@
 """Find the pairs of nodes whose tasks cannot reach each other, from the nodes' probes."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from cube.model.cluster import ClusterState, Node, in_mesh

@@ -5,8 +5,6 @@ that Git ignores. This record lets the next deploy tell such a gap from a change
 and it is not part of the spec, so a difference between two checkouts restarts nothing.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 CHECKOUT_KEY = "checkout"  # holds the record in a job that is sent as JSON

@@ -4,8 +4,6 @@ A task does not serve while that port is closed, whatever its health checks say.
 from its health, because it restarts nothing and does not delay the groups that depend on the task.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.units import listed

@@ -5,8 +5,6 @@ response to a command from a user or the leader. *node* means that apply() sets 
 response to a report from the node concerned.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 import msgspec

@@ -1,7 +1,5 @@
 """Warnings about the cluster itself, which are put into words where they are detected."""
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

@@ -6,8 +6,6 @@ needs no knowledge of schedules. The history is stored with the parent.
 A group's run is a one-off instead (cube.model.one_offs), and waits until its task can be placed.
 """
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

@@ -10,8 +10,6 @@ deployment belongs to the desired version. A deployment that is superseded while
 marked as failed.
 """
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

@@ -1,19 +1,12 @@
 """Cache values that are computed from a part of the state, until that part changes."""
 
-from __future__ import annotations
-
 import functools
 import weakref
 from collections.abc import Callable, Sequence
 from operator import is_
-from typing import Generic, TypeVar, TypeVarTuple
-
-S = TypeVar("S")
-T = TypeVar("T")
-Parts = TypeVarTuple("Parts")
 
 
-class Derived(Generic[S, T]):
+class Derived[S, T]:
     """A single-entry cache for the result of calling `make` on a source object.
 
     `of(source)` returns `make(source)`. Sources must be immutable, and are compared by identity.
@@ -30,7 +23,7 @@ class Derived(Generic[S, T]):
         return cached[1]
 
 
-def once_per_change(make: Callable[[*Parts], T]) -> Callable[[*Parts], T]:
+def once_per_change[*Parts, T](make: Callable[[*Parts], T]) -> Callable[[*Parts], T]:
     """Wrap `make` so that it is called again only when an argument is another object than before.
 
     The arguments must be immutable, and callers must not modify the result.
@@ -47,7 +40,7 @@ def once_per_change(make: Callable[[*Parts], T]) -> Callable[[*Parts], T]:
     return cached
 
 
-def once_per_object(make: Callable[[S], T]) -> Callable[[S], T]:
+def once_per_object[S, T](make: Callable[[S], T]) -> Callable[[S], T]:
     """Wrap `make` so that each result is cached for as long as its argument exists.
 
     The argument must be immutable.
@@ -70,4 +63,4 @@ def are_same(first: Sequence[object], others: Sequence[object]) -> bool:
 
     Unchanged objects keep their identity from one state to the next.
     """
-    return len(first) == len(others) and all(map(is_, first, others))
+    return len(first) == len(others) and all(map(is_, first, others, strict=True))

@@ -1,7 +1,5 @@
 """The DNS provider's settings and credentials, and the records that Cube keeps there."""
 
-from __future__ import annotations
-
 import enum
 import re
 from typing import assert_never

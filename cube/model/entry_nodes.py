@@ -1,7 +1,5 @@
 """Find the entry nodes, which are the nodes that visitors of sites should be sent to."""
 
-from __future__ import annotations
-
 import enum
 
 from cube.model.broken_paths import isolated_nodes

@@ -3,8 +3,6 @@
 A rejected command is reported through a return value, not an exception (see outcome.py).
 """
 
-from __future__ import annotations
-
 from cube.model.storage.operations import FailureCode, VolumeFailure
 
 

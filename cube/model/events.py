@@ -4,8 +4,6 @@ Events are only hints. A consumer that misses an event must read the cluster sta
 cube.model.diagnostics.event_text lists the kinds of each topic, with their sentences.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.deployment import DeploymentStatus

@@ -9,8 +9,6 @@ allow it. Closing a port therefore takes effect at once, and opening one never e
 was not meant for it. Versions are compared by port numbers, because names can be swapped.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterator
 

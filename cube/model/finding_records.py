@@ -1,7 +1,5 @@
 """The form in which the log and the state hold findings. All releases must agree on it."""
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

@@ -3,8 +3,6 @@
 cube.api.attention finds them. Every report shows them through `describe`.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Mapping
 from typing import Any, ClassVar, Self

@@ -4,8 +4,6 @@ Adapters generate random ids (cube.host.entropy). Task ids are derived from the 
 random seed, so that every replica computes the same ids.
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import NewType
 

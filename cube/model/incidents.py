@@ -4,8 +4,6 @@
 findings themselves.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 import msgspec

@@ -5,8 +5,6 @@ quantities as integers. cube.jobfile converts between these types and job file t
 plain dicts because the codec needs them to be, but they are never modified after parsing.
 """
 
-from __future__ import annotations
-
 import enum
 import re
 

@@ -1,7 +1,5 @@
 """Find the last lines of a task's output when it is stored in chunks."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

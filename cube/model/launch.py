@@ -1,7 +1,5 @@
 """The types that drivers receive and return. Drivers know nothing else about Cube."""
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

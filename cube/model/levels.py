@@ -8,8 +8,6 @@ the next level, and never falls. The log therefore never holds an entry that som
 or would apply differently. Until the level rises, every node can be downgraded.
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 from collections.abc import Container, Iterable, Iterator, Mapping

@@ -12,8 +12,6 @@ task is replaced (the desired state is still `run`), the task continues in the s
 reports.
 """
 
-from __future__ import annotations
-
 import enum
 
 from cube.model.reasons import TaskReason

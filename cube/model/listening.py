@@ -6,8 +6,6 @@ a new task waits for those of the replicas that already serve. A task without su
 wait, because its clients have nowhere else to go.
 """
 
-from __future__ import annotations
-
 from cube.model.cluster import ClusterState
 from cube.model.job import Protocol
 from cube.model.task import Task

@@ -4,8 +4,6 @@ The proxy would reject its whole configuration because of one bad account, and e
 in a name. A secret with any bad line therefore has no users. No message quotes the secret.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Middlewares, which change or answer a site's requests before they reach its group."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from ipaddress import IPv4Network
 from typing import NamedTuple

@@ -12,8 +12,6 @@ checks that no other program has the new task's fixed ports.
 Secrets and configs need no such step, because they are part of the state, which every node has.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from cube.model.cluster import ClusterState, Job

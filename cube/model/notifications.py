@@ -1,7 +1,5 @@
 """Notification targets, and the messages that wait for them."""
 
-from __future__ import annotations
-
 import enum
 import re
 

@@ -8,8 +8,6 @@ The run of a group with a schedule has the same spec and task, but is created, r
 like a cron run (see Job.scheduled_group). Its task is placed later, from the newest version.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from cube.model.cluster import Job

@@ -5,8 +5,6 @@ is identified by the end of its directory's path, because colleagues and pipelin
 same project at different paths.
 """
 
-from __future__ import annotations
-
 import re
 import zlib
 from collections.abc import Sequence

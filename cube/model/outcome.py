@@ -3,8 +3,6 @@
 A rejection is returned as a value and is part of the replicated history.
 """
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

@@ -3,8 +3,6 @@
 For such a group, `ingress` only names the DNS records that Cube keeps (GroupSpec.own_sites).
 """
 
-from __future__ import annotations
-
 from cube.model.cluster import ClusterState, Job
 from cube.model.exposure import Opening, Way, openings
 from cube.model.job import GroupSpec, JobSpec, Protocol

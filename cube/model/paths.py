@@ -1,7 +1,5 @@
 """Default locations of files on a host, shared by the agent and its local clients."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 CA_FILE = "ca.crt"  # in the data directory; the CA certificate that verifies the cluster's nodes

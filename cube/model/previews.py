@@ -5,8 +5,6 @@ one-offs, which have its name. Every other job is *production*. The application 
 removed preview is still one. The copy in a restore test is a preview too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from msgspec.structs import asdict

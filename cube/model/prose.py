@@ -1,7 +1,5 @@
 """The type of the state's fields that hold text for people to read."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 # Releases may word such a field differently, so no rule may depend on it, and it counts towards

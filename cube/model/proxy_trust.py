@@ -1,7 +1,5 @@
 """Decide who may change the proxy job, which receives the private keys of the hosted sites."""
 
-from __future__ import annotations
-
 from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.images.repository import split_own
 from cube.model.network.ingress import INGRESS_JOB

@@ -1,7 +1,5 @@
 """Relate the DNS records that Cube keeps to the nodes that they lead to."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Mapping
 

@@ -3,8 +3,6 @@
 A bug report hides whatever follows one of them, so every such message must begin with one.
 """
 
-from __future__ import annotations
-
 import re
 
 AFTER_CHECK = "check {name}: "

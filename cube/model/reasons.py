@@ -5,8 +5,6 @@ Compare them through these enums, never with literals, so that `match` and `asse
 missing cases. The values appear in the log and in snapshots, so they must never change.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import assert_never
 

@@ -1,7 +1,5 @@
 """Resource amounts that tasks request and nodes offer. All are integers, so sums are exact."""
 
-from __future__ import annotations
-
 import msgspec
 
 # The attribute and value that a driver reports when there is too little disk space for more tasks.

@@ -3,8 +3,6 @@
 Before a restart, a node announces when it will be back, and its tasks are not moved until then.
 """
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

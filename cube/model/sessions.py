@@ -1,7 +1,5 @@
 """Requests, messages and limits for exec sessions, which run a command in a task."""
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Literal
 

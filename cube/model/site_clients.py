@@ -5,8 +5,6 @@ hosts' LAN would therefore include every container of the cluster. A node's addr
 it is listed by itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from ipaddress import IPv4Network, ip_network
 

@@ -1,7 +1,5 @@
 """Describe how a new version of a job changes the logins and allow lists of its sites."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from ipaddress import IPv4Network, collapse_addresses
 

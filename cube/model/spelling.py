@@ -3,8 +3,6 @@
 Code names a key as a job file does, and asks a Spelling for the name to put into a message.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 

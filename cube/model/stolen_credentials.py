@@ -4,8 +4,6 @@ Every node has the whole state and the key to its secrets. Cube cannot tell a pa
 text, so the list has every place that can hold one.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 

@@ -5,8 +5,6 @@ request scans all tasks. After that, `statemachine.draft` keeps the result up to
 JobTaskIds.tally. Tallies are derived data, so one replica may have a tally that another lacks.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The Task type, which represents one run of a group's slot on a node."""
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

@@ -3,8 +3,6 @@
 A cluster has one set per node and per job, with up to a million ids in total.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from typing import cast
 

@@ -4,8 +4,6 @@ Records are matched by the token's id, so a reused description or job name canno
 them, and they are found even after the token's own record is gone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from cube.model.cluster import ClusterState, Job

@@ -5,8 +5,6 @@ TunnelControl values. The client closes the WebSocket, after it has received `do
 WebSocket that ends in any other way means that the connection was reset.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

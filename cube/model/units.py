@@ -5,8 +5,6 @@ They are stored as integer milliseconds, bytes and millicores. Durations are wri
 Kubernetes (`512Mi`). Plain numbers mean seconds, bytes or cores.
 """
 
-from __future__ import annotations
-
 import datetime
 import math
 import re
@@ -105,7 +103,7 @@ def parse_cpu_milli(value: object) -> int:
             if isinstance(value, str) and not _CORES.fullmatch(value):
                 raise ValueError
             cores = float(value)
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             raise ValueError(
                 f"{str(value)[:40]!r} is not a number of cores; use a value such as 0.25"
             ) from None

@@ -3,8 +3,6 @@
 Containers inside that network are covered by the rules that network_loop applies.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Keep this host's part of the task network in sync with the cluster's state."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterator, Mapping

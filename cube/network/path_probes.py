@@ -1,7 +1,5 @@
 """Periodically test connectivity between tasks, to detect firewalls and narrow paths."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Serve DNS to this node's tasks, and to the tasks of nodes whose agent is down."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

@@ -1,7 +1,5 @@
 """Forward DNS queries to upstream servers, skipping those that are silent or failing."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ Notices have two sources. The leader records the cluster's in the log, and deliv
 about a lost quorum cannot be recorded, so the node that reports it keeps and delivers its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

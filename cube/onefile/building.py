@@ -1,7 +1,5 @@
 """Build the single-file executable: a shell script (head.sh) followed by its payload."""
 
-from __future__ import annotations
-
 import collections
 import gzip
 import hashlib

@@ -1,7 +1,5 @@
 """Download the pinned packages into a cache, and read the files in them."""
 
-from __future__ import annotations
-
 import concurrent.futures
 import contextlib
 import functools

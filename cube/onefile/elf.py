@@ -4,8 +4,6 @@ The `strip` tool rearranges the remaining data, which breaks libraries that come
 functions leave all data at its original offset.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 

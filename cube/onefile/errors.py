@@ -1,7 +1,5 @@
 """The error that a build raises."""
 
-from __future__ import annotations
-
 
 class BuildError(Exception):
     """The executable cannot be built. The command line shows the three parts as what, why and try."""

@@ -1,7 +1,5 @@
 """Provide the executable that hosts run, built from the Cube that is running here."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Literal

@@ -4,8 +4,6 @@ Wheels are unpacked next to the standard library, where Python finds them withou
 (-S). The files stay in memory, because a Mac's file system takes `A` and `a` for the same name.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Mapping

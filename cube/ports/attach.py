@@ -1,7 +1,5 @@
 """The interface for starting a task with a client connected to its main command."""
 
-from __future__ import annotations
-
 from typing import Protocol, runtime_checkable
 
 from cube.model.launch import Launch, Observation

@@ -1,7 +1,5 @@
 """The building blocks of ClusterBlobs on one node: local storage and access to other nodes."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AbstractAsyncContextManager
 from typing import Protocol, runtime_checkable

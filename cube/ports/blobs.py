@@ -4,8 +4,6 @@ A digest is `sha256:` followed by 64 hex digits. Data moves in pieces of at most
 that relays a blob keeps only a few pieces in memory at a time.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from typing import Protocol
 

@@ -3,8 +3,6 @@
 The agent implements these interfaces, and tests replace them with fakes.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Protocol

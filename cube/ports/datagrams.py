@@ -1,7 +1,5 @@
 """The transport for gossip: best-effort datagrams and a reliable request-response exchange."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """Diagnostic data for bug reports, available only inside the agent's process."""
 
-from __future__ import annotations
-
 import msgspec
 
 

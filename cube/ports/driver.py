@@ -1,7 +1,5 @@
 """The Driver protocol, through which a node runs tasks. Each kind of workload has one driver."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """The interfaces for storing and reading a node's failed attempts."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

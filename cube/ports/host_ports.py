@@ -1,7 +1,5 @@
 """Check whether a host port is free for a task and, if not, which program is using it."""
 
-from __future__ import annotations
-
 from typing import NamedTuple, Protocol, runtime_checkable
 
 from cube.model.job import Protocol as PortProtocol

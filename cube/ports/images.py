@@ -1,7 +1,5 @@
 """The interface for managing images in a node's container engine."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from typing import Protocol, runtime_checkable
 

@@ -1,7 +1,5 @@
 """The interface for listing the output left behind by removed tasks."""
 
-from __future__ import annotations
-
 from typing import Protocol, runtime_checkable
 
 from cube.model.ids import TaskId

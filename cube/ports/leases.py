@@ -1,7 +1,5 @@
 """The interface for stopping leased tasks without the agent."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Protocol, runtime_checkable
 

@@ -1,7 +1,5 @@
 """The replicated log, which is the only interface to consensus."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Iterator
 from typing import Protocol

@@ -1,7 +1,5 @@
 """The interface for garbage collection on a node."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from cube.model.diagnostics.node_gc import Cleaned, Waste

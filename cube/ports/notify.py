@@ -1,7 +1,5 @@
 """The interface through which messages leave the cluster."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 import msgspec

@@ -1,7 +1,5 @@
 """The interface for learning what has become of tasks while their engine does not respond."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Protocol, runtime_checkable
 

@@ -1,7 +1,5 @@
 """The interface through which a node runs health checks against its tasks' ports."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 import msgspec

@@ -1,7 +1,5 @@
 """The interface for cleaning up tasks left behind by removed nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Set
 from typing import Protocol, runtime_checkable
 

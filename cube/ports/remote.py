@@ -1,7 +1,5 @@
 """The interface for requests between nodes, other than gossip and Raft."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from cube.model.autoscaling import CpuSample

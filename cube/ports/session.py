@@ -1,7 +1,5 @@
 """The interface of an interactive command that runs in a task."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Protocol
 

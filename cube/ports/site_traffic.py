@@ -1,7 +1,5 @@
 """The interface for reading the requests that this node's proxy has answered."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple, Protocol
 

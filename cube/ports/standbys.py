@@ -1,7 +1,5 @@
 """The interface for filling the copies of a standby on its target node."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 import msgspec

@@ -1,7 +1,5 @@
 """The interface through which a driver gives access to the TCP ports of a task."""
 
-from __future__ import annotations
-
 from typing import Protocol, runtime_checkable
 
 from cube.model.ids import TaskId

@@ -1,7 +1,5 @@
 """The interface for seeing a task's TCP connections, to tell whether it is serving requests."""
 
-from __future__ import annotations
-
 from typing import NamedTuple, Protocol, runtime_checkable
 
 from cube.model.ids import TaskId

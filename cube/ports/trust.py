@@ -1,7 +1,5 @@
 """Interfaces for joining by token, issuing certificates, and signing forwarded requests."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Sequence
 from typing import Annotated, Protocol

@@ -1,7 +1,5 @@
 """The interfaces for point-in-time copies of volumes, and for the backup repository."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import NamedTuple, Protocol

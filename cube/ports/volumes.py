@@ -1,7 +1,5 @@
 """The interfaces for managing and copying the named volumes on a node's disk."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import NamedTuple, Protocol, runtime_checkable

@@ -1,7 +1,5 @@
 """Upload the WAL of this node's databases. The rules are in cube.postgres.core.archive."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

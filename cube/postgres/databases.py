@@ -1,7 +1,5 @@
 """Connect a node's standby loops to its containers, and make backups without a freeze."""
 
-from __future__ import annotations
-
 import contextlib
 import glob
 import hashlib

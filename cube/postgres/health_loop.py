@@ -1,7 +1,5 @@
 """Record the faults of this node's database servers. See cube.postgres.core.health."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

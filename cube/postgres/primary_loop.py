@@ -3,8 +3,6 @@
 The rules are in cube.postgres.core.commits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Run the streaming standbys whose target is this node: fill them, keep them going, promote them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

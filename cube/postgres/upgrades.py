@@ -1,7 +1,5 @@
 """Compare a database with its next image, and upgrade it. See cube.data.deploys.major_upgrades."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

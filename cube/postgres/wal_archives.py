@@ -1,7 +1,5 @@
 """Store the WAL of a node's databases in the repository, and restore them to a point in time."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from dataclasses import dataclass

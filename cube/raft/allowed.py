@@ -5,8 +5,6 @@ missed a change. It therefore also accepts Raft messages from unknown members, u
 could depose an active leader (Raft dissertation §4.2.3).
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 

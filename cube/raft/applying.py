@@ -7,8 +7,6 @@ A received snapshot is loaded on a separate thread. Meanwhile this member stores
 later entries, and applies them once the snapshot is loaded.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import zlib

@@ -6,8 +6,6 @@ release that added a method would misread old entries. Instead there is a single
 carries opaque bytes.
 """
 
-from __future__ import annotations
-
 import struct
 
 import msgspec

@@ -4,8 +4,6 @@ Each membership entry lists all voters, so earlier entries are not needed to det
 entry takes effect as soon as it is in the log (Raft §4.1), and is undone if truncation removes it.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 

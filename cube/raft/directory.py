@@ -1,7 +1,5 @@
 """Open a Raft member's directory, which holds `member`, `journal/`, `snapshot` and `lock`."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 from pathlib import Path

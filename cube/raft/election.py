@@ -13,8 +13,6 @@ instead of the election timeout. If only one connection broke, pre-vote protects
 the other members are still in contact with it.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 import time

@@ -10,8 +10,6 @@ part never changes, compaction replaces the whole list, and the interpreter copi
 atomically.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from pathlib import Path

@@ -13,8 +13,6 @@ without being notified. This is safe because committed entries cannot contradict
 or any of its acknowledgements that are still valid.
 """
 
-from __future__ import annotations
-
 from cube.model.errors import BadPacket
 from cube.ports.log import LogPosition, Taken
 from cube.raft.applying import Applier

@@ -3,8 +3,6 @@
 PySyncObj has no type annotations, so its classes are declared here for the type checker.
 """
 
-from __future__ import annotations
-
 import _socket
 import os
 import socket

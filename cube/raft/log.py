@@ -3,8 +3,6 @@
 It runs on the caller's event loop and passes requests to the Raft thread in thread.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import logging
@@ -377,7 +375,7 @@ class PySyncObjLog:
             left_ms = int((deadline - monotonic()) * 1000)
             try:
                 return (await self._commit(NO_OP, max(left_ms, 1))).index
-            except (Unavailable, OutcomeUnknown):
+            except Unavailable, OutcomeUnknown:
                 if left_ms <= BARRIER_RETRY_MS or not self._thread.is_running:
                     return None
             await asyncio.sleep(BARRIER_RETRY_MS / 1000)

@@ -4,8 +4,6 @@ This is the only module that touches PySyncObj's private names. If a new release
 a test reports the missing name. Only one method is replaced: the one that would unpickle an entry.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable

@@ -10,8 +10,6 @@ does not count it towards the quorum.
 A leader cannot remove itself and must transfer leadership first.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from cube.ports.log import Progress

@@ -1,7 +1,5 @@
 """RaftNode, which assembles a member's components, runs its loop and dispatches its messages."""
 
-from __future__ import annotations
-
 import functools
 import logging
 import os

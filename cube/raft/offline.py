@@ -9,8 +9,6 @@ A recovery makes this member the only voter, with a new lineage and a term far a
 terms. Members of the old lineage can neither vote here nor send entries.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator, Sequence

@@ -5,8 +5,6 @@ which a caller can withdraw, the leader's timestamp, and an immediate error if t
 reached. If the leader is lost, the outcome is unknown. The caller's deadline covers all other cases.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable

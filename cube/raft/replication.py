@@ -4,8 +4,6 @@ The library chooses what to send to each follower. This module tells it when to 
 pause, and stores the snapshots that arrive, because the library would unpickle them.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

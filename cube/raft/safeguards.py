@@ -5,8 +5,6 @@ A rule's docstring names the test in tests/raft/test_raft_library_bugs.py that s
 the plain library, and the simulation fails without it (tests/raft/simulation/planted.py).
 """
 
-from __future__ import annotations
-
 from cube.raft.library import Message, Peer
 from cube.raft.member import Member
 

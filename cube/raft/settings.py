@@ -1,7 +1,5 @@
 """Timeouts and log retention settings of a Raft member."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.ports.log import ENTRY_BYTES_MAX

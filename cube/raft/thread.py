@@ -1,7 +1,5 @@
 """The thread that runs a RaftNode and publishes its status to other threads."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -4,8 +4,6 @@ New commands are delayed until the follower has caught up. The follower then sta
 immediately.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from cube.raft.library import Callback, Peer, Reason, monotonic

@@ -4,8 +4,6 @@ The advice must fit the error. For example, there is no point in checking the lo
 never ran.
 """
 
-from __future__ import annotations
-
 from cube.model.diagnostics.explain import Reason
 from cube.model.diagnostics.refusals import (
     BAD_OPTION,

@@ -6,8 +6,6 @@ plan continues from that point. A round is the sequence of plans that covers the
 first job to the last.
 """
 
-from __future__ import annotations
-
 import bisect
 from collections.abc import Iterable, Iterator
 

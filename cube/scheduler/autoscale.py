@@ -10,8 +10,6 @@ two rounds in a row, because a round is short, but its step is not limited. And 
 the highest slots rather than the worst tasks, enough serving tasks must be left in the lower ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 import msgspec

@@ -4,8 +4,6 @@ A slow starter may open other ports first, and a program that sets up its data m
 server on the loopback interface. Both get the whole deadline.
 """
 
-from __future__ import annotations
-
 from cube.model.lifecycle import Health
 from cube.model.network.ingress import site_port
 from cube.model.task import Task

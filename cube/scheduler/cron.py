@@ -8,8 +8,6 @@ if its time is repeated, the job runs only once. A job that runs every few minut
 follows elapsed time.
 """
 
-from __future__ import annotations
-
 import datetime
 import zoneinfo
 from collections.abc import Iterable, Iterator, Sequence
@@ -64,7 +62,7 @@ def decide(job: Job, now_ms: int, group: str = "") -> Decision:
         due = due_since(spec, cron.after_ms, now_ms)
         if not due.count:
             return Decision(wake_at_ms=due.next_ms)
-    except (KeyError, ValueError, OSError):
+    except KeyError, ValueError, OSError:
         return Decision(problem=f"unknown time zone on this node: {spec.timezone}")
     active = len(cron.active)
     blocked = active >= (1 if spec.overlap is Overlap.FORBID else RUNS_ACTIVE_MAX)
@@ -150,7 +148,7 @@ def next_run_ms(job: Job, group: str = "") -> int:
         return 0
     try:
         return next_due_ms(spec, cron.after_ms) or 0
-    except (KeyError, ValueError, OSError):
+    except KeyError, ValueError, OSError:
         return 0
 
 
@@ -194,7 +192,7 @@ def local_time(spec: CronSpec, at_ms: int) -> str:
     """Format a time in the schedule's time zone, such as `2026-03-29 03:00 CEST`."""
     try:
         zone = _zone(spec.timezone)
-    except (KeyError, ValueError, OSError):
+    except KeyError, ValueError, OSError:
         zone = _UTC
     at = datetime.datetime.fromtimestamp(at_ms // 1000, _UTC).astimezone(zone)
     return at.strftime("%Y-%m-%d %H:%M %Z")
@@ -268,7 +266,7 @@ def jobs_that_ran_early(jobs: Iterable[Job], now_ms: int) -> tuple[JobId, ...]:
             continue
         try:
             next_ms = next_due_ms(spec, cron.after_ms)
-        except (KeyError, ValueError, OSError):
+        except KeyError, ValueError, OSError:
             continue
         early_ms = cron.after_ms - now_ms
         if early_ms <= EARLY_MS_MAX and (next_ms is None or early_ms <= next_ms - cron.after_ms):

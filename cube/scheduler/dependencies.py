@@ -1,7 +1,5 @@
 """Evaluate `depends_on`, which delays a group's first start until its dependencies are ready."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from cube.model.cluster import ClusterState, Job

@@ -1,7 +1,5 @@
 """Decide whether a job's newest deployment has succeeded or failed, from the state alone."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from cube.data.explain.standbys import stream_cause

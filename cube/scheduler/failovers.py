@@ -3,8 +3,6 @@
 The leader acts on these decisions, and `cube why` and `cube status` report them.
 """
 
-from __future__ import annotations
-
 import enum
 import itertools
 from collections.abc import Iterator, Mapping

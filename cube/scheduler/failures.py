@@ -4,8 +4,6 @@ This is the only place that distinguishes failures from planned stops and restar
 stopped, moved, updated or restarted on request has not failed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 from typing import assert_never

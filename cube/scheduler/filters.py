@@ -8,8 +8,6 @@ tests/property/test_scheduler_walks.py checks that both versions agree.
 The design follows moby/swarmkit manager/scheduler/filter.go.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import assert_never

@@ -4,8 +4,6 @@ A task needs all of its volumes on its own node, and `max_loss` needs a whole pr
 A volume that no service mounts stays behind when the others move, so any deploy may find them apart.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Examine each slot of a group and decide what action it needs. All job types use this module."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import assert_never

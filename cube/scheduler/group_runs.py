@@ -1,7 +1,5 @@
 """Place and finish the runs of groups that have a schedule. See cube.model.cron_runs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from cube.data.volumes.one_offs import blocking_operation

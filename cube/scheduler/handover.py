@@ -8,8 +8,6 @@ shared directory can delay a new task by the stop_timeout of an unrelated task.
 Only a database server also waits for a running task, if that is another server on its directory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

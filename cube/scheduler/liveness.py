@@ -29,8 +29,6 @@ as dead, because an agent also announces that state on an ordinary shutdown, aft
 still a member. Only a command ends membership.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 

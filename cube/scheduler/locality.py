@@ -5,8 +5,6 @@ placement. Only a move or restore changes these records (see cube/volumes/DESIGN
 runs on every node has a task and a volume on each node, so it needs no pinning.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 import msgspec

@@ -4,8 +4,6 @@ A slot that is pinned to its node is there already (PlacementRequest.is_in_place
 such a node only if they fit nowhere else. The node itself refuses to pull an image.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

@@ -9,8 +9,6 @@ no node meets therefore do not stop any task; the version fails at its deadline 
 unhealthy driver does not cause a move either.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 import immutables

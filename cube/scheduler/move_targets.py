@@ -5,8 +5,6 @@ statemachine.handlers.volume_operations). This module checks that the volume set
 placed on the target node afterwards.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Container, Iterator, Sequence
 

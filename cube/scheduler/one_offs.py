@@ -1,7 +1,5 @@
 """Choose a node for a one-off command, and clean up after it. See cube.model.one_offs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from cube.data.specs.plan import stores_joined_data

@@ -4,8 +4,6 @@ Assumed resources refuse no task, so nothing else would keep a large batch job f
 its tasks together. The limit ignores other jobs, so a busy cluster never blocks the group.
 """
 
-from __future__ import annotations
-
 from cube.model.cluster import ClusterState, Job
 from cube.model.job import GroupSpec
 from cube.scheduler.filters import is_suitable_for

@@ -4,8 +4,6 @@ A drain's move waits for its turn, as an update does (see peers.py). A move that
 not wait, but needs consent if it costs the majority. A task that does not serve can always move.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import msgspec

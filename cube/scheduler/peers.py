@@ -5,8 +5,6 @@ node. Groups with the same image are therefore spread even without data, but onl
 or policy says otherwise.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 

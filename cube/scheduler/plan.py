@@ -3,8 +3,6 @@
 It does no I/O, and its only state consists of caches.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING

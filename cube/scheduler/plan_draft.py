@@ -1,7 +1,5 @@
 """Build a plan incrementally while keeping it within its size limits."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import msgspec

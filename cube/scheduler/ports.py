@@ -6,8 +6,6 @@ ascending order. Without this rule, a plan's random seed would affect where the 
 Published ports are never allocated as dynamic ports, because their traffic is redirected.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 

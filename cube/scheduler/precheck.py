@@ -6,8 +6,6 @@ same result but takes several times as long; tests/property/test_rollout_propert
 two.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from cube.model.cluster import ClusterState, Job

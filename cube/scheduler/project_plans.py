@@ -1,7 +1,5 @@
 """Say what a job's `max_loss` needs, and what it leaves out. See cube.data.specs.plan."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 

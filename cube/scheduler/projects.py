@@ -5,8 +5,6 @@ out to keep data. All of this is a preference: a task that does not fit runs els
 gets a standby of its own.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Sequence
 

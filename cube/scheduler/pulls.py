@@ -4,8 +4,6 @@ See successors.py and cube.model.next_images. Start-first replacements and rebal
 this, because the old task serves until the new one does. A volume move checks before it copies.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 

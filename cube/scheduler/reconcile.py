@@ -6,8 +6,6 @@ does no placement and does not import numpy, so that every node can use it for `
 The design follows hashicorp/nomad scheduler/reconciler.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Mapping, Sequence
 

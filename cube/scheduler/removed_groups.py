@@ -5,8 +5,6 @@ happens if that group needs the same fixed host port, volume, host directory or 
 if no node has free capacity for it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 
 from cube.data.volumes.task_volumes import anonymous_volumes, anonymous_volumes_of, mounted_by

@@ -5,8 +5,6 @@ exponential backoff, avoids nodes that rejected a task, and handles lost tasks w
 returned.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Start a job's tasks in the right order after its data has gone back in time."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from cube.data.protection.leases import wait_ms

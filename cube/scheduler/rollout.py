@@ -10,8 +10,6 @@ because nothing depends on them. This shortcut does not apply to tasks of the ve
 rollback would restore.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Container, Mapping, Sequence
 

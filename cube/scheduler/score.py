@@ -20,12 +20,10 @@ the total cost grows least. (In the version in Tim Boring's book, the CPU term c
 disk space is checked; see docs/internals/the-book.md.)
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 from cube.model.job import GroupSpec, JobType, PlacementPolicy
 from cube.model.resources import Resources
@@ -34,7 +32,6 @@ if TYPE_CHECKING:
     import numpy as np
     import numpy.typing as npt
 
-N = TypeVar("N", float, "npt.NDArray[np.float64]")
 
 # cost of a fully used resource relative to an unused one; the E-PVM paper uses the number of nodes
 BASE = 100.0
@@ -109,7 +106,7 @@ def counts_same_group(policy: PlacementPolicy, job_type: JobType) -> bool:
             return False
 
 
-class Load(Generic[N]):
+class Load[N: (float, npt.NDArray[np.float64])]:
     """The inputs of a placement policy, as numbers for one node or as arrays for many nodes.
 
     Each pair is (CPU, memory). `share` is the current utilisation, and `more` is the increase from
@@ -130,7 +127,9 @@ class Load(Generic[N]):
         self.growth: Callable[[], tuple[N, N]] = growth
 
 
-def formula(policy: PlacementPolicy, load: Load[N], unit: float) -> N:
+def formula[N: (float, npt.NDArray[np.float64])](
+    policy: PlacementPolicy, load: Load[N], unit: float
+) -> N:
     """Return the cost of one more task, before capping it at COST_MAX.
 
     The scalar and vectorised code share this function so that their results are identical. `unit`

@@ -5,8 +5,6 @@ refused connection therefore proves that it runs, so its program need not be dis
 answers for a program that hangs, so a database that could fail over must reply itself.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

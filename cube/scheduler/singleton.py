@@ -20,8 +20,6 @@ If the agent is dead, a process is stopped by its supervisor, and a container by
 as a paused virtual machine. Tasks receive CUBE_FENCE to protect themselves in those cases.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 import msgspec

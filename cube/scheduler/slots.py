@@ -3,8 +3,6 @@
 A crash loop must not grow the cluster state or fill the nodes' disks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from cube.model.task import Task

@@ -6,8 +6,6 @@ and `cube status` then reports the standby. The exception is a set with automati
 room is *firm*: see `Room.firm`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 
 import immutables

@@ -5,8 +5,6 @@ that node is down. A new target does not endanger the last good copy, which is k
 target has one.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

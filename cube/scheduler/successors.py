@@ -4,8 +4,6 @@ This checks what the state knows. The node itself then checks the image and the 
 programs (see pulls.py). A volume move makes the same checks in move_targets.py.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from collections.abc import Iterable, Sequence

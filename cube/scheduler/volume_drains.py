@@ -3,8 +3,6 @@
 The draining node proposes the moves itself (cube.volumes.node_loops), normally one at a time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import msgspec

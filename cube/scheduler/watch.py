@@ -17,8 +17,6 @@ has crashed must run for twice as long as it did before. Tasks that keep data ma
 quorum, which need time to catch up, so they are never replaced faster.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 Each sentence names what is lost, and how to avoid that.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

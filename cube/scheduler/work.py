@@ -1,7 +1,5 @@
 """The results of reconciling one job: placements, stops, updates and waiting slots."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Container, Mapping, Sequence
 

@@ -4,8 +4,6 @@ An order's intermediate data is stored in the cluster state before it is sent to
 the next leader can resume the same order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import logging

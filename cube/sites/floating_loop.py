@@ -1,7 +1,5 @@
 """Hold the floating address on this node when cube.sites.core.floating says so."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The leader's loop that resolves the names of sites, and records the nodes that they lead to."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

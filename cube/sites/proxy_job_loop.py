@@ -1,7 +1,5 @@
 """The leader's loop that keeps the proxy job running as long as there are sites."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable
@@ -55,7 +53,7 @@ async def keep_ingress(
             continue
         try:
             outcome = (await propose(step, actor=ACTOR)).outcome
-        except (Unavailable, OutcomeUnknown):
+        except Unavailable, OutcomeUnknown:
             continue  # no need to pause before retrying, because propose() has already waited
         if isinstance(outcome, Rejected):
             if outcome.message != last_rejection:

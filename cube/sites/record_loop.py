@@ -4,8 +4,6 @@ Each change is committed to the log before the provider is called. That tells th
 records are Cube's, and it stops a leader that has lost its quorum.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Keep this node's proxy configured with the sites in the current cluster state."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Sequence

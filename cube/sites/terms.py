@@ -1,7 +1,5 @@
 """Run a coroutine for as long as this node is the leader."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 

@@ -1,7 +1,5 @@
 """Count the requests that this node's proxy logs, store them by job, and report failures."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import defaultdict

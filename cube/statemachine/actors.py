@@ -1,7 +1,5 @@
 """Emit cluster-wide events that name the actor who caused them."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.events import ClusterEvent

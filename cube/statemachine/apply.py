@@ -5,8 +5,6 @@ depend on a clock, on randomness or on the iteration order of sets or Maps. If a
 carried out, the result is a Rejected value, and only that outcome is recorded.
 """
 
-from __future__ import annotations
-
 from typing import assert_never
 
 import msgspec

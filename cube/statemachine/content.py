@@ -4,8 +4,6 @@ Snapshots cannot be compared byte for byte, because a release that adds a field 
 state differently.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from cube.model.cluster import ClusterState

@@ -5,8 +5,6 @@ that apply an entry differently. A majority of voters is taken to be right. A si
 of the voters is not enough evidence; nothing is replaced then, and an operator must investigate.
 """
 
-from __future__ import annotations
-
 import enum
 from collections import Counter
 from collections.abc import Collection, Mapping

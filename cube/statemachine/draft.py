@@ -5,8 +5,6 @@ leaves this package. Every change to a task goes through put_task or drop_task, 
 indexes. A discarded draft has no effect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 import msgspec

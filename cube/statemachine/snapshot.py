@@ -3,13 +3,11 @@
 Equal states produce equal bytes on every replica.
 """
 
-from __future__ import annotations
-
 import hashlib
 import heapq
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
-from typing import Any, TypeVar
+from typing import Any
 
 import immutables
 import msgspec
@@ -339,12 +337,9 @@ def _removed(state: ClusterState) -> immutables.Map[str, tuple[JobId, ...]]:
     return immutables.Map((name, tuple(sorted(ids))) for name, ids in found.items())
 
 
-_Key = TypeVar("_Key")
-
-
-def _map_of_sets(
-    sets: dict[_Key, dict[TaskId, None]],
-) -> immutables.Map[_Key, immutables.Map[TaskId, None]]:
+def _map_of_sets[Key](
+    sets: dict[Key, dict[TaskId, None]],
+) -> immutables.Map[Key, immutables.Map[TaskId, None]]:
     """Convert nested dicts of task ids to immutable maps.
 
     The maps are built from generators. Passing a dict of 100,000 ids directly would block all other

@@ -9,8 +9,6 @@ run evicts earlier finished runs. A command that still increases the total is re
 a leader's plan.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from cube.model.checkouts import Checkout

@@ -1,9 +1,6 @@
 """Mutable working copies of the cluster state's immutable maps, nested maps and id sets."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
-from typing import Generic, TypeVar
 
 import immutables
 
@@ -12,13 +9,8 @@ from cube.model.tally import Change, tally_after
 from cube.model.task import Task
 from cube.model.task_ids import NO_JOB_TASKS, NO_TASKS, JobTaskIds, TaskIdSet
 
-K = TypeVar("K")
-IK = TypeVar("IK")
-V = TypeVar("V")
-S = TypeVar("S", bound=Collection[TaskId])
 
-
-class NestedMapDraft(Generic[K, IK, V]):
+class NestedMapDraft[K, IK, V]:
     """A mutable working copy of an immutable map of maps. Empty inner maps are dropped.
 
     An inner map is either open (being mutated) or folded (immutable and safe to iterate).
@@ -80,7 +72,7 @@ class NestedMapDraft(Generic[K, IK, V]):
         return outer.finish()
 
 
-class MapDraft(Generic[K, V]):
+class MapDraft[K, V]:
     """A mutable working copy of an immutable map.
 
     If nothing changed, the result is the original map object, because callers compare maps by
@@ -126,7 +118,7 @@ class MapDraft(Generic[K, V]):
         return self._base
 
 
-class _IdSets(Generic[K, S]):
+class _IdSets[K, S: Collection[TaskId]]:
     """A mutable working copy of a map from keys to sets of task ids. Empty sets are dropped.
 
     Additions and removals are collected and applied to each set in one batch.
@@ -185,7 +177,7 @@ class _IdSets(Generic[K, S]):
         return outer.finish()
 
 
-class JobIds(_IdSets[K, JobTaskIds]):
+class JobIds[K](_IdSets[K, JobTaskIds]):
     """Task id sets by job, optimised for few keys, large changes and frequent reads.
 
     If a job has cached task counts (cube.model.tally), they are updated incrementally.
@@ -228,7 +220,7 @@ class JobIds(_IdSets[K, JobTaskIds]):
         return found.changed(removed, added)
 
 
-class NodeIds(_IdSets[K, TaskIdSet]):
+class NodeIds[K](_IdSets[K, TaskIdSet]):
     """Task id sets by node, optimised for many keys with small changes."""
 
     def __init__(self, base: immutables.Map[K, TaskIdSet]) -> None:

@@ -4,8 +4,6 @@ Each use of a token is a log entry, so two nodes that handle requests concurrent
 the token's last use.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Protocol
 

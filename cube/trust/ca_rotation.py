@@ -7,8 +7,6 @@ nodes at their registered addresses, after verifying the recipient's identity. A
 the key.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable

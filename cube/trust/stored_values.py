@@ -4,8 +4,6 @@ A task's secrets are decrypted only on the node that runs the task, just before 
 the driver.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 from collections.abc import Callable
@@ -103,7 +101,7 @@ class StoredValues:
         try:
             keys = self._keyring.known
             return open_sealed(keys, self._open_envelope, ref.key, stored.newest.data)
-        except (BadPacket, Unavailable):
+        except BadPacket, Unavailable:
             return None
 
     def login(self, secret: str) -> str:
@@ -209,7 +207,7 @@ class StoredValues:
         try:
             keys = self._keyring.known
             return open_sealed(keys, self._open_envelope, value.ref.key, version.data)
-        except (BadPacket, Unavailable):
+        except BadPacket, Unavailable:
             # Drop the original exception, because it adds no information and a secret's value must
             # never be revealed.
             raise DriverFailed(

@@ -1,7 +1,5 @@
 """Carry out backups and restores for cube.volumes.operation_loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Start this node's backups when they are due, and check the repository every week."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Delete the Docker volumes that failed operations, moves and standbys have left on this node."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Container
 

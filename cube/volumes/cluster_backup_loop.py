@@ -1,7 +1,5 @@
 """Back up the cluster's state, keys and images, so that it can survive the loss of all hosts."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

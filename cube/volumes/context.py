@@ -1,7 +1,5 @@
 """The parts of a node that every loop for volumes needs."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Run a failover on the node that has the standby's copy. See docs/internals/failover.md."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from cube.data.protection.failovers import copy_ids, usable_copy

@@ -1,7 +1,5 @@
 """Run an import on its target node, with the archive that a client uploads to the API."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """Remove the locks that ended restic processes left. The rules are in cube.volumes.core.locks."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

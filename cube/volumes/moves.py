@@ -1,7 +1,5 @@
 """Run a volume move on its target node, and watch it on its source node. See DESIGN.md."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Assemble the loops that run a node's volume operations, for the agent and the simulator."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from functools import partial

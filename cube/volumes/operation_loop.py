@@ -1,12 +1,10 @@
 """Run the volume operations whose target is this node, each in its own asyncio task."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from cube.cluster.state_feed import until
 from cube.model.cluster import ClusterState
@@ -24,7 +22,6 @@ from cube.volumes.context import NodeContext
 
 PROPOSAL_RETRY_S = 0.5  # pause before a step is proposed again
 
-R = TypeVar("R", bound=StartVolumeOperation)
 _log = logging.getLogger(__name__)
 
 
@@ -60,7 +57,7 @@ async def fail_operation(node: NodeContext, id_: str, failure: VolumeFailure) ->
     await advance(node, AdvanceVolumeOperation(id_, OperationStep.FAILED, failure))
 
 
-class RunningOperation(Generic[R]):
+class RunningOperation[R: StartVolumeOperation]:
     """A move, backup or restore in progress, as seen by the function that carries it out."""
 
     def __init__(self, request: R, node: NodeContext) -> None:

@@ -3,8 +3,6 @@
 See cube.data.specs.memory_stores. The setting lasts until the server stops.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

@@ -4,8 +4,6 @@ A salvage is not an operation in the log, because it must never delay a round or
 adds and renames whole files, so it can break off at any point and be repeated.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

@@ -5,8 +5,6 @@ then stops the tasks that keep data, and waits while their standbys take a last 
 copy arrives may fail over without any loss. Any other set waits for the host to return.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Get the images that a failover would need onto a standby's node."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable
 

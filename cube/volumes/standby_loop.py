@@ -5,8 +5,6 @@ commit one of them, so the loop works only while the standby's latest round is o
 accepted. Otherwise it first records an empty round, which makes all earlier proposals invalid.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

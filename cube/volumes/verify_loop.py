@@ -1,7 +1,5 @@
 """Test projects' backups on this node. The rules are in cube.volumes.core.verification."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Container, Sequence

@@ -1,7 +1,5 @@
 """Keep one asyncio task running for each piece of work that the state asks for."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Hashable, Mapping
 from functools import partial

@@ -4,8 +4,6 @@ An attached task starts only once its client has arrived, so no output is lost. 
 task when the client leaves, which needs neither a leader nor the node that the client talked to.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

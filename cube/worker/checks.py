@@ -1,7 +1,5 @@
 """Run a single health check of any type, and remember each check's latest result."""
 
-from __future__ import annotations
-
 import re
 from http.client import responses
 

@@ -1,7 +1,5 @@
 """Mark a node's drivers as unhealthy when a disk is nearly full, so the node gets no new work."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -1,7 +1,5 @@
 """Watch a task's connections until it may get its stop signal. See cube.worker.core.draining."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Collect the status of this node's drivers for its NodeFacts."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping

@@ -4,8 +4,6 @@ A record identifies the caller and the command. Records are written in the backg
 delay the command.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

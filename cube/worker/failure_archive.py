@@ -4,8 +4,6 @@ The output is copied out of the driver, so the archive holds on to no container,
 Nothing about it is in the cluster state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Run a task's post_start and pre_stop hooks."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Pull the image of a task that does not run here yet, so that it can start without delay."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

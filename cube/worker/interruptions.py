@@ -3,8 +3,6 @@
 The exit code is not enough, because a program that handles its stop signal usually exits with 0.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Add the cluster network's settings to a task's launch spec."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -1,7 +1,5 @@
 """Record each acknowledged heartbeat in the node's lease file, and then notify the worker."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A task is watched after it starts, less and less often, and is looked at again w
 The port of a site is watched for as long as the task runs (cube.worker.site_ports).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping
 

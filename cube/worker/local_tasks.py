@@ -1,7 +1,5 @@
 """Operations on this node's tasks (logs, stats, signals, exec), carried out by the node's drivers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

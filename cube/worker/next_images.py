@@ -1,7 +1,5 @@
 """Pull the images for new tasks while the tasks that they replace still run."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

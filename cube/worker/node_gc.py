@@ -1,7 +1,5 @@
 """Implement `cube node gc` using the garbage collectors for images and for task output."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

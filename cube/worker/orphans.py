@@ -1,7 +1,5 @@
 """Stop the tasks that removed nodes left on this host."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 

@@ -4,8 +4,6 @@ The worker normally does this when a task disappears. This module handles tasks 
 while no agent was running.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Mapping

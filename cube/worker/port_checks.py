@@ -1,7 +1,5 @@
 """Check a task's host ports before it starts, and identify the program behind any conflict."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Mapping
 

@@ -1,7 +1,5 @@
 """Ask registries whether this node could pull an image, and remember what they say."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

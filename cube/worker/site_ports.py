@@ -4,8 +4,6 @@ The kernel's list of listeners usually shows that it can, without a connection t
 log. Otherwise a connection decides, because a sandbox or a redirection hides the listener.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

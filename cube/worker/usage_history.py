@@ -1,7 +1,5 @@
 """Keep a short history of the resource usage of this node's tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import deque

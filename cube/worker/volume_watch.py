@@ -1,7 +1,5 @@
 """Tell the cluster which of this node's volumes hold data. See cube.data.volumes.contents."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """The I/O loop that feeds the worker's state machine and carries out its instructions."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """Measure what `max_loss` costs a large, busy file. See `scripts/bench volumes --help`."""
 
-from __future__ import annotations
-
 import datetime
 import itertools
 import json

@@ -6,8 +6,6 @@ own code. It has no API and no drivers, sends no state digests, gossips less oft
 sync its files. Only the first node in a process applies the log, and the others read that state.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging

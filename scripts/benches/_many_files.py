@@ -1,7 +1,5 @@
 """Measure what `max_loss` costs a volume of many files. See `scripts/bench volumes --help`."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import itertools

@@ -5,8 +5,6 @@ network.py runs this as a separate process in an empty network namespace:
     python scripts/benches/_network_tables.py [COUNT ...]
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

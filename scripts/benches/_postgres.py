@@ -1,7 +1,5 @@
 """Measure a streaming standby under pgbench. See `scripts/bench volumes --help`."""
 
-from __future__ import annotations
-
 import json
 import re
 import statistics

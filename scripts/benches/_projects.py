@@ -1,7 +1,5 @@
 """Measure what `max_loss` costs MediaWiki. See `scripts/bench volumes --help`."""
 
-from __future__ import annotations
-
 import concurrent.futures
 import datetime
 import hashlib

@@ -3,8 +3,6 @@
 `scripts/bench raft` and `scripts/bench etcd` measure these processes, and the tests kill them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

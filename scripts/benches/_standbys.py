@@ -1,7 +1,5 @@
 """Measure what a standby costs PostgreSQL under pgbench. See `scripts/bench volumes --help`."""
 
-from __future__ import annotations
-
 import concurrent.futures
 import datetime
 import json

@@ -6,8 +6,6 @@
     _voters.py read URL
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

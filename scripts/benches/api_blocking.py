@@ -6,8 +6,6 @@ socket, with a state of a few hundred nodes. The client is a separate process. `
 HTTP statuses of the last run.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

@@ -5,8 +5,6 @@ until a dead node's tasks run elsewhere, and the cost of an idle agent. All agen
 driver and run on one machine, on loopback.
 """
 
-from __future__ import annotations
-
 import argparse
 import http.client
 import json

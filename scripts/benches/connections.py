@@ -5,8 +5,6 @@ the agent's memory before, during and after these connections, and whether the a
 user's request.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import resource

@@ -6,8 +6,6 @@ visible. Both are measured from the page request, with an empty cache. `long_tas
 period in which the browser's main thread was blocked for 50 ms or more.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

@@ -11,8 +11,6 @@ An agent keeps a fixed number of events, request ids and log entries, which woul
 deploys to reach. Cheap writes therefore fill these histories first.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -10,8 +10,6 @@ DOCKER_HOST if that is set. Otherwise it starts a temporary engine with scripts/
 needs root.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

@@ -5,8 +5,6 @@ cases are a new job of 100 tasks, a rolling update of 100 tasks one at a time, l
 draining a node, and a job of 100 tasks that does not fit on any node.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import statistics

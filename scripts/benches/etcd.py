@@ -15,8 +15,6 @@ given. etcd stores the values in a database on disk, while Cube's members keep t
 snapshots.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import base64

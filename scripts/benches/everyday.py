@@ -16,8 +16,6 @@ depends_on, and `stack deploy` does not wait, so it counts as returned once all 
 Otherwise, every system has its default settings.
 """
 
-from __future__ import annotations
-
 import argparse
 import compileall
 import contextlib

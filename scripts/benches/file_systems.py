@@ -9,8 +9,6 @@ The pause is therefore also measured on a fragmented table. `--soak` instead sho
 steady load causes that fragmentation.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import glob

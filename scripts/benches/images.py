@@ -5,8 +5,6 @@
 by each host, the duration and the agents' memory usage.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import hashlib

@@ -7,8 +7,6 @@ through the real HTTP API, and report their progress to the leader once a second
     scripts/bench learners [--counts 0,20,50] [--fsync]
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import resource

@@ -4,8 +4,6 @@ The client's own link is sound, and it asks the service's host four times a seco
 for a minute, and the requests continue for 15 seconds longer. All settings have their defaults.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -6,8 +6,6 @@ first byte of `cube exec`. It also compares `cube logs --all` with `docker logs`
 container, using the engine at DOCKER_HOST or else a temporary one.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import http.client

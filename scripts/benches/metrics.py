@@ -5,8 +5,6 @@ measures the CPU time of one instrumented request. It runs in one process over l
 Raft.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import statistics

@@ -8,8 +8,6 @@ Hosts are network namespaces on this machine, each with a Docker Engine if neede
 no WireGuard, `wireguard` uses wireguard-go.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import functools

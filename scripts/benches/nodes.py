@@ -13,8 +13,6 @@ Linux shares the cores equally, which would leave the leader a fiftieth of a cor
 given, all agents but the first few, which become the voters, therefore run at a lower priority.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

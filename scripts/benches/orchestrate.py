@@ -17,8 +17,6 @@ of the capacity stays free. Workers, containers, gossip (all nodes are alive) an
 to the leader loop in process) are simulated, and all three voters share one machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -9,8 +9,6 @@ Metrics that vary between runs are measured several times, and both the median a
 reported.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

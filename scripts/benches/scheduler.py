@@ -9,8 +9,6 @@ A run is timed until all plans are made. Each plan is applied before the next pl
 spent applying plans is not counted.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import random

@@ -11,8 +11,6 @@ programs' writes to the same disk. --dir sets where the files are stored. `idle`
 without a snapshot.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

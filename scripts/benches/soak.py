@@ -6,8 +6,6 @@ garbage among the agent's frozen objects (see cube.agent.runtime.gc_tuning), whi
 it is collected.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

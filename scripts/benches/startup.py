@@ -4,8 +4,6 @@
 cluster. `ps` is the time that `cube ps` takes against that agent.
 """
 
-from __future__ import annotations
-
 import argparse
 import http.client
 import os
@@ -43,7 +41,7 @@ def _is_ready(port: int) -> bool:
     try:
         connection.request("GET", "/v1/readyz")
         return connection.getresponse().status == 200
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return False
     finally:
         connection.close()

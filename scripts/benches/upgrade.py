@@ -5,8 +5,6 @@ writes a config every 50 ms to whichever node responds first. `pause_ms` is the 
 an acknowledged write during each restart.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import tempfile

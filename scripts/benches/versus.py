@@ -8,8 +8,6 @@ It also needs util-linux, iproute2 and busybox. Progress and the table go to std
 and the latest results are in docs/internals/benchmarks.md.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

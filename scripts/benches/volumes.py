@@ -22,8 +22,6 @@ They give the bytes that the copier's two ends and the task read and write in a 
 The hosts share this machine's disk and processors, and their links have no bandwidth limit.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json
@@ -160,7 +158,7 @@ def mount_xfs(cluster: Networked, host: int, size_mb: int) -> bool:
     try:
         subprocess.run(["mkfs.xfs", "-q", "-m", "reflink=1", image], check=True)
         subprocess.run(mount, check=True)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return False
     return True
 

@@ -1,7 +1,5 @@
 """Generate docs/reference/commands.md from the help of each command."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import click

@@ -1,7 +1,5 @@
 """Generate the tables in docs/reference/compose.md."""
 
-from __future__ import annotations
-
 from cube.compose.keys import SECTIONS, Support
 
 

@@ -4,8 +4,6 @@ Descriptions come from cluster.example.toml, which lists every key. Types and li
 configuration parser.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from importlib.resources import files

@@ -1,7 +1,5 @@
 """Generate the tables in docs/reference/drivers.md. They list the permissions that a node can grant."""
 
-from __future__ import annotations
-
 from cube.model.security.privileges import (
     ACCOUNTS_DEFAULT,
     ALLOW_WORDS,

@@ -1,7 +1,5 @@
 """Generate the tables in docs/reference/job-file.md."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable
 

@@ -1,7 +1,5 @@
 """Infer each key's type and limits from the errors that the parser gives for invalid values."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 

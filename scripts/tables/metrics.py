@@ -1,7 +1,5 @@
 """Generate the table in docs/reference/metrics.md."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from prometheus_client.core import Metric

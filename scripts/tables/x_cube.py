@@ -1,7 +1,5 @@
 """Generate the tables in docs/reference/x-cube.md from the keys of job files."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from tables.job_file import contents, table

@@ -4,8 +4,6 @@ Each image has the same user, volume, entrypoint and stop signal as the official
 Packages are only unpacked, which takes seconds. The images are cached in ~/.cache/cube-tests.
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import json

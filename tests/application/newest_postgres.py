@@ -3,8 +3,6 @@
 As in the official image's Alpine variant, BusyBox provides the shell and all basic commands.
 """
 
-from __future__ import annotations
-
 from tests.application.base_images import ENVIRONMENT, BaseImage, _cached
 
 NEWEST, VOLUME_PATH = "base/postgres:18", "/var/lib/postgresql"

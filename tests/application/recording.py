@@ -1,7 +1,5 @@
 """Record commands and timed events, and draw them as a picture of a terminal."""
 
-from __future__ import annotations
-
 import io
 import re
 from pathlib import Path

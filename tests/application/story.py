@@ -5,8 +5,6 @@ Encrypt, a webhook is the phone, rclone serves the bucket, and the public images
 Debian's packages.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import ssl

@@ -1,7 +1,5 @@
 """The team that runs the test application, and its cluster of three hosts."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json
@@ -73,7 +71,7 @@ class Team:
         """Return True if the production application can read its database."""
         try:
             return self.request(PRODUCTION_PORT, "GET", "/notes")[0] == 200
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return False
 
     def get_json(self, port: int, path: str) -> Any:

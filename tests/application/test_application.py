@@ -4,8 +4,6 @@ The application consists of Django, PostgreSQL, Redis, a background worker and n
 it on a current Docker Engine, and the others in this folder on the installed one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 To see how long the site was down, add `-n0 -s` and look for "accepted writes again".
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import time

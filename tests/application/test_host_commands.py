@@ -1,7 +1,5 @@
 """Tests for `cube host` from a laptop, on empty hosts with real sshd, systemd and apt behind NAT."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

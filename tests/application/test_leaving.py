@@ -1,7 +1,5 @@
 """Tests that docs/guides/leave.md returns a project to Docker Compose, and leaves clean hosts."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

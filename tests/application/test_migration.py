@@ -3,8 +3,6 @@
 The commands come from docs/guides/move-from-compose.md, with the job `shop` renamed to `notes`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pty

@@ -4,8 +4,6 @@ Each run starts from a fresh clone, knows only the stored values, and reaches on
 the sites. The test plays the part of the CI provider: it fills in the expressions and runs the steps.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -3,8 +3,6 @@
 The commands come from GUIDES, with the job `shop` renamed to `notes`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

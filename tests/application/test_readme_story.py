@@ -9,8 +9,6 @@ A power cut unplugs the host, discards the writes that have not reached its disk
 processes. Uploads that it destroys in this way are only reported.
 """
 
-from __future__ import annotations
-
 import datetime
 import itertools
 import json

@@ -3,8 +3,6 @@
 The old release's own executable installs the hosts, deploys the project and makes the backups.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -1,7 +1,5 @@
 """A visitor of the tutorial's site, who keeps a ledger of the confirmed notes."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import threading

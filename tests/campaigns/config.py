@@ -3,8 +3,6 @@
 Nothing here may use Cube's own parser, or the campaign would never test what that parser drops.
 """
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path

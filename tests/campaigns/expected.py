@@ -1,7 +1,5 @@
 """Derive the names, public endpoints and persistent mounts that a compose project declares."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from pathlib import PurePosixPath

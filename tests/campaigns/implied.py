@@ -4,8 +4,6 @@ Connections are derived from `depends_on`, and from the hosts and ports that app
 variables, commands and configs.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple

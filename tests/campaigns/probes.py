@@ -4,8 +4,6 @@ Every stand-in answers HTTP requests with its host name. A probe passes only if 
 from the right service, because a proxy or a forwarding rule also answers when it leads nowhere.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import shlex

@@ -3,8 +3,6 @@
 The expectations come from Docker Compose. `probes` checks them before and after a restart.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

@@ -4,8 +4,6 @@ Each stand-in consists of busybox and one script. Every program called by the co
 commands and health checks is a link to that script.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import re

@@ -1,7 +1,5 @@
 """Tests for what the compose campaign expects of a project, and for its verdict."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

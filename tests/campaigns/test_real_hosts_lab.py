@@ -1,7 +1,5 @@
 """Test how the QEMU campaign chooses between KVM and emulation."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Contract tests for every implementation of ports.blobs.ClusterBlobs."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Fixtures shared by the contract tests of the Docker driver."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

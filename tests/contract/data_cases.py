@@ -1,7 +1,5 @@
 """Cases for the data that a container keeps, which every supported Docker Engine must pass."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.job import DockerOptions, MountSpec, MountType

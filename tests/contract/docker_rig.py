@@ -1,7 +1,5 @@
 """A test rig that runs the Docker driver against a real engine, using the busybox image."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import functools

@@ -9,8 +9,6 @@ Each driver runs them from its own test file:
 The rig builds the driver-specific workloads, so the tests do not depend on any driver.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time

@@ -1,7 +1,5 @@
 """Contract tests for how every driver provides secrets and configs to a task."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Protocol

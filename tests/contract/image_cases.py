@@ -1,7 +1,5 @@
 """Contract tests for every driver that implements cube.ports.images.ImageStore."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 import msgspec

@@ -1,7 +1,5 @@
 """A private Docker engine that tests can hang, kill, fill up and restart."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal
@@ -63,7 +61,7 @@ class PrivateEngine:
         threads = Path(f"/proc/{(self.home / 'docker.pid').read_text()}/task").glob("*/stat")
         try:
             return all(stat.read_text().rpartition(")")[2].split()[0] == "T" for stat in threads)
-        except (FileNotFoundError, ProcessLookupError):  # a thread exited before it was stopped
+        except FileNotFoundError, ProcessLookupError:  # a thread exited before it was stopped
             return False
 
     @contextlib.contextmanager

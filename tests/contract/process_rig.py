@@ -1,7 +1,5 @@
 """A test rig that runs one node's process driver, for contract and driver-specific tests."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

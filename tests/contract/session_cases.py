@@ -3,8 +3,6 @@
 Inherit them together with DriverContract (driver_cases.py), which uses the same `rig` fixture.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

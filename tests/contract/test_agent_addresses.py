@@ -1,7 +1,5 @@
 """Tests that full in-process agents can discover each other over both IPv4 and IPv6."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for how the API server handles unauthenticated connections."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

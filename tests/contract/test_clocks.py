@@ -1,7 +1,5 @@
 """Tests for the guarantees of the system clock and of random ids."""
 
-from __future__ import annotations
-
 import time
 
 from cube.host import entropy

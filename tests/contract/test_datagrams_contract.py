@@ -1,7 +1,5 @@
 """Contract tests for the Datagrams port, on the in-memory network and on loopback sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """Tests that each store syncs the files that it finds, which a killed agent may have just renamed."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Tests of the helpers that the Docker contract tests share."""
 
-from __future__ import annotations
-
 import secrets
 from unittest.mock import Mock
 

@@ -3,8 +3,6 @@
 Otherwise, tests that use the fake would prove nothing.
 """
 
-from __future__ import annotations
-
 import hashlib
 import time
 from collections.abc import AsyncIterator

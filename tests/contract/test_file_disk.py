@@ -1,7 +1,5 @@
 """Tests for the atomic replacement of small files, and for the lock on the data directory."""
 
-from __future__ import annotations
-
 import os
 import stat
 import subprocess

@@ -3,8 +3,6 @@
 No member may be declared dead, no packet may be trusted, and memory use must stay bounded.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

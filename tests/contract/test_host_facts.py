@@ -1,7 +1,5 @@
 """Tests for the attributes that a host reports, and for matching constraints against them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

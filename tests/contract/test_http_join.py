@@ -1,7 +1,5 @@
 """Tests for ports.trust.JoinRemote over real TLS, including which servers get the join secret."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

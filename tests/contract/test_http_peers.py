@@ -1,7 +1,5 @@
 """Tests for how the HTTP peer client handles the responses of other nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """Tests of the adapter that holds the floating address, in network namespaces, and of its fake."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
@@ -10,7 +8,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Coroutine, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 import psutil
 import pytest
@@ -27,7 +25,6 @@ from tests.e2e.harness import wait_for
 from tests.fakes.lan import FakeLan, FakeLanHost
 from tests.faults.networks import Hosts, inside, why_no_hosts
 
-T = TypeVar("T")
 ADDRESS = "10.99.0.100"
 LONG_MS = 60_000
 now_ms = SystemClock().monotonic_ms
@@ -43,7 +40,7 @@ class Pair:
             for number in (1, 2)
         }
 
-    def on(self, number: int, act: Callable[[Lan], Coroutine[Any, Any, T]]) -> T:
+    def on[T](self, number: int, act: Callable[[Lan], Coroutine[Any, Any, T]]) -> T:
         with inside(self.hosts.space(number)) if self.hosts else contextlib.nullcontext():
             return self._runner.run(act(self._lans[number]))
 

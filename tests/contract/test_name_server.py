@@ -1,7 +1,5 @@
 """Tests for answering, forwarding and limiting DNS queries over real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket
@@ -180,7 +178,6 @@ QUESTION = b"\x07example\x03com\0\0\1\0\1"
 QUERY = b"\0\2\x01\0\0\1" + bytes(6) + QUESTION  # id 2, recursion desired (RFC 1035, 4.1.1)
 FULL_REPLY = b"\0\2\x81\x80".ljust(512, b"g")  # the largest UDP reply without EDNS
 TRUNCATED_REPLY = b"\0\2\x83\x80\0\1" + bytes(6) + QUESTION
-IP_PKTINFO = 8  # The socket module defines this constant only in Python 3.12 and later.
 
 
 @pytest.mark.parametrize(
@@ -200,7 +197,11 @@ async def test_program_that_guesses_query_ids_cannot_forge_a_loopback_servers_re
         return genuine
 
     def forge(packet: bytes, resolver: tuple[str, int]) -> None:
-        source = (socket.SOL_IP, IP_PKTINFO, struct.pack("I4s4x", 0, socket.inet_aton(LOOPBACK)))
+        source = (
+            socket.SOL_IP,
+            socket.IP_PKTINFO,
+            struct.pack("I4s4x", 0, socket.inet_aton(LOOPBACK)),
+        )
         with socket.socket(type=socket.SOCK_DGRAM) as attacker:
             attacker.bind(("127.0.0.2", server.port))
             for guess in range(4):

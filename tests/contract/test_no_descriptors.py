@@ -4,8 +4,6 @@ Adapters must report a transient error, and never conclude that a process or res
 exists.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import socket

@@ -1,7 +1,5 @@
 """Tests of the real sender, with Apprise, against a real HTTP server and a real SMTP server."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import subprocess

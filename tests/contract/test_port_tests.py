@@ -1,7 +1,5 @@
 """Tests for the sockets with which a node tests a joining host's ports."""
 
-from __future__ import annotations
-
 import pytest
 from aiohttp import web
 

@@ -3,8 +3,6 @@
 No other tasks may be stopped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

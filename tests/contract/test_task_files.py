@@ -1,7 +1,5 @@
 """Tests for where a task's secrets and configs are stored on the host, and who can access them."""
 
-from __future__ import annotations
-
 import os
 import stat
 import subprocess

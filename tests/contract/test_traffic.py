@@ -1,7 +1,5 @@
 """Tests that the meter tells a real connection that awaits a reply from one that has got it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket
@@ -64,7 +62,7 @@ async def test_meter_lists_the_address_of_a_listener(address: str, is_ipv6_only:
     is_dual = address == "::" and not is_ipv6_only
     try:
         server = socket.create_server((address, 0), family=family, dualstack_ipv6=is_dual)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         pytest.skip("this host has no IPv6")
     with server:
         expected = Listener(address, server.getsockname()[1], is_ipv6_only)

@@ -1,7 +1,5 @@
 """Tests of a transfer's connection to the API's port, without an engine."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

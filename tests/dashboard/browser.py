@@ -5,8 +5,6 @@ interface changes, and concurrent tests keep starting engines and containers. TC
 agents on the host's loopback reachable at the same addresses.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

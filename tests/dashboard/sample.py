@@ -4,8 +4,6 @@ Simulated nodes run their tasks. A special task command makes a task fail instea
 manually.
 """
 
-from __future__ import annotations
-
 import random
 
 from cube.jobfile.read import parse_tree

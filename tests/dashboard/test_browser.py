@@ -1,7 +1,5 @@
 """Tests of the browser that the dashboard's tests use."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import socket

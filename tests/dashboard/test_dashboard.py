@@ -1,7 +1,5 @@
 """Tests for the dashboard in a real browser, using the real API of sample clusters."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for deploying, purging, new tabs and log notices, in a real browser."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

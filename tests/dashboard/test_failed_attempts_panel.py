@@ -1,7 +1,5 @@
 """Tests for the failed attempts on the dashboard's job page, in a real browser."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

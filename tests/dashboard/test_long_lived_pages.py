@@ -1,7 +1,5 @@
 """Tests for how open dashboard pages react to a revoked token, a lost leader or a hidden tab."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

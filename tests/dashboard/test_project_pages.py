@@ -1,7 +1,5 @@
 """Tests that the overview and a project's page give their answers without scrolling."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the dashboard's pure JavaScript modules, run in a browser."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for the dashboard's list of services, and the command that forwards a port."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

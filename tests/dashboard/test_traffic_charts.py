@@ -1,7 +1,5 @@
 """Tests for the charts and the requests of a job's sites, in a real browser."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

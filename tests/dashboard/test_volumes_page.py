@@ -1,7 +1,5 @@
 """Tests for the dashboard's volumes page in a real browser, using the real API."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Extract `cube` commands from documentation and check them with the real CLI parser."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterator, Sequence

@@ -3,8 +3,6 @@
 Each block starts from a clean state with two running jobs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 import click

@@ -8,8 +8,6 @@
     These commands, which may span several lines, run before the block.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import NamedTuple

@@ -11,8 +11,6 @@ files and working directory of the process with that pid. The reply is the child
 its exit code.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import os

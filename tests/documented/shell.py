@@ -1,7 +1,5 @@
 """Run a page's commands in order, as a reader would, and compare their output with the page."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import subprocess

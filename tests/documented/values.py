@@ -1,7 +1,5 @@
 """Validate TOML, YAML and JSON examples: complete or partial job, config and compose files."""
 
-from __future__ import annotations
-
 import json
 import re
 import tomllib

@@ -4,8 +4,6 @@ The environment has three nodes configured as in `cube dev`, a Docker engine, tw
 in cube/examples/. Stand-in images replace the images that the examples use.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -4,8 +4,6 @@ Decoys are processes and containers that only resemble an agent's tasks. The age
 alone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import statistics

@@ -4,8 +4,6 @@ The checks read /proc rather than trusting Cube. Every task that should be runni
 one process, and the test's jobs must have no other processes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -3,8 +3,6 @@
 It has no Python installation.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -4,8 +4,6 @@
 agent's resources after each change, so that every operation starts with the same resources.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

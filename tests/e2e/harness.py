@@ -5,8 +5,6 @@ for common user actions. FaultCluster, in tests/faults/cluster.py, adds hosts, d
 can fail.
 """
 
-from __future__ import annotations
-
 import abc
 import contextlib
 import http.client
@@ -26,7 +24,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from signal import Signals
-from typing import Any, ClassVar, Generic, TypeVar
+from typing import Any, ClassVar
 
 from cube.agent.offline.cleanup import end_tasks_now
 from cube.config import load
@@ -44,12 +42,10 @@ STATUS_TIMEOUT_S = 1.0
 DEFAULT_VOTERS = 5  # the default value of the `[raft] voters` setting
 REMOVED = 78  # exit code of an agent that was removed from its cluster
 
-T = TypeVar("T")
-N = TypeVar("N", bound="Node")
 Json = dict[str, Any]
 
 
-def wait_for(what: str, condition: Callable[[], T], timeout_s: float = WAIT_S) -> T:
+def wait_for[T](what: str, condition: Callable[[], T], timeout_s: float = WAIT_S) -> T:
     """Poll `condition` until it returns a true value, and return that value.
 
     On timeout, raise AssertionError with `what` as the description of the condition.
@@ -206,7 +202,7 @@ class Node:
         try:
             with contextlib.closing(self.connection(timeout_s)) as connection:
                 status, body, _ = connection.ask("GET", path)
-        except (OSError, http.client.HTTPException, ValueError):
+        except OSError, http.client.HTTPException, ValueError:
             return None
         return body if status == 200 else None
 
@@ -233,7 +229,7 @@ class Node:
 
 
 @dataclass
-class AgentCluster(abc.ABC, Generic[N]):
+class AgentCluster[N: Node](abc.ABC):
     """A cluster of agent processes. `environment` is added to each agent's environment."""
 
     directory: Path
@@ -318,7 +314,7 @@ class AgentCluster(abc.ABC, Generic[N]):
         voters_max = int(self.environment.get("CUBE_RAFT_VOTERS", DEFAULT_VOTERS))
         self.voters(min(voters_max, count if count % 2 else count - 1))
 
-    def wait_for(self, what: str, condition: Callable[[], T]) -> T:
+    def wait_for[T](self, what: str, condition: Callable[[], T]) -> T:
         """Wait until `condition` returns a true value, and return that value.
 
         Raise AssertionError with the agents' recent logs on timeout, or as soon as an agent exits

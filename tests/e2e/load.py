@@ -1,7 +1,5 @@
 """A load generator whose clients keep looking up a service and sending requests to it."""
 
-from __future__ import annotations
-
 import http.client
 import itertools
 import json

@@ -1,7 +1,5 @@
 """A test image registry. It listens on loopback, where Docker does not require TLS."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import gzip

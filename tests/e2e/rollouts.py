@@ -1,7 +1,5 @@
 """Helpers for rolling out a Docker service under load and killing the leader midway."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

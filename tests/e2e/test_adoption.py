@@ -1,7 +1,5 @@
 """Tests that tasks and unrelated workloads survive agent crashes (scripts/campaigns/adoption)."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import docker

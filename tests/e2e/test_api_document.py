@@ -1,7 +1,5 @@
 """Tests that a real agent matches /v1/openapi.json and docs/reference/api.md for every role."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """A test of the ARM executable, whose agent runs under QEMU next to one for x86-64."""
 
-from __future__ import annotations
-
 import compileall
 import io
 import platform

@@ -1,7 +1,5 @@
 """A test of autoscaling with real agents and a real CPU load."""
 
-from __future__ import annotations
-
 import json
 import re
 import tempfile

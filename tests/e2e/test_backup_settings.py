@@ -1,7 +1,5 @@
 """Tests for setting the backup repository on a real agent, with restic and an S3 server."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that a real agent rejects bad input with a clear error and changes nothing."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import socket
@@ -71,7 +69,7 @@ def test_invalid_request_returns_clear_error_and_changes_nothing(
     headers = {"Content-Type": "application/json"} if body else {}
     try:
         connection.request(method, path, body or None, headers)
-    except (BrokenPipeError, ConnectionResetError):
+    except BrokenPipeError, ConnectionResetError:
         assert status == 413, what  # the server may stop reading an oversized body
     answer = connection.getresponse()
     problem = json.load(answer)

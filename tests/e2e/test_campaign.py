@@ -1,7 +1,5 @@
 """A smoke test for scripts/campaigns/random-faults. Long campaigns are run manually."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.e2e.campaign import NODES, Campaign

@@ -1,7 +1,5 @@
 """Tests for the dashboard in a real browser while the cluster's leader is killed."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from pathlib import Path

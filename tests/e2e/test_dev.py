@@ -1,7 +1,5 @@
 """Tests for the output and cleanup of `cube dev --run`."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests with a real Prometheus that is configured as described in docs/guides/monitoring.md."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -1,7 +1,5 @@
 """Tests for restarting a node at a new address and for starting a copy of a running node."""
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that real agents report a dead leader and a lost quorum to real servers."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that build the single-file executable and use it on a host without Python."""
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import hashlib

@@ -1,7 +1,5 @@
 """Tests for manual Raft operations: leadership transfer, snapshots and quorum recovery."""
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for upgrading and downgrading nodes one at a time while the cluster is in use."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.agent.runtime.fatal_errors import EXIT_TOO_OLD

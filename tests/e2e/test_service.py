@@ -1,7 +1,5 @@
 """Tests for `cube agent` as a system service, including status notifications and SIGHUP."""
 
-from __future__ import annotations
-
 import os
 import pty
 import signal

@@ -1,7 +1,5 @@
 """Tests that the cluster picks its own voters and replaces dead voters automatically."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 The Docker walkthroughs are in test_docker_walkthroughs.py.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

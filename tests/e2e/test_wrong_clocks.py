@@ -1,7 +1,5 @@
 """Tests that cluster time follows the majority of nodes and recovers from wrong clocks."""
 
-from __future__ import annotations
-
 import datetime
 import time
 

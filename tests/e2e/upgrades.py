@@ -1,7 +1,5 @@
 """Helpers that prepare older and newer versions of Cube for upgrade tests."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

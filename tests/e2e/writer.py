@@ -1,7 +1,5 @@
 """A background client that keeps writing to the cluster while nodes fail and return."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 import time

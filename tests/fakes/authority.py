@@ -1,7 +1,5 @@
 """An in-memory cube.sites.core.acme_interface.CertificateAuthority."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

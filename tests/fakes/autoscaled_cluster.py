@@ -1,7 +1,5 @@
 """A closed loop in virtual time: the real autoscaler, scheduler and state machine, and a simulated load."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from typing import Any, cast

@@ -3,8 +3,6 @@
 Tests control the cluster state directly.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An in-memory blob store for a single-node cluster."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 
 from cube.model.errors import Unavailable

@@ -1,7 +1,5 @@
 """A fake API client that gives CLI commands canned responses."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

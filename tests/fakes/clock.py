@@ -3,8 +3,6 @@
 In a virtual event loop, use the clock in tests/support/virtual_time.py instead.
 """
 
-from __future__ import annotations
-
 from tests.support.builders import START_MS
 
 

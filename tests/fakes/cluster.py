@@ -4,8 +4,6 @@ The real state machine applies each command immediately. The state machine is wr
 test helper (such as a World), through which tests play the roles of the scheduler and the workers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Collection, Sequence

@@ -1,7 +1,5 @@
 """A cluster with a cron job, in which tests run the scheduler manually."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cube.model.cluster import Job

@@ -1,7 +1,5 @@
 """An in-memory disk whose contents survive simulated restarts."""
 
-from __future__ import annotations
-
 from cube.model.errors import Unavailable
 
 

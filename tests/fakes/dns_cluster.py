@@ -1,7 +1,5 @@
 """A cluster with sites, whose leader keeps their records in a fake zone. Use it in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Any

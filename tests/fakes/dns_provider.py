@@ -1,7 +1,5 @@
 """A fake DnsProvider. tests/contract/sites/test_dns_provider.py compares it with the real one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from cube.model.dns import DnsError, DnsFailure, DnsSettings, Record, RecordType

@@ -1,7 +1,5 @@
 """Checks that every API response in a test conforms to /v1/openapi.json."""
 
-from __future__ import annotations
-
 import functools
 from typing import Any
 from urllib.parse import quote

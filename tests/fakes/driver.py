@@ -20,8 +20,6 @@ the FakeHost, so a second FakeDriver on the same host simulates a restarted agen
 only on the running loop and reads time only from its clock, so it is deterministic in virtual time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Failed attempts for tests, and the fakes that hold them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A node with a fake container engine, for testing garbage collection as the disk fills up."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cube.images.core.image_gc import ImageSettings

@@ -3,8 +3,6 @@
 The random seed determines the whole run. Packets go through the real encoder and decoder.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections import Counter

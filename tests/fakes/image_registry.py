@@ -1,7 +1,5 @@
 """An in-memory stand-in for the cluster's /v2/ registry that can reject or abort pushes."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import re

@@ -1,7 +1,5 @@
 """The image store of a fake engine, an in-memory cube.ports.images.ImageStore."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 

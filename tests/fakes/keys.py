@@ -1,7 +1,5 @@
 """Keyrings for tests. By default, every node has the same keys."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from cube.model.cluster import ClusterState

@@ -1,7 +1,5 @@
 """A LAN whose hosts hold floating addresses, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

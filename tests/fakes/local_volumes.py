@@ -1,7 +1,5 @@
 """A fake of the interface that the API uses to access volumes and the backup repository."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Collection

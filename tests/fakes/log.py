@@ -9,8 +9,6 @@ leader and the choice takes effect immediately. Both logs pass the contract test
 tests/contract/raft/test_log_contract.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Test nodes that share an in-memory log and run in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 
 from cube.cluster.leader_clock import LeaderClock

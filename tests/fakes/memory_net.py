@@ -1,7 +1,5 @@
 """An in-memory datagram network that connects several members in one event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """A manually driven state machine whose nodes belong to the overlay network for tasks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cube.model import commands as c

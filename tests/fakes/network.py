@@ -1,7 +1,5 @@
 """An in-memory task network for one node, and a test harness for the node's network loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 

@@ -1,7 +1,5 @@
 """A keyless stand-in for gossip packet encryption."""
 
-from __future__ import annotations
-
 import hashlib
 import zlib
 

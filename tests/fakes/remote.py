@@ -1,17 +1,12 @@
 """Scripted stand-ins for the other nodes of a cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TypeVar
 
 from cube.model.autoscaling import CpuSample
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
 from cube.ports.cluster import BootstrapView, JoinGrant, JoinRequest, LogRequest
 from cube.ports.log import Progress
-
-T = TypeVar("T")
 
 
 class FakeRemote:
@@ -36,7 +31,7 @@ class FakeRemote:
         self.samples: dict[str, Callable[[], tuple[CpuSample, ...]]] = {}
         self.asked: list[tuple[str, str]] = []
 
-    def _handler_for(self, verb: str, address: str, answers: Mapping[str, T]) -> T:
+    def _handler_for[T](self, verb: str, address: str, answers: Mapping[str, T]) -> T:
         self.asked.append((verb, address))
         if address not in answers:
             raise Unavailable(f"cannot reach {address}")

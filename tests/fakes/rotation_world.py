@@ -4,8 +4,6 @@ Each node has its own disk and its own state, built from a prefix of a shared lo
 plain strings.
 """
 
-from __future__ import annotations
-
 import contextlib
 
 import msgspec

@@ -1,7 +1,5 @@
 """A cluster in which tests run the scheduler manually and inspect its plans."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cube.model import commands as c

@@ -1,7 +1,5 @@
 """A fake of cube.ports.notify.Sender."""
 
-from __future__ import annotations
-
 from cube.model.notifications import SendFailure
 from cube.ports.notify import Message
 

@@ -1,7 +1,5 @@
 """The real API, served on a real socket and backed by a fake cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -9,8 +9,6 @@ The command's name selects its behavior:
 - `pour BYTES` writes that many bytes as fast as they are read.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """A manually driven state machine with a site, and a healthy proxy on every node."""
 
-from __future__ import annotations
-
 from cube.model.cluster import NodeFacts
 from cube.model.job import PortSpec
 from cube.model.lifecycle import Health

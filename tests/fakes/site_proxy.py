@@ -1,7 +1,5 @@
 """A fake cube.sites.core.proxy_interface.SiteProxy that records its configuration."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from cube.model.errors import Unavailable

@@ -1,7 +1,5 @@
 """Fakes of a node's Docker volumes and of a standby's transfer, which keep files in memory."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass, field

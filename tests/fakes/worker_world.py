@@ -3,8 +3,6 @@
 The test plays the role of the leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Derive a round of fault injection from a random seed, so that failed rounds can be reproduced."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 A majority of the voters stays alive at all times. The cluster chooses its voters automatically.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import random

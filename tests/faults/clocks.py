@@ -1,7 +1,5 @@
 """Skewed wall clocks for agents. A preloaded library reads the clock offset from a file."""
 
-from __future__ import annotations
-
 import struct
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Extends the end-to-end harness with hosts, disks and clocks that can fail."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import shutil

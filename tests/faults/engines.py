@@ -1,7 +1,5 @@
 """Simulated hosts that each run their own Docker Engine in their own network namespace."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

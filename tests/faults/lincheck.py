@@ -10,8 +10,6 @@ An operation that never returned has an unknown outcome. It may have taken effec
 its call, or not at all. Operations that definitely had no effect must be left out of the history.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ An injector (a nemesis) takes the cluster, a random number generator and a durat
 actions.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import itertools

@@ -1,7 +1,5 @@
 """A multi-host cluster with a task network, and clients inside and outside that network."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

@@ -6,8 +6,6 @@ changed. Partitions and packet loss are simulated by nftables rules that silentl
 the receiver. A host behind NAT has a router, which is one more namespace.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

@@ -4,8 +4,6 @@ The outage campaigns, with real hosts and in the simulator, each record a `Round
 `judge`. Times are in seconds, on the observer's clock.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections import Counter

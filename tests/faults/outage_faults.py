@@ -1,7 +1,5 @@
 """The faults and the harmless events of the outage campaign. Each lasts as long as its block."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

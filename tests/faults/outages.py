@@ -4,8 +4,6 @@ The observer is an HTTP client and a webhook receiver on a host of their own. Th
 through the published ports of the hosts that the fault does not hit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

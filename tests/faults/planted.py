@@ -1,7 +1,5 @@
 """Bugs in the fencing of failovers, which show that the campaign with real hosts can fail."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -7,8 +7,6 @@ Reads use ?consistent=1. Between those operations, clients make local reads with
 local read must never return an older state than the client has already seen.
 """
 
-from __future__ import annotations
-
 import http.client
 import itertools
 import json
@@ -120,7 +118,7 @@ class Client(threading.Thread):
         call = time.monotonic()
         try:
             status, body = self._ask("GET", f"/v1/jobs/{key}?consistent=1", None, {})
-        except (NotDone, Lost):
+        except NotDone, Lost:
             self.counts["unread"] += 1
             return
         found = register(status, body)
@@ -133,7 +131,7 @@ class Client(threading.Thread):
         path = f"/v1/jobs/{key}?min_index={self._index}"
         try:
             status, body = self._ask("GET", path, None, {})
-        except (NotDone, Lost):
+        except NotDone, Lost:
             return
         self.counts["session"] += 1
         found = register(status, body)
@@ -185,7 +183,7 @@ class Client(threading.Thread):
         """Resend an acknowledged write with the same idempotency key and expect the same result."""
         try:
             status, body = self._ask("POST", "/v1/jobs", job(key, done.value), headers)
-        except (NotDone, Lost):
+        except NotDone, Lost:
             return
         self.counts["again"] += 1
         if status == 412 or body["version"] != done.version:

@@ -1,7 +1,5 @@
 """One round of fault testing: run clients, inject one fault, then check the invariants."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

@@ -3,8 +3,6 @@
 `scripts/campaigns/faults churn` runs the same scenario with a hundred or more events.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,8 +3,6 @@
 Docker Compose is the oracle. The probes that may differ are listed in docs/reference/compose.md.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Tests that a real Raft cluster rejects a deposed leader's commands in a later term."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

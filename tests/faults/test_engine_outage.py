@@ -1,7 +1,5 @@
 """Tests for a host whose Docker Engine stops while its agent keeps running."""
 
-from __future__ import annotations
-
 import signal
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that the fault injection tools really cause the faults that other tests rely on."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

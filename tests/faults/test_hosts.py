@@ -4,8 +4,6 @@ Agents on separate hosts suffer network, clock, disk and power faults while clie
 registers.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.faults.cluster import FaultCluster

@@ -3,8 +3,6 @@
 All hosts share one kernel, so the start and exit of their containers can be compared directly.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

@@ -1,7 +1,5 @@
 """Tests for the linearizability checker, using known good and bad histories."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

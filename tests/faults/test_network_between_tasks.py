@@ -3,8 +3,6 @@
 Its services must find each other by name and stay reachable from outside the cluster.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import socket

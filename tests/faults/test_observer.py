@@ -1,7 +1,5 @@
 """The outside observer's verdict on rounds whose outcome is known."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.faults.observer import Probe, Round, Service, judge

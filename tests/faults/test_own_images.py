@@ -1,7 +1,5 @@
 """Tests for building an application from source and running it on hosts without a registry."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

@@ -3,8 +3,6 @@
 Clients use jobs as registers. scripts/campaigns/faults runs any number of such rounds.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.faults.cluster import FaultCluster

@@ -5,8 +5,6 @@ partitions. The witness must never hear from two instances at once, whatever hap
 its agent or the leader.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

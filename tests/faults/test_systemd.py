@@ -1,7 +1,5 @@
 """Tests for `cube agent install` on hosts with a real systemd."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for Raft leadership in a five-host cluster while a minority of hosts is unreachable."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import signal

@@ -5,8 +5,6 @@ rp_filter is 1. A task is simulated by a macvlan interface, as Docker would crea
 All servers and clients run in the test process.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

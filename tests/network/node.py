@@ -3,8 +3,6 @@
 Usage: python -m tests.network.node DIRECTORY INTERFACE ADDRESS PORT
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import sys

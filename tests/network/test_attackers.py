@@ -1,7 +1,5 @@
 """Tests that attack the task network from the LAN, containers, tasks and local accounts."""
 
-from __future__ import annotations
-
 import contextlib
 import select
 import socket
@@ -24,7 +22,6 @@ from tests.support.network.attackers import (
     DB2,
     GATE1,
     GATE2,
-    IP_PKTINFO,
     PROCESS_PORT,
     WEB,
     lab,
@@ -274,7 +271,7 @@ def test_process_task_cannot_disguise_tunnel_packets_as_replies(lab: Lab) -> Non
         lab.run(1, "conntrack", "-D", "-p", "udp", "--dport", "8082")
         process.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, lab.names(2).tunnel.encode())
         packet_info = struct.pack("I4s4x", 0, socket.inet_aton(lab.address(2)))
-        source = [(socket.SOL_IP, IP_PKTINFO, packet_info)]
+        source = [(socket.SOL_IP, socket.IP_PKTINFO, packet_info)]
         with nothing_arrives(lab), contextlib.suppress(PermissionError):
             process.sendmsg([vxlan(2, 1, datagram(DB2, DB1))], source, 0, (GATE1, INBOUND_PORT))
 

@@ -1,7 +1,5 @@
 """Tests that both ends of a connection get an error when the other end's node is marked down."""
 
-from __future__ import annotations
-
 import contextlib
 import select
 import socket

@@ -1,7 +1,5 @@
 """Tests that the kernel keeps tasks away from a cloud's metadata and from the agents' own ports."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

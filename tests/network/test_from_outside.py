@@ -1,7 +1,5 @@
 """Tests for port reachability from the LAN, from the host itself and from tasks."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 

@@ -1,7 +1,5 @@
 """Tests that large answers arrive when the path between two hosts drops large packets."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Tests that connections survive endpoint changes, agent crashes and firewall reloads."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Tests for less common network setups, such as unencrypted transport or several nodes on one host."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for ranges of ports, IPv6 clients, long-lived flows and internal tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

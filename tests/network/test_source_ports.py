@@ -1,7 +1,5 @@
 """Tests that an attacker cannot make its packets come from a trusted address and port."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import struct
@@ -22,7 +20,6 @@ from tests.support.network.attackers import (
     DB2,
     GATE1,
     GATE2,
-    IP_PKTINFO,
     PROCESS_PORT,
     WEB,
     nothing_arrives,
@@ -51,7 +48,7 @@ def send_from(udp: socket.socket, source: str, target: tuple[str, int], data: by
     """Send a datagram from the local address `source`, as any unprivileged user can."""
     packet_info = struct.pack("I4s4x", 0, socket.inet_aton(source))
     with contextlib.suppress(PermissionError):  # the kernel reports a dropped packet
-        udp.sendmsg([data], [(socket.SOL_IP, IP_PKTINFO, packet_info)], 0, target)
+        udp.sendmsg([data], [(socket.SOL_IP, socket.IP_PKTINFO, packet_info)], 0, target)
 
 
 @contextlib.contextmanager

@@ -1,7 +1,5 @@
 """Tests for connectivity and isolation of tasks on three hosts, using the real adapter."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest

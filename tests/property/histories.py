@@ -1,7 +1,5 @@
 """Hypothesis strategies that generate sequences of plausible and arbitrary commands."""
 
-from __future__ import annotations
-
 from functools import cache
 from typing import get_args
 

@@ -1,7 +1,5 @@
 """Hypothesis strategies for the commands that concern DNS providers and notification targets."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 
 from cube.model import commands as c

@@ -1,7 +1,5 @@
 """Random walks through the life of a service whose tasks write to anonymous volumes."""
 
-from __future__ import annotations
-
 from hypothesis import given, settings
 from hypothesis import strategies as st
 

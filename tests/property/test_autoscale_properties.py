@@ -1,7 +1,5 @@
 """Properties of the autoscaler in a closed loop with the scheduler and the state machine."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

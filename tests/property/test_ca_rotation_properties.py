@@ -4,8 +4,6 @@ Nodes may lag, crash between two writes or restart with an old state. Leaders ma
 key may be lost with the node that held it.
 """
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Property tests for cron jobs under random clock jumps, leader changes and user actions."""
 
-from __future__ import annotations
-
 from hypothesis import given, settings
 from hypothesis import strategies as st
 

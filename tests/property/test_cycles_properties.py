@@ -1,7 +1,5 @@
 """Property tests that a job is rejected if and only if it would create a dependency cycle."""
 
-from __future__ import annotations
-
 from graphlib import CycleError, TopologicalSorter
 
 from hypothesis import given, settings

@@ -4,8 +4,6 @@ Both the clusters' histories and the commands are random. The real run uses its 
 with different ids and seeds.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

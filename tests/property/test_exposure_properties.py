@@ -4,8 +4,6 @@ The oracle reads the job files, as a user would. What is exposed is found by fol
 network plan and its proxy's routes to the tasks. Sites are judged by what becomes of single URLs.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any, NamedTuple

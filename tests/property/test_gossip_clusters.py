@@ -1,7 +1,5 @@
 """Tests, run in virtual time, for the gossip guarantees that the rest of Cube relies on."""
 
-from __future__ import annotations
-
 import random
 import statistics
 

@@ -1,7 +1,5 @@
 """Property tests for gossip member merging, packet encoding and the SWIM state machine."""
 
-from __future__ import annotations
-
 import random
 
 from hypothesis import given, settings

@@ -4,8 +4,6 @@ A new task must never write to a volume while an old task that uses it is still 
 desired task must eventually run.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from hypothesis import HealthCheck, event, given, settings

@@ -1,7 +1,5 @@
 """Property tests that the JSON schema accepts every job that Cube parses or renders."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import jsonschema_rs

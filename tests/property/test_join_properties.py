@@ -5,8 +5,6 @@ nodes but one. In that case the nodes may report that they cannot form a cluster
 never form two clusters.
 """
 
-from __future__ import annotations
-
 import hypothesis.strategies as st
 from hypothesis import event, given, settings
 

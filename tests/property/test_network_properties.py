@@ -1,7 +1,5 @@
 """Property tests that the task network routes packets correctly after any sequence of changes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

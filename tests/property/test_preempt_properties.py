@@ -1,7 +1,5 @@
 """Property tests that compare preemption on small clusters with an exhaustive search."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Property tests that following a `cube why` suggestion gets the tasks placed."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

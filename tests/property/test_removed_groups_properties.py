@@ -1,7 +1,5 @@
 """Property tests that a job stays available while one of its groups is being renamed."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from hypothesis import HealthCheck, event, given, settings

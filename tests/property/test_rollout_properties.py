@@ -1,7 +1,5 @@
 """Property tests that rollouts respect their availability limits and finish despite failures."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -4,8 +4,6 @@ The scheduler must match a naive implementation, be deterministic, never overcom
 eventually stop making changes.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 The clusters are larger than those that Hypothesis generates.
 """
 
-from __future__ import annotations
-
 import random
 
 import msgspec

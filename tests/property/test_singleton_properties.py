@@ -9,8 +9,6 @@ always using their full stop timeout. If an agent dies, the supervisor stops its
 lease expires.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import msgspec

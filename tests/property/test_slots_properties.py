@@ -1,7 +1,5 @@
 """Property tests that a job's cached status and slot counts match those computed from scratch."""
 
-from __future__ import annotations
-
 from hypothesis import given, settings
 
 from cube.api.slots import SlotsOfJobs, slots_of_job

@@ -1,7 +1,5 @@
 """Property tests that follow the contents of Docker volumes through rounds and failovers."""
 
-from __future__ import annotations
-
 from hypothesis import given, settings
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Property tests for the state machine, using arbitrary commands in arbitrary order."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Feed generated answers to the parsers of what tasks return, and to the loops that use them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io

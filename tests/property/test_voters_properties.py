@@ -5,8 +5,6 @@ must never cause the cluster to lose its quorum. The number of voters must reach
 enough nodes are alive.
 """
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import given, settings

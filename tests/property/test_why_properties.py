@@ -4,8 +4,6 @@ Planned changes must never be reported as failures. A real failure must still be
 task is being restarted or replaced.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -5,8 +5,6 @@ adversary delays and duplicates the driver's results, and reports some successfu
 failed. The adversary also restarts the agent and changes the leader's decisions.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field
 

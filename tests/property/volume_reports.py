@@ -1,7 +1,5 @@
 """Strategies for what a node reports about its volumes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

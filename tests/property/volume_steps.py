@@ -1,7 +1,5 @@
 """Draw the likely next step of a volume operation or a standby."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -5,8 +5,6 @@ that were not synced are lost. On the wrong descriptor it would end this machine
 `_shut_down` may make that call.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

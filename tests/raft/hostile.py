@@ -4,8 +4,6 @@ Some connections have no credentials. Others use the credentials of a cluster no
 Raft member.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import pickle
@@ -226,7 +224,7 @@ class Attack:
         try:
             async with asyncio.timeout(CONNECT_S_MAX):
                 return await asyncio.open_connection(host, int(port), ssl=context)
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             self.turned_away += 1
             return None
 
@@ -242,7 +240,7 @@ class Attack:
             async with asyncio.timeout(WAIT_S):
                 await writer.drain()
                 await reader.read()
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             pass
         finally:
             writer.transport.abort()

@@ -3,8 +3,6 @@
 The code is loaded by file path, because scripts/ is not a package.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import sys
 from pathlib import Path

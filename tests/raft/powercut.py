@@ -5,8 +5,6 @@ scripts/campaigns/powercut repeats them many times. The parent process records e
 entry as soon as it is reported, and reads terms and votes from each member's status.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from pathlib import Path

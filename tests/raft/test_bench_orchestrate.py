@@ -1,7 +1,5 @@
 """Smoke test for `scripts/bench orchestrate` on a tiny cluster. Timings are not checked."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

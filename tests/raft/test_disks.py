@@ -1,7 +1,5 @@
 """Tests that a power cut can hit only its own disk. A recorder replaces the ioctl in all of them."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import subprocess

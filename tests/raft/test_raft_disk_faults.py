@@ -1,7 +1,5 @@
 """Tests for Raft members with a full or failing disk, and for crashes during a snapshot."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

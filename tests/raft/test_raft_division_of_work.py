@@ -1,7 +1,5 @@
 """Tests that PySyncObj's own code replicates an ordinary write."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Callable

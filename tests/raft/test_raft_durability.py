@@ -5,8 +5,6 @@ test_raft_disk_faults. Only Cube's journal is tested on a full disk, because PyS
 would crash the test process with SIGBUS.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any

@@ -4,8 +4,6 @@ Set CUBE_RAFT_HOSTILE=10000 to run the full attack, which takes minutes and need
 CI runs a shorter attack on every push, with election timeouts suited to a busy machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -5,8 +5,6 @@ fail. The xfail is strict, so the test will flag an upstream fix. `ours` is Cube
 pass.
 """
 
-from __future__ import annotations
-
 import errno
 import re
 from collections.abc import Iterator

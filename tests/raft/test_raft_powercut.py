@@ -4,8 +4,6 @@ The power is cut on a single node or on all nodes at once. Each kind of cut runs
 scripts/campaigns/powercut to run more rounds.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

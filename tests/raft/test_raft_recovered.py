@@ -1,7 +1,5 @@
 """Tests that a Raft member works after disaster recovery and is isolated from the old members."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -4,8 +4,6 @@ The safeguards do not replace any part of the Raft algorithm. Where possible, a 
 unmodified PySyncObj fails.
 """
 
-from __future__ import annotations
-
 import errno
 import io
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that run five real Raft members in virtual time, with fixed seeds or scripted faults."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Build the disk, kernel and initial RAM disk of a Debian server with systemd, but no Docker."""
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 import subprocess

@@ -6,8 +6,6 @@ An emulated host is tens of times slower than any real one, and would spend most
 heartbeats and timeouts. Without KVM, libfaketime therefore slows the clocks of the whole lab.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re
@@ -60,7 +58,7 @@ def eventually(check: Callable[[], object], timeout_s: float = TIMEOUT_S) -> Non
     while True:
         try:
             check()
-        except (AssertionError, CommandFailed):
+        except AssertionError, CommandFailed:
             if time.monotonic() > deadline:
                 raise
             time.sleep(POLL_INTERVAL_S)
@@ -253,7 +251,7 @@ class Host:
         try:
             pid = int((self._directory / "pid").read_text())
             command = Path(f"/proc/{pid}/cmdline").read_bytes()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
         return pid if bytes(self._directory / "disk") in command else None
 

@@ -4,8 +4,6 @@ A visitor writes notes over HTTPS, and keeps a ledger of those that the site con
 Each note is a row and a flushed file.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import secrets

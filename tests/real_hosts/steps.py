@@ -4,8 +4,6 @@ h1 and h2 run only containers, so their services are confined. h3 also runs proc
 returns a line that describes what it saw, and can be repeated.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Records Raft logs and the states they produce, as test data for later releases."""
 
-from __future__ import annotations
-
 import functools
 import json
 import lzma

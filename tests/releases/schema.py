@@ -4,8 +4,6 @@ These formats cover log commands, the cluster state and messages between nodes. 
 schema is stored in this directory.
 """
 
-from __future__ import annotations
-
 import msgspec
 import msgspec.inspect as inspect
 

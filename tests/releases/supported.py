@@ -4,8 +4,6 @@ The releases are listed in `releases.json`, oldest first, and scripts/release ad
 Commit hashes are recorded because a clone may not have the tags.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -3,8 +3,6 @@
 The tests also run on generated logs of this version, which the next release will have to replay.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 Every addition to the formats must have a feature level in cube.model.levels.
 """
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Attacks by an unauthenticated client whose only access is to the agents' network ports."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import os
@@ -93,7 +91,7 @@ def certificate_from_another_ca(target: Target) -> str:
             try:
                 connection.request("GET", "/v1/internal/progress")
                 assert connection.getresponse().status in (401, 403)
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 pass
             refused += 1
     return f"refused by {refused} of {len(target.nodes)} nodes"
@@ -131,7 +129,7 @@ def _send_partial_header(target: Target, node: Node, stack: contextlib.ExitStack
 def _is_answered(target: Target, node: Node) -> bool:
     try:
         return target.ask("operator", "GET", "/v1/nodes", node=node)[0] == 200
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return False
 
 
@@ -270,6 +268,6 @@ def older_tls(target: Target) -> str:
             clear.request("GET", "/v1/livez")
             clear.getresponse()
             raise AssertionError("it speaks without TLS")
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             pass
     return "refused"

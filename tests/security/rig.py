@@ -1,7 +1,5 @@
 """The target of the security tests: three real agents running as root, with TLS and tokens."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json
@@ -195,7 +193,7 @@ class Target:
                 with contextlib.closing(self.connect(node)) as connection:
                     connection.request("GET", "/v1/livez")
                     observed.answers += connection.getresponse().status == 200
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 observed.failures += 1
             observed.slowest_ms = max(
                 observed.slowest_ms, int(1_000 * (time.monotonic() - started_at))

@@ -4,8 +4,6 @@ A test fails if a route is missing from this list or requires a different role. 
 every change to a route's role is reviewed.
 """
 
-from __future__ import annotations
-
 OPEN = """
 GET /v1/livez
 GET /v1/openapi.json

@@ -1,7 +1,5 @@
 """The registry of attacks, shared by the tests and scripts/campaigns/attack."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

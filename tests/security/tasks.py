@@ -1,7 +1,5 @@
 """Attacks from inside a process task, which a deployer submits to an agent running as root."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 The target is three real agents running as root with TLS, as in scripts/campaigns/attack.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 

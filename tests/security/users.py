@@ -1,7 +1,5 @@
 """Attacks by a viewer or a deployer, using only requests that their role allows."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

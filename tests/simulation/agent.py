@@ -1,7 +1,5 @@
 """Runs the production node code (cube.agent.node) on a simulated host."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Serves a simulated agent's full HTTP API within the test process, without a socket."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import io

@@ -1,7 +1,5 @@
 """Run a scenario for many seeds on all cores, keep the results, and group the failures by kind."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import itertools

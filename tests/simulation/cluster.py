@@ -1,14 +1,12 @@
 """A simulated cluster in virtual time: hosts, agents, the network and the invariant checker."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging
 import random
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -24,7 +22,6 @@ from tests.simulation.time import ProcessLoop, Time
 from tests.simulation.volumes import Volumes
 from tests.simulation.watch import Watch
 
-T = TypeVar("T")
 HISTORY_KEPT = 200  # number of recent events kept for failure reports
 DIGEST_EVERY = 100  # interval, in log entries, between comparisons of the nodes' states
 CLIENT_HOST = "world"  # the network location of simulated users
@@ -192,7 +189,7 @@ class Cluster:
         self.hosts[name].forget_agent()
         self.network.changed()
 
-    async def ask(self, name: str, ask: Callable[[Agent], Awaitable[T]], timeout_s: float) -> T:
+    async def ask[T](self, name: str, ask: Callable[[Agent], Awaitable[T]], timeout_s: float) -> T:
         """Send a user's request to the host's agent. Raise Unavailable on failure or timeout."""
 
         async def answer() -> T:

@@ -3,8 +3,6 @@
 Exactly one copy of each desired task must be running, and no other tasks may be running.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 

@@ -1,7 +1,5 @@
 """Inject faults that are aimed at a database's hosts, and at the steps of its failover."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator

@@ -9,8 +9,6 @@ from the true time by as much as a log entry's timestamp did since the copy was 
 With right clocks that is nothing. The bound on a loss is a duration, and gets no allowance.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator
 

@@ -4,8 +4,6 @@ failover_oracle.py checks that nothing bad happens. This module checks that the 
 database comes back in time after a single failure, and all standbys resume after any faults.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import random

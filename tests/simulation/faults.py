@@ -1,7 +1,5 @@
 """Injects random, temporary and possibly overlapping faults into a simulated cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -1,7 +1,5 @@
 """A simulated host. Its state persists whether or not its agent is running."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

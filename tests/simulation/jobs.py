@@ -1,7 +1,5 @@
 """Generates random jobs of every type for simulated users to submit."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

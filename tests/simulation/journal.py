@@ -1,7 +1,5 @@
 """The stored state and the messages of a simulated Raft member."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The simulated Raft leader's handling of proposals and read barriers from other members."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tests.simulation.raft import Member

@@ -1,7 +1,5 @@
 """Implements cube.ports.log.Log on simulated Raft, with proposals, barriers and learners."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

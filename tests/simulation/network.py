@@ -3,13 +3,11 @@
 Addresses have the form host:port.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import random
 from collections.abc import Awaitable, Callable, Container, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from cube.model.errors import CubeError, OutcomeUnknown, Unavailable
 from cube.model.ids import TaskId
@@ -18,7 +16,6 @@ from cube.ports.remote import Redirected
 from tests.simulation.raft import Member, Wire
 from tests.simulation.time import ProcessLoop
 
-T = TypeVar("T")
 DELAY_S = (0.0002, 0.002)  # latency range of a local network
 
 
@@ -111,7 +108,7 @@ class Network:
         now_s = self.now_s()
         return now_s - self._connected_since_s.get((a, b), now_s)
 
-    async def ask(
+    async def ask[T](
         self,
         source: str,
         address: str,

@@ -1,7 +1,5 @@
 """A simulated operator who cordons, drains, adds and removes hosts."""
 
-from __future__ import annotations
-
 import asyncio
 
 from cube.model.lifecycle import NodeStatus

@@ -1,7 +1,5 @@
 """The faults of the outage scenario. Each affects one host, yields, and then repairs itself."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 

@@ -1,7 +1,5 @@
 """Generate the job files of the outage scenario, each with its own way to survive a host or not."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from typing import Any

@@ -5,8 +5,6 @@ from Cube's state. It gets its messages from the production notify loop, and rea
 the real `cube status`. tests/faults/observer.py judges each round.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

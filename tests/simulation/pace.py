@@ -5,8 +5,6 @@ periods. Simulating an hour then takes about a second. The longer intervals affe
 agents notice events.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection, Iterable, Iterator
 

@@ -1,9 +1,7 @@
 """Simulates cube.ports.remote.RemoteNodes by calling other agents as the internal API does."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import cube
 from cube.agent.cluster_view import ClusterView
@@ -28,8 +26,6 @@ from cube.ports.cluster import BootstrapView, JoinGrant, JoinRequest, LogRequest
 from cube.ports.log import Progress, RaftRole
 from cube.ports.remote import Redirected
 from tests.simulation.network import Network, host_of
-
-T = TypeVar("T")
 
 
 class PeerAgent(Protocol):
@@ -56,7 +52,7 @@ class Peers:
         self._clock = clock
         self._digests = digests
 
-    async def _ask(
+    async def _ask[T](
         self,
         address: str,
         answer: Callable[[PeerRequestHandler], Awaitable[T]],

@@ -4,8 +4,6 @@ Cube either had each of these bugs in the past or is designed to prevent it. Eac
 one bug by patching Cube's code.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

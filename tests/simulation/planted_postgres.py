@@ -3,8 +3,6 @@
 They are the nine broken variants of the model with which the rules were designed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Any

@@ -5,8 +5,6 @@ commits that were acknowledged to it. Only a restore or a failover that a user a
 a new ledger, and the data that Cube deletes or overwrites must be complete somewhere else.
 """
 
-from __future__ import annotations
-
 import dataclasses
 
 from cube.agent.dependencies import Outside

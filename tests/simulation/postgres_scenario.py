@@ -5,8 +5,6 @@ after a single failure, that a hiccup changes nothing, and that every database i
 sync again after any faults.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

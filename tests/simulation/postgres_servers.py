@@ -4,8 +4,6 @@ A server outlives the agent, and dies with its task. As in PostgreSQL, commits b
 wait for a standby only once the checkpointer has read the setting. A position counts WAL records.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import itertools

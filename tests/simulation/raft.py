@@ -7,8 +7,6 @@ messages that take time and can be lost. A member persists its state before it s
 Source: Ongaro, Consensus: Bridging Theory and Practice (2014), chapters 3, 4, 6 and 9.6 (pre-vote).
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

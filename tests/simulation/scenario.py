@@ -4,8 +4,6 @@ The scenario forms a cluster and then runs two rounds. In each round, users work
 injected, the cluster converges, and an idle period follows.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -1,7 +1,5 @@
 """Checks that every scheduled run of a cron job is handled exactly once."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from cube.model.cluster import ClusterState, Job

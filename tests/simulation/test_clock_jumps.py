@@ -1,7 +1,5 @@
 """Tests that leadership and cluster time settle after several clocks have jumped at once."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 

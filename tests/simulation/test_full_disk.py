@@ -6,8 +6,6 @@ Each scenario runs in its own process. The coroutines of killed agents run their
 they are garbage collected, and that code would fail without an event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

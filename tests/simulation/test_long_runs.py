@@ -1,7 +1,5 @@
 """Tests of long runs, which can be resumed, and which group their failures."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

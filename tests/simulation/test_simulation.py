@@ -1,7 +1,5 @@
 """Tests that run simulated clusters with fixed seeds and check that injected bugs are found."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

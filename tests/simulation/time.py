@@ -5,8 +5,6 @@ it resumes. Nothing waits in real time and executor calls run inline, so a run i
 its seed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import heapq

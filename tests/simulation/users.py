@@ -3,8 +3,6 @@
 Users retry each request until its outcome is known.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 
@@ -62,7 +60,7 @@ class User:
                 status, response_body = await self.cluster.ask(
                     name, lambda agent: agent.served.ask(method, path, body, key), REQUEST_TIMEOUT_S
                 )
-            except (Unavailable, OutcomeUnknown):
+            except Unavailable, OutcomeUnknown:
                 await asyncio.sleep(self.rng.uniform(0.1, 2.0))
                 continue
             self.cluster.note(f"{self.name} {what}: {status}")

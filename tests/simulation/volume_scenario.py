@@ -4,8 +4,6 @@ tests/simulation/volumes.py checks every write. This module checks that all oper
 every task ends up running with the latest data, and that obsolete copies are deleted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

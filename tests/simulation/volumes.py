@@ -5,13 +5,11 @@ from backups are simulated. Every write is treated as acknowledged and is checke
 simulator's own count of writes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import functools
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from cube.agent.dependencies import Outside
 from cube.agent.node import Loops
@@ -45,7 +43,6 @@ if TYPE_CHECKING:
     from tests.simulation.agent import Agent
     from tests.simulation.cluster import Cluster
 
-T = TypeVar("T")
 WRITE_INTERVAL_S = 0.7
 WRITE_BYTES = 1 << 20
 STALL_S = 30.0  # the transfer gives up if the source does not respond for this long
@@ -183,7 +180,9 @@ class Volumes:
     def check_expendable(self, host: Host, data: Data) -> None:
         """Fail if the copy, which is about to be deleted or overwritten, must be kept."""
 
-    async def ask(self, target: Host, node_id: NodeId, ask: Callable[[Agent], Awaitable[T]]) -> T:
+    async def ask[T](
+        self, target: Host, node_id: NodeId, ask: Callable[[Agent], Awaitable[T]]
+    ) -> T:
         """Send a transfer's request from the target to the source node, or raise VolumeFailed."""
         cluster, source = self.cluster, node_id.removeprefix("id-")
 
@@ -360,7 +359,7 @@ class Transfer:
         await asyncio.sleep(self._target.rng.uniform(0.1, 8.0))
         self._store(found, is_whole=True)
 
-    async def _ask(self, ask: Callable[[Agent], Awaitable[T]]) -> T:
+    async def _ask[T](self, ask: Callable[[Agent], Awaitable[T]]) -> T:
         return await self._volumes.ask(self._target, self._request.source, ask)
 
     async def _read(self, source: Agent) -> dict[str, Data]:

@@ -1,7 +1,5 @@
 """Invariants that must hold at all times, checked against the simulator's ground truth."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from cube.cluster.state_feed import StateFeed

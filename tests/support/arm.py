@@ -1,7 +1,5 @@
 """Run arm64 programs under QEMU's user-mode emulation, without changing the host's binfmt_misc."""
 
-from __future__ import annotations
-
 import shlex
 
 import pytest

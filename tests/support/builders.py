@@ -1,7 +1,5 @@
 """Builders for model objects in tests, and a manually driven state machine."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ Commands run in the test process, which is a hundred times cheaper than starting
 Tests that need a real terminal or signals must start a real process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """A simulated cluster to which tests deploy the compose project `shop`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import replace

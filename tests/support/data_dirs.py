@@ -1,7 +1,5 @@
 """Builds a realistic node data directory without running an agent."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

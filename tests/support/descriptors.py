@@ -1,7 +1,5 @@
 """A helper that makes this process temporarily run out of file descriptors."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import resource

@@ -3,8 +3,6 @@
 pytest itself waits until the end of the run, which may be an hour later.
 """
 
-from __future__ import annotations
-
 import pytest
 
 

@@ -1,7 +1,5 @@
 """Read the complete output of a command that runs in a container."""
 
-from __future__ import annotations
-
 import docker
 import docker.errors
 

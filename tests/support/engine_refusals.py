@@ -5,8 +5,6 @@ Docker Engine API request. The API is used because Docker's CLI rewrites some of
 before the engine sees them.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 Body = dict[str, Any]

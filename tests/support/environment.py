@@ -1,7 +1,5 @@
 """Gives tests the same environment on every machine, so that CI sees the bugs that users see."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import signal

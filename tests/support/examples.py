@@ -1,7 +1,5 @@
 """Scales the number of generated examples per test by a factor set in tests/support/suites.py."""
 
-from __future__ import annotations
-
 import os
 
 SCALE = float(os.environ.get("CUBE_TEST_EXAMPLES", "1"))

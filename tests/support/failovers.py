@@ -1,7 +1,5 @@
 """A scheduler cluster whose volumes have a standby, with helpers for rounds and failovers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cube.data.protection.project_leases import needing_project_lease

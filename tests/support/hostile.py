@@ -4,8 +4,6 @@ Each body is as expensive to process as the size limit allows. Tests and a bench
 measure how long one request can block a node.
 """
 
-from __future__ import annotations
-
 import json
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 They are derived from the model's documentation rather than from the code of `apply`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from cube.data.protection.set_plans import plan_set

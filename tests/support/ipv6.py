@@ -1,7 +1,5 @@
 """Helpers for tests that need the host's IPv6 loopback address."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

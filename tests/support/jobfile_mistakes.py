@@ -1,7 +1,5 @@
 """Job files that each contain one mistake, with the expected error path and message."""
 
-from __future__ import annotations
-
 ROOT = 'type = "service"\n[groups.g]\nimage = "i"\n'
 GROUP = 'name = "j"\ntype = "service"\n[groups.g]\nimage = "i"\n'
 PORT = GROUP + "ports.http.target = 80\n"

@@ -1,7 +1,5 @@
 """Users for the logins of sites. libxcrypt made the hashes, with the lowest cost."""
 
-from __future__ import annotations
-
 import base64
 
 ANN = "ann:$2b$04$NcEI4D51HDzNatY4p8kLwuyptuXvvxSaTFLPP1j4rKa.piWsuanLe"

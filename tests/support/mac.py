@@ -4,8 +4,6 @@ The imitation lacks /proc, the names that Python has only on Linux, and the libr
 pyproject.toml installs only there. As on macOS, poll() rejects terminals and other devices.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

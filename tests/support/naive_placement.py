@@ -4,8 +4,6 @@ It shares the real scheduler's filters and scoring formulas (cube.scheduler.scor
 search code. A property test and a benchmark compare the placements of the two schedulers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

@@ -4,8 +4,6 @@ Each pytest-xdist worker has its own range, so concurrent tests never get the sa
 are below the range that the kernel uses for outgoing connections.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import socket

@@ -1,7 +1,5 @@
 """Builders for the tests of a streaming standby."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock, Mock
 
 from cube.postgres.core.servers import Server

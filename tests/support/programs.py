@@ -1,7 +1,5 @@
 """Find the system tools that tests need, and skip the tests whose tools are missing."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The condition that an end-to-end test awaits before it cuts a protected project's power."""
 
-from __future__ import annotations
-
 from tests.e2e.harness import Json, Node
 
 REQUEST_TIMEOUT_S = 30  # a forecast is slow on a busy machine

@@ -1,7 +1,5 @@
 """Helpers that build OCI images in memory and push them to a registry as a client would."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field
 from io import BytesIO

@@ -1,7 +1,5 @@
 """In-process clusters of fake, simulated or real Raft logs, with a common test interface."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Iterator
@@ -278,7 +276,7 @@ async def propose_until_committed(log: Log, data: bytes, deadline_s: float = 15.
         while True:
             try:
                 await log.propose(data, 1_000)
-            except (Unavailable, OutcomeUnknown):
+            except Unavailable, OutcomeUnknown:
                 await asyncio.sleep(0.01)
             else:
                 return

@@ -1,7 +1,5 @@
 """TLS identities for Raft members in tests, issued by a test CA."""
 
-from __future__ import annotations
-
 import ssl
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Shell code for Restic.run that makes restic hang while it holds a lock."""
 
-from __future__ import annotations
-
 
 def hanging_script(*, is_exclusive: bool) -> str:
     """Return a script whose restic stops for good, so that it cannot remove its lock either.

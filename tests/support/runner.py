@@ -5,8 +5,6 @@ Tests start agents and tasks that are designed to outlive their parent. This pro
 exits.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import ctypes

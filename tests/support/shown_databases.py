@@ -1,7 +1,5 @@
 """A database with a streaming standby in each of the states that users are shown."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.ids import TaskId

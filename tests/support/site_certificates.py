@@ -1,7 +1,5 @@
 """Creates TLS certificates for websites, like those that a user would supply."""
 
-from __future__ import annotations
-
 import datetime
 
 from cryptography import x509

@@ -1,7 +1,5 @@
 """A node's real request log in a directory, fed with lines like those that Caddy writes."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The suites that scripts/test runs."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

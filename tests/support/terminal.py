@@ -1,7 +1,5 @@
 """A minimal terminal emulator that supports only the escape sequences that Cube prints."""
 
-from __future__ import annotations
-
 import codecs
 import re
 

@@ -4,8 +4,6 @@ CPU time covers pytest and the child processes that it has waited for, such as a
 daemons, such as Docker engines and their containers.
 """
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict
 from collections.abc import Generator, Mapping

@@ -4,16 +4,12 @@ Long sleeps finish instantly and every run is deterministic. Work that is handed
 at once instead. Sockets and subprocesses are not supported.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 # the wall-clock time that corresponds to event loop time 0
 from tests.support.builders import START_MS
-
-T = TypeVar("T")
 
 
 class _JumpingSelector:
@@ -39,7 +35,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def time(self) -> float:
         return self.virtual_s
 
-    def run_in_executor(  # type: ignore[override]
+    def run_in_executor[T](  # type: ignore[override]
         self, executor: object, func: Callable[..., T], *args: Any
     ) -> asyncio.Future[T]:
         async def call() -> T:
@@ -65,7 +61,7 @@ class VirtualClock:
         return round(asyncio.get_running_loop().time() * 1000)
 
 
-def run_virtual(main: Coroutine[Any, Any, T]) -> T:
+def run_virtual[T](main: Coroutine[Any, Any, T]) -> T:
     """Run `main` in virtual time, cancel any leftover tasks, and return its result."""
     loop = VirtualLoop()
     failures: list[dict[str, Any]] = []

@@ -1,7 +1,5 @@
 """Helpers that drive moves, backups and restores through a test's state machine."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

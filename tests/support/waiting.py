@@ -1,7 +1,5 @@
 """A polling helper for conditions that have no event to wait on."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ tests/e2e/jobs/test_examples_run.py runs the examples. tests/documented/pages.py
 cannot be run.
 """
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the hand-written documentation stays short enough to be read."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that links in the docs resolve and that every page mentioned in code or docs exists."""
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests that the messages quoted in the `Cube says` columns of the docs exist in the code."""
 
-from __future__ import annotations
-
 import ast
 import functools
 import re

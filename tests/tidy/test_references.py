@@ -1,7 +1,5 @@
 """Tests that the generated reference tables in the docs match the code."""
 
-from __future__ import annotations
-
 import importlib
 import re
 from pathlib import Path

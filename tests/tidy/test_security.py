@@ -1,7 +1,5 @@
 """Tests that docs/SECURITY.md stays short, and that each of its promises is tested."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

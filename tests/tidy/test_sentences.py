@@ -1,7 +1,5 @@
 """Tests for scripts/tools/sentences, which finds code that depends on a message's wording."""
 
-from __future__ import annotations
-
 import runpy
 from pathlib import Path
 

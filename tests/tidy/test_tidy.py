@@ -1,7 +1,5 @@
 """Tests for project conventions that no linter checks. Each failure message explains the fix."""
 
-from __future__ import annotations
-
 import ast
 import functools
 import re

@@ -1,7 +1,5 @@
 """Tests of the statistics that `scripts/bench everyday` reports."""
 
-from __future__ import annotations
-
 import runpy
 from pathlib import Path
 

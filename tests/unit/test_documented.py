@@ -1,7 +1,5 @@
 """Tests that the harness in tests/documented/ detects broken documentation examples."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

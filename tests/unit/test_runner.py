@@ -1,7 +1,5 @@
 """Tests for scripts/test: test selection, exit status and cleanup."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -3,14 +3,11 @@
 This is used to tear down a temporary cluster and when a host leaves its cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from cube.agent.drivers import TASKS_DIRECTORY, make_drivers
 from cube.config import Config
@@ -31,8 +28,6 @@ from cube.network.adapters.linux.network import RECORD_FILE, LinuxNetwork
 from cube.ports.driver import Driver
 from cube.trust.joining.record import read_record
 from cube.volumes.adapters.toolbox import Toolbox
-
-T = TypeVar("T")
 
 
 async def end_tasks(config: Config, grace_ms: int = 0, *, purge: bool = False) -> int:
@@ -147,7 +142,7 @@ def delete_volumes(config: Config, names: Iterable[str]) -> list[str]:
     return left
 
 
-async def _call(config: Config, function: Callable[[Client], T]) -> T:
+async def _call[T](config: Config, function: Callable[[Client], T]) -> T:
     engine = Engine(DockerSettings(host=config.drivers.docker.host or None))
     try:
         return await engine.call(function)

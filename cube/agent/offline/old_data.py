@@ -3,8 +3,6 @@
 The check only reads, so that the old release can still use the directory afterwards.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec
@@ -25,6 +23,6 @@ def has_old_data(data_dir: Path) -> bool:
     try:
         with (data_dir / RECORD).open("rb") as file:
             record = msgspec.json.decode(file.read(RECORD_BYTES_MAX), type=_Format)
-    except (OSError, msgspec.MsgspecError, ValueError, RecursionError):
+    except OSError, msgspec.MsgspecError, ValueError, RecursionError:
         return False  # a damaged record is reported later, when it is loaded
     return record.cluster_id is not None and record.data_format < DATA_FORMAT

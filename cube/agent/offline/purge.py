@@ -1,7 +1,5 @@
 """Delete a node's volumes and images from Docker Engine, for `cube agent uninstall --purge`."""
 
-from __future__ import annotations
-
 import contextlib
 from functools import partial
 from pathlib import Path
@@ -53,7 +51,7 @@ def _adoptions(data_dir: Path, node_id: NodeId) -> IsAdopted:
     """Return a predicate that matches adopted volumes, or no volumes if the log is damaged."""
     try:
         storage = replayed(read_contents(data_dir / "raft")).storage
-    except (CubeError, OSError):
+    except CubeError, OSError:
         return lambda _: False
     return partial(storage.is_adopted, node_id=node_id)
 

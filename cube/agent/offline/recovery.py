@@ -5,8 +5,6 @@ other members are abandoned. The new log records their removal, and their Raft c
 rejected because their log history no longer matches.
 """
 
-from __future__ import annotations
-
 import datetime
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,14 +1,11 @@
 """Read a saved cluster from the backup repository, on a host that runs no agent yet."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil
 import tempfile
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
-from typing import TypeVar
 
 from cube.agent.images import DIRECTORY
 from cube.agent.offline.restore import Saved, read_keys, read_saved
@@ -23,8 +20,6 @@ from cube.volumes.adapters.restic import Restic
 from cube.volumes.adapters.restic_cluster import KEYS_FILE, STATE_FILE, download, list_snapshots
 from cube.volumes.adapters.toolbox import Toolbox
 from cube.volumes.core.cluster_backups import ClusterSnapshot, Part, images_for, states_matching
-
-T = TypeVar("T")
 
 
 class OfflineRepository:
@@ -84,7 +79,7 @@ class OfflineRepository:
     def _download(self, id_: str, part: Part, parent: Path) -> Path:
         return self._call(lambda restic: download(restic, id_, part, parent))
 
-    def _call(self, work: Callable[[Restic], Awaitable[T]]) -> T:
+    def _call[T](self, work: Callable[[Restic], Awaitable[T]]) -> T:
         async def run() -> T:
             engine = Engine(DockerSettings(host=self._engine_host or None))
             try:

@@ -1,7 +1,5 @@
 """Restore a saved state into an empty data directory, as a cluster with a single voter."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable
@@ -131,7 +129,7 @@ def read_keys(path: Path) -> NodeKeys:
         data = file.read(KEYS_BYTES_MAX)
     try:
         return msgspec.json.decode(data, type=NodeKeys)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         raise BadPacket(f"{path} is not a node's key file") from None
 
 

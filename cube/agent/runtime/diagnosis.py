@@ -3,8 +3,6 @@
 The lines are kept in memory, because the destination of the agent's standard error is unknown.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import platform
@@ -76,5 +74,5 @@ def _read_word(path: str, number: int = 0) -> str:
     """Return the file's whitespace-separated word at index `number`, or "" if there is none."""
     try:
         return Path(path).read_text().split()[number]
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return ""

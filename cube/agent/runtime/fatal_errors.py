@@ -1,7 +1,5 @@
 """Errors and exit codes for failures that only an operator can fix."""
 
-from __future__ import annotations
-
 import logging
 import os
 

@@ -9,8 +9,6 @@ Frozen objects that later become cyclic garbage, such as connections that were o
 collected a few times a day while the agent is idle.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import gc

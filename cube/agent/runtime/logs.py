@@ -1,7 +1,5 @@
 """Write the agent's log to standard error as text or JSON, with level prefixes for systemd's journal."""
 
-from __future__ import annotations
-
 import datetime
 import json
 import logging
@@ -24,7 +22,7 @@ def is_journal(stream: TextIO) -> bool:
     """Return True if the stream goes to systemd's journal. See JOURNAL_STREAM in systemd.exec(5)."""
     try:
         found = os.fstat(stream.fileno())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return os.environ.get("JOURNAL_STREAM") == f"{found.st_dev}:{found.st_ino}"
 

@@ -1,16 +1,11 @@
 """Decide which configuration changes an agent applies on SIGHUP and which need a restart."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
-from typing import TypeVar
 
 import msgspec
 
 from cube.config import Config
 from cube.config.sections import key_of
-
-S = TypeVar("S", bound=msgspec.Struct)
 
 APPLIED = frozenset(
     (
@@ -105,7 +100,7 @@ def _flatten(section: msgspec.Struct, prefix: str = "") -> dict[str, object]:
     return flat
 
 
-def _replace_nested(section: S, keys: Sequence[str], value: object) -> S:
+def _replace_nested[S: msgspec.Struct](section: S, keys: Sequence[str], value: object) -> S:
     first, *others = keys
     name = next(
         field.name for field in msgspec.structs.fields(section) if key_of(field.name) == first

@@ -1,7 +1,5 @@
 """Send readiness, status and watchdog notifications to the host's service manager."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from typing import Protocol

@@ -4,8 +4,6 @@ The cluster's proxy normally serves this path on port 80. If another program is 
 program can forward the path to this handler.
 """
 
-from __future__ import annotations
-
 from aiohttp import web
 
 from cube.api.call import Call

@@ -1,7 +1,5 @@
 """Handlers for /v1/apps, which manage the resource names that each application owns or may use."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

@@ -5,8 +5,6 @@ task in that format is a job with one task. Its ID is stored in the job's meta, 
 of five numbers.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 
 from aiohttp import web

@@ -4,8 +4,6 @@ Files are read once at startup, so request data never becomes a file system path
 a hash of the content, so browsers can cache them forever and never mix two releases.
 """
 
-from __future__ import annotations
-
 import functools
 import gzip
 import hashlib

@@ -1,7 +1,5 @@
 """Handlers for /v1/dns, the DNS records of the sites."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.api import query

@@ -4,8 +4,6 @@ The state does not record whether a stopped task was healthy. Each response ther
 tasks that had to leave, with their health, and the caller sends that list back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 
 import msgspec

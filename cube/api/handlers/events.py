@@ -4,8 +4,6 @@ Each stream reads from the node's event buffer at its own pace, so a slow client
 A client that falls too far behind receives a `reset` event and must read the state again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Iterator, Sequence

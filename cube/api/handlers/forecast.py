@@ -5,8 +5,6 @@ A forecast always covers the whole cluster, because applications compete for roo
 token sees only its own jobs in the result.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Hashable, Iterable, Iterator, Sequence

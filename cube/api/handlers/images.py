@@ -1,7 +1,5 @@
 """Handlers for /v1/images, which show the images stored in the cluster and the jobs that use them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 

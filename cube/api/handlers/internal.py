@@ -1,7 +1,5 @@
 """Handlers for /v1/internal, the node-to-node API. User clients never call these routes."""
 
-from __future__ import annotations
-
 import re
 
 import msgspec

@@ -4,8 +4,6 @@ If a file turns out to be damaged while it is being sent, the response is aborte
 fetches the rest from another node and verifies the hash of the whole blob.
 """
 
-from __future__ import annotations
-
 import logging
 from http import HTTPStatus
 

@@ -1,7 +1,5 @@
 """The handler for /metrics, which exports measurements and cluster state in Prometheus text format."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter

@@ -1,7 +1,5 @@
 """The handler for /v1/nodes/{node}/debug, which collects any node's diagnostics for a bug report."""
 
-from __future__ import annotations
-
 import msgspec
 from aiohttp import web
 

@@ -1,7 +1,5 @@
 """Handlers for /v1/nodes/{node}/gc, which preview and run garbage collection on the named node."""
 
-from __future__ import annotations
-
 from cube.api import forwarding
 from cube.api.bodies import read_empty_body
 from cube.api.call import Call, Reply

@@ -1,7 +1,5 @@
 """Handlers for /v1/nodes, which list, drain, cordon, label and remove nodes."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 

@@ -1,7 +1,5 @@
 """Handlers for /v1/attention and /v1/notifications."""
 
-from __future__ import annotations
-
 from urllib.parse import urlsplit
 
 import msgspec

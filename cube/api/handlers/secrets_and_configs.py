@@ -4,8 +4,6 @@ Secret values are write-only. They never appear in a response or an error, and t
 record holds only a fingerprint.
 """
 
-from __future__ import annotations
-
 import msgspec
 from aiohttp import web
 

@@ -1,7 +1,5 @@
 """Handlers for /v1/services, which list the addresses of each service's healthy tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import msgspec

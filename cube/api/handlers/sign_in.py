@@ -1,7 +1,5 @@
 """Handlers that sign a browser in with a one-time code from `cube ui`. See sign_in_codes."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.api.bodies import read_empty_body, read_json

@@ -1,7 +1,5 @@
 """The handler for /v1/summary. The rules are in cube.api.project_summaries."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from cube.api.call import Call, Reply

@@ -1,7 +1,5 @@
 """Handlers for /v1/tokens, which manage API tokens. A token's secret is shown only on creation."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.api import query

@@ -3,8 +3,6 @@
 A volume is deleted from its node's disk only on request, and only if no job uses it.
 """
 
-from __future__ import annotations
-
 import contextlib
 from http import HTTPStatus
 from urllib.parse import quote

@@ -6,8 +6,6 @@ which blocks the event loop if a body consists of thousands of tiny chunks, or i
 sends thousands of tiny frames.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -9,8 +9,6 @@ The drawback is that an attacker who opens 384 connections within the time of on
 out other unauthenticated clients at the same address.
 """
 
-from __future__ import annotations
-
 import ipaddress
 
 import msgspec

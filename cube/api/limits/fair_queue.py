@@ -8,8 +8,6 @@ one caller. `scripts/bench api_blocking` measures how a viewer's most expensive 
 event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

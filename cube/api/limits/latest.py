@@ -1,18 +1,13 @@
 """Share one run of slow work among requests, and keep its result for a while."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable
-from typing import Generic, TypeVar
 
 from cube.asyncutil.background_tasks import BackgroundTasks
 from cube.ports.clock import Clock
 
-T = TypeVar("T")
 
-
-class Latest(Generic[T]):
+class Latest[T]:
     """The latest result of work that runs once at a time, and goes on if its caller stops waiting."""
 
     def __init__(self, clock: Clock) -> None:

@@ -4,8 +4,6 @@ Each kind of request has its own concurrency limit, so clients that follow logs 
 clients that wait for a deployment.
 """
 
-from __future__ import annotations
-
 import enum
 from collections import Counter
 from collections.abc import Mapping

@@ -1,14 +1,9 @@
 """Queue slow requests to the engine or the repository, with operators in a queue of their own."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from cube.asyncutil.background_tasks import BackgroundTasks
-
-T = TypeVar("T")
 
 
 class ToolSlots:
@@ -23,7 +18,7 @@ class ToolSlots:
         self._others = asyncio.Semaphore(count)
         self._tasks = BackgroundTasks()
 
-    async def run(
+    async def run[T](
         self, work: Callable[[], Awaitable[T]], timeout_s: float | None, *, is_operator: bool
     ) -> T:
         """Run `work` in a slot. Cancel it and raise TimeoutError after `timeout_s`, queueing included.

@@ -3,8 +3,6 @@
 A chunk usually holds a single line, and passing it on alone costs ten times as much as reading it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator
@@ -17,8 +15,8 @@ BATCH_BYTES = 64 * 1024
 
 
 async def in_batches(
-    chunks: AsyncGenerator[LogChunk | None, None],
-) -> AsyncGenerator[list[LogChunk | None], None]:
+    chunks: AsyncGenerator[LogChunk | None],
+) -> AsyncGenerator[list[LogChunk | None]]:
     """Yield the chunks in batches, each of which ends when it is full or `chunks` has to wait.
 
     At most one chunk is read ahead while the caller handles a batch. An error is raised after the

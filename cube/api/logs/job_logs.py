@@ -4,8 +4,6 @@ The node that receives the request reads the output of its own tasks, and sends 
 other node for the rest.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping
@@ -331,7 +329,7 @@ class JobOutput:
         response = new_response(NDJSON)
         return await relay(self._call, response, self._pieces(), follow=True, heartbeat=heartbeat)
 
-    async def _pieces(self) -> AsyncGenerator[bytes, None]:
+    async def _pieces(self) -> AsyncGenerator[bytes]:
         merged = self._merged
         log = self._wanted.log
         try:
@@ -353,7 +351,7 @@ class JobOutput:
         finally:
             await merged.close()
 
-    async def _past(self) -> AsyncGenerator[list[LogLine], None]:
+    async def _past(self) -> AsyncGenerator[list[LogLine]]:
         timeout_s = PATIENCE_S if self._wanted.log.follow else HISTORY_TIMEOUT_S
         timeout_s *= 1 if self._is_for_node else REMOTE_TIMEOUT_FACTOR
         async with contextlib.aclosing(self._merged.past(timeout_s)) as batches:
@@ -439,7 +437,7 @@ class JobOutput:
 
     async def _read_node(
         self, node_id: NodeId, extra: Mapping[str, str], log_query: LogQuery
-    ) -> AsyncGenerator[Batch, None]:
+    ) -> AsyncGenerator[Batch]:
         """Yield the job's output from another node. `extra` is added to the query.
 
         May raise Problem, Unavailable or ClientError.
@@ -511,7 +509,7 @@ async def _raise_remote_error(upstream: aiohttp.ClientResponse) -> None:
         raise Unavailable(problem.detail)
 
 
-async def _lines_of(pieces: AsyncIterator[bytes]) -> AsyncGenerator[Batch, None]:
+async def _lines_of(pieces: AsyncIterator[bytes]) -> AsyncGenerator[Batch]:
     """Decode another node's NDJSON stream into batches of lines. Raise Unavailable if it is malformed."""
     rest = b""
     async for piece in pieces:

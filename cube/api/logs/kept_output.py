@@ -1,7 +1,5 @@
 """Read the output that this node keeps of failed attempts, as lines."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncGenerator, Container, Sequence
 
@@ -34,7 +32,7 @@ def by_source(failures: Sequence[Failure]) -> list[list[Failure]]:
 
 async def read_kept(
     call: Call, failures: Sequence[Failure], read_tasks: Container[TaskId], wanted: LogQuery
-) -> AsyncGenerator[Batch, None]:
+) -> AsyncGenerator[Batch]:
     """Yield each failure's output, and then a notice of how it ended. May raise Problem or Unavailable.
 
     The caller reads `read_tasks` from their drivers, so output that a driver still has is omitted.

@@ -1,7 +1,5 @@
 """Split a driver's output chunks into lines, order them and encode them as JSON, without any I/O."""
 
-from __future__ import annotations
-
 import bisect
 import itertools
 import operator

@@ -4,8 +4,6 @@ A source is a task or a whole node. If a source fails, one notice is emitted and
 from the last position.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter
@@ -32,7 +30,7 @@ REMEMBERED_LINES_MAX = 5_000
 RETRY_S = 1.0
 RETRY_S_MAX = 15.0
 
-Source = Callable[[LogQuery], AsyncGenerator[Batch, None]]
+Source = Callable[[LogQuery], AsyncGenerator[Batch]]
 # a source's name, its lines, and the event that resumes the source if it is paused
 _Entry = tuple[str, Batch, asyncio.Event | None]
 
@@ -87,7 +85,7 @@ class MergedLines:
         with contextlib.suppress(asyncio.QueueFull):
             self._queue.put_nowait(("", [], None))
 
-    async def past(self, timeout_s: float) -> AsyncGenerator[list[LogLine], None]:
+    async def past(self, timeout_s: float) -> AsyncGenerator[list[LogLine]]:
         """Yield the past lines of all sources in time order, buffering one batch per source.
 
         If a source sends nothing for `timeout_s`, a notice is emitted and its lines are delivered

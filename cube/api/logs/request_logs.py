@@ -1,7 +1,5 @@
 """The handler for /v1/jobs/{job}/requests, which merges the access logs of all nodes' proxies."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncGenerator
@@ -74,9 +72,7 @@ class _RequestSources:
             merged.add(STREAM, name, partial(self._read, traffic.log, name), log_query)
         return True
 
-    async def _read(
-        self, log: RequestLog, node: str, wanted: LogQuery
-    ) -> AsyncGenerator[Batch, None]:
+    async def _read(self, log: RequestLog, node: str, wanted: LogQuery) -> AsyncGenerator[Batch]:
         """Yield this node's requests. May raise Problem or Unavailable."""
         job_id = self._job.id
         group = self._wanted.tasks.group

@@ -1,7 +1,5 @@
 """Decide which tasks a job's log stream reads and when the stream is complete. This module does no I/O."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """The handler for /v1/tasks/{task}/logs. Any node can serve it by fetching from the task's node."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import datetime
@@ -166,7 +164,7 @@ async def _json(call: Call, task: Task, wanted: LogQuery) -> AsyncIterator[bytes
                 yield piece
 
 
-async def read_lines(call: Call, task: Task, wanted: LogQuery) -> AsyncGenerator[Batch, None]:
+async def read_lines(call: Call, task: Task, wanted: LogQuery) -> AsyncGenerator[Batch]:
     """Yield the output lines of a local task in batches. May raise DriverFailed or Problem."""
     lines = Lines(task.name, task.id, call.api.cluster.state().name_of_node(task.node_id))
     # Keep the reader slot after the driver's stream closes, because any incomplete last lines still
@@ -198,9 +196,7 @@ def _as_lines(lines: Lines, chunks: list[LogChunk | None], follow: bool) -> Iter
     yield found
 
 
-async def _chunks(
-    call: Call, task: Task, wanted: LogQuery
-) -> AsyncGenerator[LogChunk | None, None]:
+async def _chunks(call: Call, task: Task, wanted: LogQuery) -> AsyncGenerator[LogChunk | None]:
     """Yield the output chunks from all of a task's attempts.
 
     Yield None each time the driver's stream ends. A driver follows only one attempt, so this
@@ -223,7 +219,7 @@ async def _chunks(
         wanted = msgspec.structs.replace(wanted, tail=None, since_ms=latest_ms, marks_past=False)
 
 
-async def from_driver(call: Call, task: Task, wanted: LogQuery) -> AsyncGenerator[LogChunk, None]:
+async def from_driver(call: Call, task: Task, wanted: LogQuery) -> AsyncGenerator[LogChunk]:
     """Yield the output that the task's driver has. May raise DriverFailed."""
     chunks = call.api.cluster.local_tasks.logs(
         task,
@@ -241,9 +237,7 @@ async def from_driver(call: Call, task: Task, wanted: LogQuery) -> AsyncGenerato
             await close()
 
 
-async def _past_then_live(
-    call: Call, task: Task, wanted: LogQuery
-) -> AsyncGenerator[LogChunk, None]:
+async def _past_then_live(call: Call, task: Task, wanted: LogQuery) -> AsyncGenerator[LogChunk]:
     """Yield all past output, then END_OF_PAST, then new output.
 
     Drivers mark the end of past output only if `tail` is given, and they limit how large `tail` can

@@ -1,7 +1,5 @@
 """Build the OpenAPI 3.1 document from the routes and their handlers' types and docstrings."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """The handler for GET /v1/openapi.json. The generator is imported on first use, to keep startup fast."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import gzip

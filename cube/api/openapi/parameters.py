@@ -4,8 +4,6 @@ If a parameter's meaning depends on the resource, its key starts with the resour
 `logs.since`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from cube.api.handlers.events import TOPICS

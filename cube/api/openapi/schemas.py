@@ -1,7 +1,5 @@
 """Generate JSON schemas for request and response bodies from the structs that encode them."""
 
-from __future__ import annotations
-
 import enum
 import re
 from collections.abc import Collection, Iterable, Mapping

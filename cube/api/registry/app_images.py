@@ -4,11 +4,8 @@ cube.model.images.layers explains the attack. Tokens that are not restricted to 
 read every image, so their pushes are not checked.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
-from typing import TypeVar
 
 from cube.api.call import DIFF_IDS_MAX, Call
 from cube.api.registry.manifests import blobs_of, read_manifest
@@ -21,7 +18,6 @@ from cube.model.images.manifests import MANIFESTS, Manifest
 UNPACKED_BYTES_MAX = 64 << 30
 # one step unpacks to at most 64 MiB, so other pushes do not have to wait long
 STEP_BYTES = 64 << 10
-T = TypeVar("T")
 
 
 class AppImageCheck:
@@ -79,7 +75,7 @@ class AppImageCheck:
         self._diff_ids[digest] = hasher.diff_id()
         return self._diff_ids[digest]
 
-    async def _in_thread(self, work: Callable[[bytes], T], data: bytes) -> T:
+    async def _in_thread[T](self, work: Callable[[bytes], T], data: bytes) -> T:
         """Run one step of a check, taking turns with all other pushes to this node.
 
         Concurrent pushes could otherwise fill the thread pool, which also renews the tasks' leases.

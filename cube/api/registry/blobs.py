@@ -9,8 +9,6 @@ allows this. Application tokens are an exception, because they can read only the
 images (see Call.may_read_blob).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -161,7 +159,7 @@ async def _send_slice(
         await write(call, response, data)
         sent = len(data)
     # RuntimeError means that the transport is closing
-    except (TimeoutError, OSError, RuntimeError):
+    except TimeoutError, OSError, RuntimeError:
         raise ClientGone from None
     if not sent:
         raise ClientGone

@@ -7,12 +7,9 @@ An unknown name may have just been pushed to another node, so the node catches u
 retries the lookup. Without a quorum, such a request takes five seconds to fail.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Callable, Iterable, Sequence
-from typing import TypeVar
 from urllib.parse import urlencode
 
 import msgspec
@@ -46,7 +43,6 @@ DIGEST = "Docker-Content-Digest"
 REFERRERS_MAX = 50
 REFERRERS_BYTES_MAX = MANIFEST_BYTES_MAX
 _COUNT = re.compile(r"\d{1,9}")
-T = TypeVar("T")
 
 
 def blobs_of(call: Call) -> ClusterBlobs:
@@ -90,7 +86,7 @@ async def answer_version(call: Call) -> web.StreamResponse:
     return web.json_response({}, headers=VERSION)
 
 
-async def find_or_catch_up(call: Call, find: Callable[[], T | None]) -> T | None:
+async def find_or_catch_up[T](call: Call, find: Callable[[], T | None]) -> T | None:
     """Run `find` on the state. If it returns None, catch up with the log and run it once more."""
     found = find()
     if found is None:

@@ -1,7 +1,5 @@
 """Push and delete manifests. A push succeeds only once all referenced blobs are safely stored."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from aiohttp import web

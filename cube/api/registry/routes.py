@@ -3,8 +3,6 @@
 Both ports require a login. The `{name}` in a path may contain slashes.
 """
 
-from __future__ import annotations
-
 from cube.api.call import Answer, Kind, Route
 from cube.api.limits.shares import Lane
 from cube.api.registry import blobs, manifests, push

@@ -4,10 +4,7 @@ For such a token, `Call.state` returns the result of `view_for`. Writes are auth
 cube.statemachine.handlers.apps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
-from typing import TypeVar
 
 import immutables
 import msgspec
@@ -26,10 +23,6 @@ from cube.model.storage.state import Storage
 from cube.model.storage.stored_values import CERT
 from cube.model.task_ids import TaskIdSet
 from cube.sites.core.certificates import users_secret
-
-K = TypeVar("K")
-V = TypeVar("V")
-Outer = TypeVar("Outer")
 
 # Operators' routes that a deployer may use within its application.
 _FOR_DEPLOYERS = (
@@ -190,11 +183,11 @@ def _storage_of(storage: Storage, keys: set[str], owned: set[str]) -> Storage:
     )
 
 
-def _where(items: Mapping[K, V], keep: Callable[[K, V], bool]) -> immutables.Map[K, V]:
+def _where[K, V](items: Mapping[K, V], keep: Callable[[K, V], bool]) -> immutables.Map[K, V]:
     return immutables.Map((key, value) for key, value in items.items() if keep(key, value))
 
 
-def _where_nested(
+def _where_nested[Outer, K, V](
     maps: Mapping[Outer, immutables.Map[K, V]], keep: Callable[[K, V], bool]
 ) -> immutables.Map[Outer, immutables.Map[K, V]]:
     filtered = ((key, _where(inner, keep)) for key, inner in maps.items())

@@ -6,8 +6,6 @@ many are recorded. A note records the action and its target. It never records th
 job may contain passwords and an error message may quote them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec
@@ -212,7 +210,7 @@ def _problem_text(response: web.StreamResponse) -> _ProblemText:
     body = response.body if isinstance(response, web.Response) else None
     try:
         return msgspec.json.decode(body if isinstance(body, bytes) else b"", type=_ProblemText)
-    except (msgspec.MsgspecError, RecursionError):
+    except msgspec.MsgspecError, RecursionError:
         return _ProblemText()
 
 

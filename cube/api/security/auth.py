@@ -5,8 +5,6 @@ them. A token is read from the Authorization header or, for a browser's WebSocke
 protocols. Credentials that a browser adds automatically are never trusted.
 """
 
-from __future__ import annotations
-
 import enum
 import hashlib
 import hmac

@@ -8,8 +8,6 @@ behind a forwarded port therefore needs no configuration. The drawback is that o
 header distinguishes pages on different ports of the same address.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import math
 import re

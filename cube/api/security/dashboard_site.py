@@ -4,8 +4,6 @@ The site is public even where the API's port is not. The proxy marks each reques
 client gains nothing by sending that header itself, because it only narrows what the client may do.
 """
 
-from __future__ import annotations
-
 from aiohttp import web
 
 from cube.api.errors import Problem

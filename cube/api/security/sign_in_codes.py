@@ -6,8 +6,6 @@ appear in any log. The code does stay in the browser's history, but it works onl
 after `CODE_LIFETIME_MS`. Codes are kept in this node's memory, so other nodes must forward them.
 """
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 from collections import Counter

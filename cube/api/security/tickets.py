@@ -14,8 +14,6 @@ Tickets do not protect against an attacker with root access to a node, who has t
 can create a token. Such an attack leaves a trace in the log, and ends when the CA is replaced.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 
@@ -79,5 +77,5 @@ def read_ticket(text: str) -> ShownTicket:
             base64.b64decode(part, altchars=b"-_", validate=True) for part in text.split(".")
         )
         return ShownTicket(_TICKET.decode(payload), payload, signature)
-    except (ValueError, binascii.Error, msgspec.MsgspecError, RecursionError):
+    except ValueError, binascii.Error, msgspec.MsgspecError, RecursionError:
         raise ValueError("invalid ticket") from None

@@ -4,8 +4,6 @@ A browser or a connection pool opens hundreds of connections, which would crowd 
 events. Equal connections are therefore recorded once in each period.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 
 PERIOD_MS = 600_000

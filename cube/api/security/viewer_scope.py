@@ -4,11 +4,8 @@ For a viewer's token, `Call.state` returns the result of `ViewerStates.of`. Mess
 here, because nodes redact them before they reach the log (see cube.model.security.variables).
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
-from typing import TypeVar
 
 import immutables
 import msgspec
@@ -23,7 +20,6 @@ from cube.model.security.redaction import HIDDEN
 from cube.model.storage.bundles import is_bundle_repository
 
 INLINE_JOBS_MAX = 200  # hiding this many jobs for the first time takes about 20 ms
-V = TypeVar("V")
 _Path = tuple[object, ...]
 _MASK = re.compile(rb'[:\[]"/?\(hidden(-\d+)?\)"')
 
@@ -167,7 +163,7 @@ class _Masks:
         """Hide a list as a whole, because its length would reveal the spaces in a password."""
         return words and (self._mask(path, words),)
 
-    def _values(self, path: _Path, values: Mapping[str, str | V]) -> dict[str, str | V]:
+    def _values[V](self, path: _Path, values: Mapping[str, str | V]) -> dict[str, str | V]:
         """Hide the strings in a mapping. Its keys and its references to secrets are kept."""
         return {
             key: self._mask((*path, key), value) if isinstance(value, str) else value

@@ -1,7 +1,5 @@
 """The `cube agent` command, which runs the agent on this host."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import os

@@ -3,11 +3,9 @@
 They are implemented in cube.cli.install, a package that is not imported when the agent runs.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -16,7 +14,6 @@ from cube.cli.context import WithExamples
 from cube.cli.exits import OK
 from cube.cli.platforms import require_node_support
 
-F = TypeVar("F", bound=Callable[..., Any])
 _NODE_OPTIONS = (
     click.option("--name", metavar="NAME", help="Node name (default: the hostname)."),
     click.option("--bind", metavar="ADDRESS", help="Address to listen on."),
@@ -37,7 +34,7 @@ _NODE_OPTIONS = (
 )
 
 
-def node_options(command: F) -> F:
+def node_options[F: Callable[..., Any]](command: F) -> F:
     """Add the node name, address and label options that `agent` and `install` share."""
     for option in reversed(_NODE_OPTIONS):
         command = option(command)

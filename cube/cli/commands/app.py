@@ -1,7 +1,5 @@
 """The `cube app` commands, which control the resources that an application's tokens and jobs may use."""
 
-from __future__ import annotations
-
 import json
 
 import click

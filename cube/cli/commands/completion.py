@@ -1,7 +1,5 @@
 """The `cube completion` command, which prints shell completion scripts and supplies their candidates."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -5,8 +5,6 @@ commands get completion automatically. Lookups are fast and fail silently, becau
 waiting.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

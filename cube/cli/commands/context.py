@@ -1,7 +1,5 @@
 """The `cube context` commands, which manage the clusters that the user has logged in to."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The `cube debug` commands, which collect information for bug reports."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

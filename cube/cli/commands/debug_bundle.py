@@ -4,8 +4,6 @@ Anything that cannot be fetched is listed as missing, because a cluster that nee
 rarely answers every request.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import re

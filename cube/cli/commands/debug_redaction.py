@@ -5,8 +5,6 @@ it has been reviewed. Values hidden in a spec are also removed from all other te
 print their own arguments and error messages quote them.
 """
 
-from __future__ import annotations
-
 import json
 import re
 

@@ -1,7 +1,5 @@
 """The `cube dev` command, which runs a temporary local cluster with one process per agent."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

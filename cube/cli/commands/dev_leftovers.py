@@ -3,8 +3,6 @@
 The agents and tasks of that process keep running by design, so the next `cube dev` stops them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Adapt a compose project to the cluster of `cube dev`, whose nodes share the user's Docker Engine."""
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

@@ -1,7 +1,5 @@
 """The `cube dns` commands, and the wait for a drained node's address to leave the DNS."""
 
-from __future__ import annotations
-
 import math
 import time
 

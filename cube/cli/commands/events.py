@@ -1,7 +1,5 @@
 """The `cube events` command, which shows and follows cluster events."""
 
-from __future__ import annotations
-
 import datetime
 import json
 

@@ -1,7 +1,5 @@
 """The `cube image` commands, which manage the images stored in the cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The `cube login` command, which saves a remote cluster as one of the user's contexts."""
 
-from __future__ import annotations
-
 import os
 import sys
 

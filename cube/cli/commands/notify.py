@@ -1,7 +1,5 @@
 """The `cube notify` commands, which manage where the cluster reports its problems."""
 
-from __future__ import annotations
-
 import sys
 
 import click

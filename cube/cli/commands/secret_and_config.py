@@ -3,8 +3,6 @@
 The value of a secret is never shown after it has been stored.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 

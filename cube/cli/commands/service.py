@@ -1,7 +1,5 @@
 """The `cube service` commands, which show the DNS names and addresses of groups."""
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The `cube status` command, which summarizes the cluster or one job."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 

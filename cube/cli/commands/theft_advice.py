@@ -1,7 +1,5 @@
 """Show the agent's response to a theft: the user's new token, and what to change and review."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import tempfile
@@ -32,7 +30,7 @@ def explaining_failure() -> Iterator[None]:
     """Say what to do if a request that reports a theft gets no response."""
     try:
         yield
-    except (NoAgent, KeyboardInterrupt):
+    except NoAgent, KeyboardInterrupt:
         note(_NO_RESPONSE)
         raise
     except ApiProblem as problem:

@@ -1,7 +1,5 @@
 """The `cube token` commands, which manage API tokens."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 import click

@@ -1,7 +1,5 @@
 """The `cube ui` command, which opens the dashboard in a browser and signs the user in."""
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

@@ -1,7 +1,5 @@
 """The `cube version` command. To start quickly, this module does not import the API client."""
 
-from __future__ import annotations
-
 import json
 
 import click

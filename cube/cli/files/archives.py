@@ -6,8 +6,6 @@ Links that point outside the destination are skipped and reported. The user can 
 target of such a link by specifying the target's path directly.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

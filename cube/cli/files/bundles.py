@@ -1,7 +1,5 @@
 """Make bundles of local files. See cube.model.storage.bundles."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import stat

@@ -1,7 +1,5 @@
 """Describe the checkout from which a compose file is deployed. See cube.model.checkouts."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -167,5 +165,5 @@ def _listing(client: Client, source: str) -> Listing:
         _, listing, *packs = (layer.blob for layer in parse_manifest(manifest, OCI_IMAGE).blobs)
         data = registry.get(f"/v2/{repository}/blobs/{listing.digest}", bytes_max)
         return bundles.parse_listing(data, packs)
-    except (ApiProblem, ValueError):
+    except ApiProblem, ValueError:
         return Listing(())

@@ -1,7 +1,5 @@
 """Convert compose files to a job, reading the local files and variables that they use."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Sequence
@@ -147,7 +145,7 @@ def _nests_in_app(client: Client, spec: JobSpec) -> bool:
             return True
         return any(NameKind.JOB.of(spec.name) in app.owned for app in client.apps())
     # Submitting the job will report the problem.
-    except (ApiProblem, NoAgent):
+    except ApiProblem, NoAgent:
         return False
 
 

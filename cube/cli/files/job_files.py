@@ -1,7 +1,5 @@
 """Resolve and read the job files passed to `cube run`, `cube plan` and `cube job`."""
 
-from __future__ import annotations
-
 import difflib
 import json
 import os

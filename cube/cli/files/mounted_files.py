@@ -1,7 +1,5 @@
 """Read the local files that a compose file mounts, within the upload limits."""
 
-from __future__ import annotations
-
 import functools
 import os
 import stat
@@ -74,7 +72,7 @@ def _small_directory(top: Path, top_info: os.stat_result) -> LocalFiles | None:
             odd_directories=tuple(odd),
         )
     # Packing reports the problem, unless it is in a part that is mounted separately.
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

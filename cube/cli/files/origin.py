@@ -5,8 +5,6 @@ remote. Colleagues' checkouts, forks and CI pipelines therefore count as the sam
 drawback is that two projects with the same name cannot be distinguished.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re
@@ -84,7 +82,7 @@ def _remote_path(git: Path) -> list[str]:
             if (git / "commondir").is_file():
                 git = git / _read(git / "commondir").strip()
         url = _REMOTE.search(_read(git / "config"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []
     if url is None:
         return []

@@ -1,7 +1,5 @@
 """Restrict which of the user's files a project may read, since the project's author may be untrusted."""
 
-from __future__ import annotations
-
 import errno
 import functools
 import os

@@ -1,7 +1,5 @@
 """Compare, store and report the secrets and configs that come with a compose file."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple

@@ -3,8 +3,6 @@
 Directories go through this machine's tar, because Python's tarfile cannot write sparse files.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import gzip
@@ -100,7 +98,7 @@ def has_member(chunk: bytes, file_name: bytes) -> bool:
     return False
 
 
-def read_archive(path: str) -> Generator[Piece, None, None]:
+def read_archive(path: str) -> Generator[Piece]:
     """Yield an uncompressed archive. Raise Unreadable if any part of it cannot be read."""
     try:
         with contextlib.ExitStack() as stack:

@@ -1,7 +1,5 @@
 """Read files and command output from running tasks, using the same sessions as `cube exec`."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

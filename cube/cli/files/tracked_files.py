@@ -4,8 +4,6 @@ The repository may come from a hostile archive, so Git sees only its index, refe
 and never its configuration, which could run programs or move the work tree.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import os
@@ -42,7 +40,7 @@ class TrackedFiles:
             if _was_written_here(index):
                 self._edits_since_ns = min(part.lstat().st_ctime_ns for part in parts)
             self._blobs = {root / name: blob for name, blob in _entries(index)}
-        except (OSError, ValueError, subprocess.SubprocessError):
+        except OSError, ValueError, subprocess.SubprocessError:
             return
         parents = {parent for name in self._blobs for parent in name.relative_to(root).parents}
         self._directories = {root / parent for parent in parents}
@@ -89,7 +87,7 @@ def commit_of(file: Path) -> str:
         links = _shared_parts(root, index.parent)
         output = _git(index, *options, *status, head=_read(index.with_name("HEAD")), links=links)
         is_dirty = str(file.relative_to(root)) not in dict(_entries(index))
-    except (OSError, ValueError, RuntimeError, subprocess.SubprocessError):
+    except OSError, ValueError, RuntimeError, subprocess.SubprocessError:
         return ""
     found = re.match(rb"# branch.oid ([0-9a-f]{7})", output)
     is_dirty |= any(not line.startswith(b"#") for line in output.splitlines())

@@ -1,7 +1,5 @@
 """Compare the volumes of a job that is about to be submitted with those in the cluster."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Mapping, Sequence
 
@@ -119,7 +117,7 @@ def copy_conflicts(
         try:
             for task in readers.values():
                 conflicts += _conflicts_in(client, task, mounts[task.group], files, bundle)
-        except (ClientError, ValueError):
+        except ClientError, ValueError:
             readers = {}
         if (mounts or volume in retired) and not readers:
             # Files that are new to the store may have reached the volume in a bundle.

@@ -5,8 +5,6 @@ image layout has blobs, which are sent unchanged. Sources: moby's image specific
 "Combined Image JSON + Filesystem Changeset Format"; opencontainers/image-spec, image-layout.md.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json
@@ -122,7 +120,7 @@ class SavedImages:
     def json(self, name: str) -> object:
         try:
             return json.loads(self.read(name))
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise ArchiveRefused(f"{name[:200]} is not JSON") from None
 
     def has_all(self, image: Descriptor) -> bool:

@@ -1,7 +1,5 @@
 """Build a compose file's images with the local Docker and push them, for `cube run --build`."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Order builds so that an image is built before the Dockerfiles that use it."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Check the local paths that `docker build` would use for a compose file."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

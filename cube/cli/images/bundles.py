@@ -1,7 +1,5 @@
 """Send bundles of local files to the cluster's image store. See cube.model.storage.bundles."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator, Sequence
 from functools import partial

@@ -3,8 +3,6 @@
 Only COPY and ADD are followed, and variables in their paths are not expanded.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import posixpath

@@ -4,8 +4,6 @@ Running the command ensures that the user's Docker contexts, DOCKER_HOST and log
 Podman's `docker` shim also works.
 """
 
-from __future__ import annotations
-
 import contextlib
 import difflib
 import json
@@ -70,7 +68,7 @@ def count_layers(image: str) -> int:
     if done.returncode == 0:
         try:
             return len(json.loads(done.stdout)[0]["RootFS"]["Layers"] or ())
-        except (ValueError, LookupError, TypeError):
+        except ValueError, LookupError, TypeError:
             return 0
     if any(marker in done.stderr.lower() for marker in _NO_IMAGE):
         raise _unknown(image)

@@ -1,7 +1,5 @@
 """Choose the platforms that `cube run --build` builds for, and notice images that no node can run."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Collection, Sequence

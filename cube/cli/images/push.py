@@ -1,7 +1,5 @@
 """Push local Docker images to the cluster by having the engine push to a local proxy port."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ Docker reads a whole build context, and its rules for leaving files out vary bet
 therefore given a copy of the directory that holds only what the project may read.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Helpers for naming, permission checks and progress, shared by all methods of pushing an image."""
 
-from __future__ import annotations
-
 import sys
 import time
 

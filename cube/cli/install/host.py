@@ -1,7 +1,5 @@
 """Inspect the host and create the users and files that `cube agent install` needs."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import grp

@@ -1,7 +1,5 @@
 """Edit single lines of /etc/cube/cube.toml while preserving the rest of the file."""
 
-from __future__ import annotations
-
 import json
 import re
 import tomllib

@@ -1,7 +1,5 @@
 """Decide whether a host needs a join token during installation, and obtain the token."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys
@@ -45,7 +43,7 @@ def token_to_join(token: str, join: Sequence[str], data_dir: Path) -> str:
     try:
         record = json.loads((data_dir / NODE_RECORD_FILE).read_bytes())
         known = _CERTIFICATE.findall((data_dir / CA_FILE).read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return token
     if not (isinstance(record, dict) and record.get("cluster_id")):
         return token

@@ -1,7 +1,5 @@
 """Check that a service running as root does not depend on files that other users can replace."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pwd

@@ -1,7 +1,5 @@
 """Delete Cube's data and program from a host whose agent and tasks have stopped."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

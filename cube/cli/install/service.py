@@ -1,7 +1,5 @@
 """Install and uninstall the agent as a systemd service."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Control and query the agent's service with systemctl and journalctl."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

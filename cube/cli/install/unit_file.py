@@ -1,7 +1,5 @@
 """Generate the systemd unit file for the agent."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.agent.confined import CONFINED

@@ -1,7 +1,5 @@
 """Explain why a job version failed, using its tasks' states and output."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from cube.cli.exits import clean

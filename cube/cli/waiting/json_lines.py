@@ -4,8 +4,6 @@ The first line describes the change, the last line the outcome, and the lines in
 updates. docs/reference/scripts.md documents the fields.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Container, Sequence
 

@@ -4,8 +4,6 @@
 not solve the problem of choosing rows for a small screen.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 import threading

@@ -9,8 +9,6 @@ is submitted again, the deployment has already succeeded and does not check newl
 This module checks those tasks itself, using their start times and the local clock.
 """
 
-from __future__ import annotations
-
 import datetime
 import time
 from collections.abc import Callable, Container, Sequence

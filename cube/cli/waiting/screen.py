@@ -6,8 +6,6 @@ narrower, part of the old frame remains, because guessing what to clear could er
 output.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal
@@ -98,6 +96,6 @@ def terminal_size() -> tuple[int, int]:
     """Return the size of stderr's terminal as (columns, rows), or a default if it is unknown."""
     try:
         size = os.get_terminal_size(sys.stderr.fileno())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return _SIZE_UNKNOWN
     return (size.columns or _SIZE_UNKNOWN[0], size.lines or _SIZE_UNKNOWN[1])

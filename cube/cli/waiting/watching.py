@@ -1,7 +1,5 @@
 """Helpers for commands that wait: choosing a display, and retrying during cluster outages."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

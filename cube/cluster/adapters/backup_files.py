@@ -4,8 +4,6 @@ Other accounts and hosts may write to the directory. Therefore no symlink is fol
 files are opened, and a file counts as a backup only if it is signed with the cluster key.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

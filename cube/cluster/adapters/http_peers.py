@@ -1,11 +1,8 @@
 """An implementation of ports.remote.RemoteNodes that uses the peers' HTTP API (/v1/internal/…)."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Callable, Mapping
-from typing import TypeVar
 
 import aiohttp
 import msgspec
@@ -45,7 +42,6 @@ STATE_TRANSFER_S = 600.0
 ANSWER_BYTES_MAX = 1 << 20
 STATE_BYTES_MAX = 1 << 30  # sufficient for a cluster with a million tasks
 
-_T = TypeVar("_T")
 # msgspec does not wrap the last two exceptions, which it raises for invalid UTF-8 and excessive
 # nesting respectively.
 _UNREADABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
@@ -289,7 +285,7 @@ def _problem(body: bytes) -> dict[str, object]:
         return {}
 
 
-def decoded(body: bytes, type_: type[_T], address: str) -> _T:
+def decoded[T](body: bytes, type_: type[T], address: str) -> T:
     """Decode a peer's JSON response, and raise Unavailable if it is invalid."""
     try:
         return msgspec.json.decode(body, type=type_)

@@ -1,7 +1,5 @@
 """Send the probes of cube.cluster.task_probes over TCP."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 
@@ -18,5 +16,5 @@ async def send_probe(probe: Probe, timeout_s: float) -> bool:
                 return not probe.question or bool(await reader.read(1))
     except ConnectionRefusedError:
         return probe.may_refuse
-    except (OSError, ValueError):  # includes TimeoutError, and an address that is no host name
+    except OSError, ValueError:  # includes TimeoutError, and an address that is no host name
         return False

@@ -5,8 +5,6 @@ exchange. The request and the response are each prefixed with a 4-byte big-endia
 encrypts the payloads, and this module never inspects them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -13,8 +13,6 @@ several readings. So does any clock that would set an established time back, bec
 a heartbeat from before a partition minutes after it has healed.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 

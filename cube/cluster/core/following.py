@@ -6,8 +6,6 @@ work. A source that fails or falls behind is retried with exponential backoff. I
 backoff, the source whose backoff ends first is chosen. No source is excluded permanently.
 """
 
-from __future__ import annotations
-
 import enum
 import hashlib
 from collections.abc import Sequence

@@ -30,8 +30,6 @@ Finally, a leader transfers leadership if its node is *resting*, meaning that it
 cordoned, has a wrong clock, or cannot perform a leader's duties.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

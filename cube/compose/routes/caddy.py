@@ -3,8 +3,6 @@
 See https://github.com/lucaslorentz/caddy-docker-proxy#labels-to-caddyfile-conversion
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

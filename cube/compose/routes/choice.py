@@ -4,8 +4,6 @@ A site must not receive a request that the original proxy would have checked or 
 route that cannot be converted therefore also holds back the routes that would take its requests.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Container, Mapping, Sequence
 

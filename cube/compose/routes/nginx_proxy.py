@@ -3,8 +3,6 @@
 See https://github.com/nginx-proxy/nginx-proxy/tree/main/docs
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from cube.compose.routes.route import (

@@ -1,7 +1,5 @@
 """A route to a service, in a form that does not depend on the proxy it was written for."""
 
-from __future__ import annotations
-
 import math
 import re
 

@@ -1,7 +1,5 @@
 """Add the sites that a project's routes describe to its job, and report the other routes."""
 
-from __future__ import annotations
-
 import copy
 import re
 from collections.abc import Mapping

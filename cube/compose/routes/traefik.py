@@ -4,8 +4,6 @@ Options are checked against lists of those that a site can replace. Any other op
 from being converted, because it may restrict access.
 """
 
-from __future__ import annotations
-
 import re
 import zlib
 from collections.abc import Iterator, Sequence

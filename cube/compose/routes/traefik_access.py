@@ -4,8 +4,6 @@ A site's login reads its users from a secret. Users in labels are stored there w
 `usersfile` is in Traefik's own container, so the user has to store it.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from cube.compose.routes.route import USERS_FILE, split_list

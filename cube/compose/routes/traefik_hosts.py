@@ -4,8 +4,6 @@ Versions 1 and 2 have templates such as `{name:[a-z]+}.example.com`, which match
 Version 3 has regular expressions, which match any part of it unless they are anchored.
 """
 
-from __future__ import annotations
-
 import re
 
 from cube.compose.routes.route import ANYTHING, Match

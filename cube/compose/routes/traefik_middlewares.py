@@ -4,8 +4,6 @@ A middleware is translated only if all of its options are known, because any oth
 restrict access. See https://doc.traefik.io/traefik/middlewares/http/overview/
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Any

@@ -4,8 +4,6 @@ The result never covers fewer requests than the rule, so that a protected route 
 See https://doc.traefik.io/traefik/reference/routing-configuration/http/routing/rules-and-priority/
 """
 
-from __future__ import annotations
-
 import re
 from collections import deque
 
@@ -27,7 +25,7 @@ def parse_rule(rule: str) -> tuple[Match, ...]:
     tokens = deque(_TOKEN.findall(rule))
     try:
         matches = _any_of(tokens, 0)
-    except (ValueError, IndexError):
+    except ValueError, IndexError:
         return (ANYTHING,)
     return tuple(matches) if matches and not tokens else (ANYTHING,)
 

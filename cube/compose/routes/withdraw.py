@@ -1,7 +1,5 @@
 """Leave out the converted sites that a cluster would reject, so that the job can still run."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 
 import msgspec

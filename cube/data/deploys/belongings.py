@@ -4,8 +4,6 @@ A removed job leaves only its volume records behind. Its secrets and configs are
 the names that compose files give them, and its images are not recognised at all.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterator, Sequence
 

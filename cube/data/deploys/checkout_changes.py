@@ -1,7 +1,5 @@
 """Decide which files and values a deploy from another checkout would lose."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Container, Iterator, Mapping
 
 from cube.data.deploys.surveys import parents_of

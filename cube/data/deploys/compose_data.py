@@ -3,8 +3,6 @@
 The nodes are asked only about what is new in a job, so an ordinary redeploy asks nobody.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple

@@ -4,8 +4,6 @@ The images of PostgreSQL, MySQL, MariaDB and MongoDB read them only when they cr
 often have the same variables, so a server is recognised by the path of its data.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterator, Mapping

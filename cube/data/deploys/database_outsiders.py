@@ -8,8 +8,6 @@ therefore needs an operator's trust in the roles that an outsider could have use
 created outlives it, so Volume.had_guests keeps the answer when a job changes or is removed.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from cube.data.volumes.claims import records_named

@@ -1,7 +1,5 @@
 """Decide what an application must own, and be granted, to take over a running job."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from cube.data.deploys.belongings import is_from_project

@@ -5,8 +5,6 @@ A deploy that builds an image therefore names it by its digest. One that could h
 not, keeps the running image, unless a user has pushed the tag. Only other images follow their tags.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 
 from cube.model.cluster import Job, JobVersion

@@ -7,8 +7,6 @@ then adds the version and switches the copy. Until then, a failure leaves both a
 Each of the two images runs in a one-off task that mounts only the new copy.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Find the data that a job's new version would stop mounting, or would hide."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Take the protection out of a preview's spec. See cube.model.previews."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from cube.model.job import STOP_TIMEOUT_MS, FailoverMode, JobSpec

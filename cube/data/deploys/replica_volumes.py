@@ -5,8 +5,6 @@ depends on where their data already is, so GroupSpec.shares_volumes has no key i
 sets it when it reads a job, and the state machine when it scales one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from msgspec.structs import replace

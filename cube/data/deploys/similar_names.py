@@ -1,7 +1,5 @@
 """Recognize a volume's name that was probably meant to be another."""
 
-from __future__ import annotations
-
 import re
 
 

@@ -3,8 +3,6 @@
 The driver and `cube run` both read a volume as tar archives, and each archive costs a request.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import tarfile

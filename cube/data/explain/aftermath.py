@@ -1,7 +1,5 @@
 """Describe what a finished failover lost, and what has become of those writes since."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Find the volumes whose backups are missing, late or failing, for `cube status` and the metrics."""
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

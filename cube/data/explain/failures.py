@@ -1,7 +1,5 @@
 """Describe failed moves, backups and restores for users."""
 
-from __future__ import annotations
-
 from cube.model.diagnostics.explain import Obstacle
 from cube.model.storage.operations import FailureCode, VolumeFailure
 from cube.model.storage.requests import UPGRADE_KINDS, OperationKind

@@ -1,7 +1,5 @@
 """Describe the volumes whose data has vanished from their node, and the ways to get it back."""
 
-from __future__ import annotations
-
 from cube.data.protection.failovers import usable_copy
 from cube.data.protection.set_plans import is_disposable
 from cube.data.recovery.volume_options import is_wal_archived

@@ -3,8 +3,6 @@
 The command line, the dashboard and notifications all show these texts, so that their times agree.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 

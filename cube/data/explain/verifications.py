@@ -1,7 +1,5 @@
 """Describe the results of restore tests for users. See cube.model.storage.verifications."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from cube.data.explain.failures import describe_command_failure

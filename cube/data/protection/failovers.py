@@ -4,8 +4,6 @@ A node is *gone* if it is down or has left. A set is *stranded* if its node is g
 engine, and *out of reach* if it is stranded, its data is missing, or its server has a fault.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -9,8 +9,6 @@ That warning must not come and go with the load of the machine. It therefore res
 *busy file*, whose figures rise at once, but fall only once they have been much lower for a while.
 """
 
-from __future__ import annotations
-
 import statistics
 
 from msgspec.structs import replace

@@ -6,8 +6,6 @@ requires a new feature level (levels.py).
 A lease comes from the task's group, or is a *project lease*; see cube.data.protection.project_leases.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from msgspec.structs import replace

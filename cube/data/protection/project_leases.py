@@ -13,8 +13,6 @@ on nothing else. A new task may start with the flag. A running one changes in th
 3. When no failover is possible, the log clears both fields. Only then does the guard end.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterable
 

@@ -4,8 +4,6 @@ A job that mounts another job's volume is a *guest* in that set. If the set's ow
 guest accepts their rules: its tasks get the lease, and follow a failover.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Mapping
 

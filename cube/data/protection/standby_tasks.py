@@ -1,7 +1,5 @@
 """Find the tasks and copies that belong to a streaming standby. See cube.model.storage.streams."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace

@@ -12,8 +12,6 @@ A disposable service's volumes are loose too, but only once their node or its en
 slot then starts empty, and the old copy expires.
 """
 
-from __future__ import annotations
-
 from itertools import takewhile
 
 from cube.data.protection.failovers import is_gone, is_stranded

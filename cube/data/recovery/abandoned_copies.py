@@ -1,7 +1,5 @@
 """Find the copies that failovers have abandoned, and the volumes that they belong to."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.data.recovery.project_backups import is_project

@@ -4,8 +4,6 @@ The copy has production's data and secrets, so it must reach neither customers n
 runs one task of each service. One-shot groups are left out, because the data already has their work.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

@@ -4,8 +4,6 @@ A *migration* is any one-shot group of a job. Cube cannot see what it changes, s
 migration changes its own volumes, and those of every service that does not wait for it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ A database's base backup comes first. The other sets are frozen after it, and it
 after that, so that it can be replayed to the instant of the freeze.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from cube.data.recovery.volume_options import archives_wal, backup_options

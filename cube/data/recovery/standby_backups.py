@@ -1,7 +1,5 @@
 """Choose the node that makes a volume set's backup."""
 
-from __future__ import annotations
-
 from cube.data.protection.set_plans import protection_of
 from cube.data.recovery.volume_options import backup_options, before_commands, is_lone_database
 from cube.data.volumes.sets import VolumeSet

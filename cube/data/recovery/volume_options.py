@@ -1,7 +1,5 @@
 """Combine the backup options that jobs give their volumes into those of a volume set."""
 
-from __future__ import annotations
-
 from cube.data.protection.set_plans import is_expendable, protecting_jobs, protection_of
 from cube.data.specs.plan import asks_for_stream, parts_of
 from cube.data.volumes.sets import VolumeSet, jobs_of_set, set_or_alone, tasks_of_set

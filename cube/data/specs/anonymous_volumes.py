@@ -8,8 +8,6 @@ then on, it is like any other volume, until nothing declares it any more (see dr
 An image's VOLUME for temporary files, caches or logs is *scratch* space, and is never adopted.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Iterable

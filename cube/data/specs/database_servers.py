@@ -4,8 +4,6 @@ A server's lock file does not help, because each container has its own process i
 mount the directory too, such as backup tools, so a server is known by its program or its image.
 """
 
-from __future__ import annotations
-
 import itertools
 import posixpath
 import re

@@ -1,7 +1,5 @@
 """Recognise the PostgreSQL servers in a job's spec, and decide whether they can be streamed."""
 
-from __future__ import annotations
-
 import posixpath
 import re
 

@@ -6,8 +6,6 @@ the append-only file, because a server would ignore that once it ran without Cub
 https://redis.io/docs/latest/operate/oss_and_stack/management/persistence/.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from cube.data.specs.anonymous_volumes import is_within

@@ -6,8 +6,6 @@ conversion of compose files and the scheduler describe their services as candida
 For the quorums among peers, see quorums.py.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 

@@ -7,8 +7,6 @@ that set too. cube.data.protection.set_plans applies this plan to the sets that 
 The state machine uses these rules, so changing them requires a new feature level.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Sequence
 

@@ -13,8 +13,6 @@ A file that the job no longer has may be data that this checkout lacks. It is th
 if Git tracked it, or if the user has agreed (see cube.model.checkouts).
 """
 
-from __future__ import annotations
-
 import enum
 import hashlib
 import itertools
@@ -196,7 +194,7 @@ def parse_manifest(data: bytes | None) -> dict[str, Record]:
     """Return the manifest's records by file name, ignoring names that point outside the volume."""
     try:
         digests = msgspec.json.decode(data or b"{}", type=dict[str, str])
-    except (msgspec.MsgspecError, ValueError):
+    except msgspec.MsgspecError, ValueError:
         return {}
     names = ((bundles.unescape(name), record) for name, record in digests.items())
     return {

@@ -8,8 +8,6 @@ services may also share an image. There are therefore three answers, each of whi
 - `replicating_groups` are trusted to protect their own data, and get no standby.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 

@@ -4,8 +4,6 @@ Settings in the image's own files or command are not visible here, so the result
 See https://redis.io/docs/latest/operate/oss_and_stack/management/config/.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 import shlex

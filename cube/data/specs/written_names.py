@@ -1,7 +1,5 @@
 """Spell a volume's name as its job's file does."""
 
-from __future__ import annotations
-
 from cube.data.specs.project_files import FILE_VOLUME_SUFFIX
 from cube.model.spelling import Spelling
 from cube.model.storage.volumes import VolumeKind, kind_of

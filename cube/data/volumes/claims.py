@@ -1,7 +1,5 @@
 """Determine which slots and groups claim a volume. Unclaimed volumes may be removed on request."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Set
 
 from cube.model.cluster import ClusterState, Job

@@ -8,8 +8,6 @@ A volume is *missing*, and no task starts with it, if it was deleted, was replac
 was emptied while no task could write to it. So is an emptied database with a streaming standby.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 import msgspec

@@ -1,7 +1,5 @@
 """Name a project's data as its file does. Commands still take the volumes' own names."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from cube.data.specs.written_names import written_name

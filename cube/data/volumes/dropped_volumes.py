@@ -11,8 +11,6 @@ The slot gets the volume back if the job declares it again or returns to an earl
 new image declares it, a task gets it on the volume's node, and otherwise starts without it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable
 
 from msgspec.structs import replace

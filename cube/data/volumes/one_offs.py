@@ -5,8 +5,6 @@ profile. It has no volume records, which would join its volumes into one set. Th
 it mounts are recorded as retired, so that its next run finds them.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.data.specs.database_servers import are_rivals, running_server, server_of

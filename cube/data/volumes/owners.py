@@ -4,8 +4,6 @@ A volume belongs to the job that mounted it first, even after that job has been 
 deploy adds is checked, so projects that shared a volume under Cube 0.6 can still be deployed.
 """
 
-from __future__ import annotations
-
 import enum
 import itertools
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Find the named volumes that a job's groups have exchanged for others."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from cube.data.specs.plan import asks_for_stream, streamed_volume

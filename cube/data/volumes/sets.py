@@ -1,7 +1,5 @@
 """Find volume sets, which are the volumes that must be frozen, copied and moved together."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 import msgspec

@@ -1,7 +1,5 @@
 """Find the volumes that a task mounts, and the earlier task whose files it takes over."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from cube.data.specs.anonymous_volumes import keeps_volume_at

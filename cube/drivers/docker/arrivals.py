@@ -12,8 +12,6 @@ it lists an image whose files are empty, and reuses such layers in later pulls. 
   until the download has been repeated, every new image is downloaded, removed and downloaded again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ctypes
@@ -28,7 +26,6 @@ from collections.abc import Awaitable, Callable, Collection, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -56,7 +53,6 @@ FLUSHED_MAX = 1_000  # images remembered as flushed
 REMOVAL_TIMEOUT_MS = 300_000
 REGISTRY_TIMEOUT_MS = 5_000
 CTR_TIMEOUT_S = 60
-T = TypeVar("T")
 
 _flusher = ThreadPoolExecutor(1, "docker-flush")  # so that a hung disk takes no other threads
 
@@ -132,7 +128,7 @@ class Arrivals:
             log.warning("docker_doubtful_image_kept image=%s cause=%r", mark.name, failure.message)
         return ""
 
-    async def fetch(self, name: str, download: Callable[[], Awaitable[T]]) -> T:
+    async def fetch[T](self, name: str, download: Callable[[], Awaitable[T]]) -> T:
         """Call `download`, which gives the engine the image with this canonical name."""
         if self._directory is None:
             return await download()
@@ -147,7 +143,7 @@ class Arrivals:
             task = asyncio.current_task()
             await self._flush(0 if task and task.cancelling() else DOWNLOAD_FLUSH_S, path)
 
-    async def _download(
+    async def _download[T](
         self, name: str, path: Path, download: Callable[[], Awaitable[T]]
     ) -> tuple[T, Mark]:
         """Call `download` while a mark at `path` covers it."""
@@ -171,7 +167,7 @@ class Arrivals:
         inspected = await self._engine.call(partial(image_store.inspect, reference=name))
         return inspected["Id"] if inspected else ""
 
-    async def _download_twice(
+    async def _download_twice[T](
         self, name: str, path: Path, download: Callable[[], Awaitable[T]]
     ) -> T:
         async with contextlib.AsyncExitStack() as stack:

@@ -1,7 +1,5 @@
 """Connect a session to a container's main command, as `docker run --interactive` does."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -4,8 +4,6 @@ This is immediate, whereas the engine takes up to a second. It does not work if 
 sees different cgroups than the engine does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from cube.drivers.docker.labels import Raw

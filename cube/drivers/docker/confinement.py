@@ -7,8 +7,6 @@ Those rules can be installed only after the container has started. Until then, t
 host names are masked: the engine forwards queries for a name that is linked to a missing container.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

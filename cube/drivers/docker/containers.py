@@ -4,8 +4,6 @@ Each function runs as one call on a pool thread. They raise DriverFailed for err
 recognize, and let other SDK errors propagate to Engine, which translates them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import time

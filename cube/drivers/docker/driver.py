@@ -4,8 +4,6 @@ This module is the part that runs on the event loop. It handles ordering, lockin
 and never blocks. The other modules of the package do the blocking work.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -258,7 +256,7 @@ class DockerDriver:
         try:
             async with asyncio.timeout(self._settings.ping_timeout_ms / 1000):
                 await request
-        except (DriverFailed, TimeoutError):
+        except DriverFailed, TimeoutError:
             self._on_doubt()
 
     def report_outages(self, on_doubt: Callable[[], None]) -> None:

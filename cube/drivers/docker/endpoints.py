@@ -4,8 +4,6 @@ The sockets are created in the container's network namespace. They therefore rea
 one that is bound to the container's loopback address, and nothing that the container cannot reach.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Listen to the engine's container events, and reconnect when necessary."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging
@@ -140,7 +138,7 @@ class EventStream:
             parsed = attempt_in(attributes["name"], task_id)
             container_id = event["Actor"]["ID"]
             self._last_event_ns = max(self._last_event_ns, int(event.get("timeNano") or 0))
-        except (ValueError, KeyError, TypeError, AttributeError):
+        except ValueError, KeyError, TypeError, AttributeError:
             if line.strip():
                 log.debug("docker_event_unread line=%r", line[:200])
             return

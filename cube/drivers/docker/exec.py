@@ -5,8 +5,6 @@ failing that, with `kill` inside the container. If an agent is killed, the next 
 leftover execs by their detach keys and kills them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

@@ -7,8 +7,6 @@ missed are read from the engine's history of recent events. If the engine has no
 it was restarted after the exit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

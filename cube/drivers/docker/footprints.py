@@ -6,8 +6,6 @@ visible here at all, which those in a VM are not, and if no record is missing. T
 WITNESS says that both hold. The files survive a restart of the agent, and a reboot.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os
@@ -123,7 +121,7 @@ def _read(path: Path) -> str:
     """Return a file's text, or "" if it is gone. Any other error must not pass for absence."""
     try:
         return path.read_text(errors="replace")
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return ""
 
 

@@ -1,7 +1,5 @@
 """Parse the results of an image's HEALTHCHECK, which the engine runs. Performs no I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Blocking functions that list and remove images, and find the containers that use them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Any
 from urllib.parse import quote
@@ -148,7 +146,7 @@ def remove_reference(client: Client, reference: str) -> None:
         return
     try:
         text = shorten(str(response.json()["message"]))
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         text = f"Docker Engine: HTTP status {response.status_code}"
     if response.status_code == CONFLICT:
         raise DriverFailed("image_in_use", text, transient=True)

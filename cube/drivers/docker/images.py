@@ -19,8 +19,6 @@ granted access to the job's own login. The grant is recorded as a tag under PROO
 do not need the registry. Kubernetes does the same (KEP-2535).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

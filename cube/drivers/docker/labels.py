@@ -3,8 +3,6 @@
 This module never talks to the engine.
 """
 
-from __future__ import annotations
-
 import datetime
 import hashlib
 import re

@@ -4,8 +4,6 @@ A container's labels and variables name its task and cannot change, so the next 
 container. That starts from an untagged image of the old one, which is removed with its last user.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import posixpath

@@ -3,8 +3,6 @@
 Credentials are never logged or included in error messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading
@@ -86,7 +84,7 @@ def _login_from_secret(login: str, registry: str) -> dict[str, str]:
     try:
         content = json.loads(login)
         auths = docker.auth.AuthConfig.parse_auth(content["auths"], raise_on_error=True)
-    except (ValueError, KeyError, TypeError, AttributeError, docker.errors.DockerException):
+    except ValueError, KeyError, TypeError, AttributeError, docker.errors.DockerException:
         raise _invalid("cannot parse auths") from None
     credentials = docker.auth.AuthConfig({"auths": auths}).resolve_authconfig(registry)
     if not credentials:

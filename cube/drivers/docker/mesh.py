@@ -6,8 +6,6 @@ instead (network/adapters/linux). The engine's DNS server is not used, because n
 keep working while the engine is down.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import secrets

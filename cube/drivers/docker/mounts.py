@@ -6,8 +6,6 @@ local data or another application's credentials. The engine unmounts an anonymou
 removes it with its container, which leaves the data alone.
 """
 
-from __future__ import annotations
-
 import os
 
 import msgspec

@@ -5,8 +5,6 @@ the engine. It is created when a task needs it and removed when no container use
 race with a task's start, in which case the start recreates the network.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import logging

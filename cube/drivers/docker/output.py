@@ -1,7 +1,5 @@
 """Read a task's output across all attempts whose containers still exist."""
 
-from __future__ import annotations
-
 import datetime
 import os
 import time
@@ -201,7 +199,7 @@ async def _last_lines(
     return last_lines(chunks, count), until.decode(errors="replace")
 
 
-async def _read(engine: Engine, one: Found, wanted: LogRequest) -> AsyncGenerator[Batch, None]:
+async def _read(engine: Engine, one: Found, wanted: LogRequest) -> AsyncGenerator[Batch]:
     """Yield a container's log in batches. A missing container has no output."""
     if not wanted.streams:
         return
@@ -275,5 +273,5 @@ def _stamp_ms(stamp: bytes) -> int:
     """Parse the first STAMP_MS_BYTES of a timestamp, faster than time_ms(). Return 0 if invalid."""
     try:
         return max(0, (datetime.datetime.fromisoformat(stamp.decode()) - _EPOCH) // _MILLISECOND)
-    except (ValueError, TypeError):  # TypeError: the text has a time zone
+    except ValueError, TypeError:  # TypeError: the text has a time zone
         return 0

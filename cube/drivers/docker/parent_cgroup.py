@@ -7,8 +7,6 @@ because systemd owns the cgroups below a slice. This design follows the kubelet'
 Errors in this module never cause a task to fail.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

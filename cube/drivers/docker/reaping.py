@@ -1,7 +1,5 @@
 """Remove containers whose node was removed from the cluster."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Set
 

@@ -3,8 +3,6 @@
 The functions are pure, except that they read the size of this host's memory.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

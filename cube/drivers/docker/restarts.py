@@ -5,8 +5,6 @@ when the container whose network it shared is gone. The new one then gets its an
 A task's first container likewise gets the scratch volumes of the task that it follows.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 
@@ -92,7 +90,7 @@ def _is_safe(client: Client, inspected: Raw, launch: Launch) -> bool:
     try:
         volumes = [one for one in launch.mounts if one.is_engine_volume]
         check_container(client, inspected["Id"], inspected["Config"].get("Volumes") or (), volumes)
-    except (DriverFailed, docker.errors.APIError):
+    except DriverFailed, docker.errors.APIError:
         return False
     return True
 

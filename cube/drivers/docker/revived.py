@@ -4,8 +4,6 @@ A finished attempt must not run again, because its task is over or another attem
 volume.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

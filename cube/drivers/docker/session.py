@@ -1,7 +1,5 @@
 """The implementation of cube.ports.session.Session for containers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -4,8 +4,6 @@ If the container hangs in the engine, the signals go through the kernel. That us
 and only the engine's word that the container has exited ends the stop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterator

@@ -1,7 +1,5 @@
 """Measure a container's resource usage from the host's cgroups, or else through the engine."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cube.drivers.docker import containers

@@ -8,8 +8,6 @@ directory and is valid for as long as that directory exists. Ids are therefore r
 even if no agent is running.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import grp

@@ -4,8 +4,6 @@ This code runs in the process that spawn() created, and uses only the standard l
 supervisor.py). The command's input is descriptor 3, which is the terminal if there is one.
 """
 
-from __future__ import annotations
-
 # see supervisor.py for why the private _signal module is imported
 import _signal as signal  # type: ignore[import-not-found]
 import fcntl

@@ -3,8 +3,6 @@
 This module does not watch for changes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -6,8 +6,6 @@ agent. It detects the hierarchies and applies a launch's limits. Supervisors use
 kill and remove cgroups.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -4,8 +4,6 @@ The command is either a task's main command or an exec. This code runs in the pr
 the command, and uses only the standard library (see supervisor.py).
 """
 
-from __future__ import annotations
-
 # see supervisor.py for why the private _signal module is imported
 import _signal as signal  # type: ignore[import-not-found]
 import ctypes
@@ -125,7 +123,7 @@ def execute(argv: list[bytes], env: dict[bytes, bytes]) -> tuple[str, str, bool]
         path = os.path.join(folder, argv[0])
         try:
             os.execve(path, argv, env)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             if os.path.exists(path):
                 absent = (
                     f"the interpreter named on the first line of {os.fsdecode(path)} does not exist"

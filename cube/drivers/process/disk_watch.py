@@ -5,8 +5,6 @@ expensive operation performed for a task. A node runs one scan at a time, and wa
 before it scans the same directory again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

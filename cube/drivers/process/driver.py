@@ -1,7 +1,5 @@
 """Run tasks as plain processes on this host. See DESIGN.md for an attempt's lifecycle."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

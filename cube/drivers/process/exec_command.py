@@ -1,7 +1,5 @@
 """Run a non-interactive command alongside a task, for a health check or a user's exec."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,17 +1,12 @@
 """Helpers that make the process driver raise only DriverFailed, never a raw OS error."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
 from collections.abc import AsyncIterator, Callable, Coroutine
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from cube.model.errors import DriverFailed
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
 def permanent(code: str, message: str) -> DriverFailed:
@@ -29,7 +24,9 @@ def refused(error: OSError) -> DriverFailed:
     return transient("host_refused", f"{error.filename or 'the host'}: {error.strerror}")
 
 
-def host_errors(call: Callable[P, Coroutine[Any, Any, R]]) -> Callable[P, Coroutine[Any, Any, R]]:
+def host_errors[**P, R](
+    call: Callable[P, Coroutine[Any, Any, R]],
+) -> Callable[P, Coroutine[Any, Any, R]]:
     """Wrap a coroutine function so that it raises DriverFailed instead of OSError."""
 
     @functools.wraps(call)

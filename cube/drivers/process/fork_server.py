@@ -8,8 +8,6 @@ supervisor's descriptors 0, 1 and 2. The new supervisor replies with a pidfd for
 supervisor, this module uses only small parts of the standard library.
 """
 
-from __future__ import annotations
-
 # see supervisor.py for why the private modules are imported
 import _signal as signal  # type: ignore[import-not-found]
 import _socket

@@ -1,7 +1,5 @@
 """Start and stop the fork server (fork_server.py), and request supervisors from it."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
@@ -70,7 +68,7 @@ class ForkServer:
             async with asyncio.timeout(REPLY_TIMEOUT_MS / 1000):
                 await replied.wait()
             _, fds = receive(channel)
-        except (ConnectionError, TimeoutError):
+        except ConnectionError, TimeoutError:
             return None
         finally:
             loop.remove_reader(channel)

@@ -3,8 +3,6 @@
 Supervisors import this module, so it uses only the standard library (see supervisor.py).
 """
 
-from __future__ import annotations
-
 # see supervisor.py for why the private _signal module is imported
 import _signal as signal  # type: ignore[import-not-found]
 import errno

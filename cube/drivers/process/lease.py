@@ -11,8 +11,6 @@ does not, so a lease is moved back by the time that the host has been suspended 
 Supervisors import this module, so it uses only the standard library (see supervisor.py).
 """
 
-from __future__ import annotations
-
 import os
 import time
 

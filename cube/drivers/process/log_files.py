@@ -3,8 +3,6 @@
 Readers never wait for new output. Supervisors write the files concurrently (see output.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import heapq
@@ -13,7 +11,6 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -30,11 +27,10 @@ INDEX_READ_BYTES = 256 * INDEX_BYTES
 STREAMS = ("stdout", "stderr")
 THREADS_MAX = 2  # scanning an index holds the GIL, so more threads would only slow the event loop
 
-T = TypeVar("T")
 _THREADS = ThreadPoolExecutor(THREADS_MAX, "logs")
 
 
-async def in_log_thread(function: Callable[..., T], *args: object) -> T:
+async def in_log_thread[T](function: Callable[..., T], *args: object) -> T:
     """Call a function on a thread that is reserved for reading logs.
 
     A scan can take a second, so on the default executor many readers would delay all other work.

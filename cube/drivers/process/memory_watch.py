@@ -1,7 +1,5 @@
 """Poll for OOM kills that a task survives, since these would otherwise go unreported."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 

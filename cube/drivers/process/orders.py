@@ -3,8 +3,6 @@
 All lookups and decisions are made here, not in the supervisor.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 from collections.abc import Sequence

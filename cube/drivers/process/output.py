@@ -4,8 +4,6 @@ log_files.py reads these files. Supervisors import this module, so it uses only 
 (see supervisor.py).
 """
 
-from __future__ import annotations
-
 import os
 
 from cube.drivers.process.wire import ignoring

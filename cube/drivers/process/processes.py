@@ -1,7 +1,5 @@
 """Signal and watch processes by pid and start time, because a pid alone may be reused."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

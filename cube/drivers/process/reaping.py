@@ -8,8 +8,6 @@ namespace. Any other process could forge an order to get processes killed. Only 
 from an order, and they are used only to find that node's cgroups.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import signal
@@ -111,7 +109,7 @@ def _read_order(pid: int) -> Order | None:
         if not stat.S_ISREG(found.st_mode) or found.st_size > ORDER_BYTES_MAX:
             return None
         return unpack(read_all(fd))
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         return None
     finally:
         os.close(fd)

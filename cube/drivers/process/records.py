@@ -13,11 +13,8 @@ Every file is first written under a temporary name, so only a host crash can lea
 partial file is treated as missing.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -75,10 +72,7 @@ class Verdict(msgspec.Struct, frozen=True):
     message: str
 
 
-R = TypeVar("R", Claim, Run, Exit, Verdict)
-
-
-def read_record(path: Path, kind: type[R]) -> R | None:
+def read_record[R: (Claim, Run, Exit, Verdict)](path: Path, kind: type[R]) -> R | None:
     """Read a record, or return None if it is missing, corrupt or of a newer version.
 
     Raise OSError if this process is out of descriptors or memory, because the record may still
@@ -112,6 +106,6 @@ class TaskPaths:
         """Return the numbers of the task's attempts that have a directory, in ascending order."""
         try:
             names = [entry.name for entry in self.attempts.iterdir()]
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return []
         return sorted(int(name) for name in names if name.isdigit())

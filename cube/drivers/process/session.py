@@ -1,7 +1,5 @@
 """Exec sessions (cube.ports.session.Session) for plain processes, over pipes or a terminal."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl

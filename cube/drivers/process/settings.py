@@ -1,7 +1,5 @@
 """Process driver settings, from [drivers.process] and [logs] in the node configuration."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.drivers.process.accounts import CLAIMS

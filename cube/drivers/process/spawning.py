@@ -1,7 +1,5 @@
 """Spawn the fork server, guards and exec commands, always without a shell."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

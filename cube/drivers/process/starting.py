@@ -1,7 +1,5 @@
 """Prepare an attempt's directories and cgroups, and start its supervisor."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

@@ -16,8 +16,6 @@ environment back from it, and secrets must not touch the disk. Descriptor 1 is a
 agent waits for the command to start. Descriptor 2 is the supervisor's own error log.
 """
 
-from __future__ import annotations
-
 # Use the C module behind `signal`. Skipping the enums saves 0.7 MB and 3 ms per interpreter.
 import _signal as signal  # type: ignore[import-not-found]
 import os

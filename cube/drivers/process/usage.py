@@ -1,7 +1,5 @@
 """Measure a task's resource usage from its cgroups, or from its processes if it has none."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Determine the user account that a task runs as."""
 
-from __future__ import annotations
-
 import grp
 import os
 import pwd
@@ -94,7 +92,7 @@ def _look_up(requested: str) -> User:
     name, _, group = requested.partition(":")
     try:
         entry = pwd.getpwuid(int(name)) if name.isdigit() else pwd.getpwnam(name)
-    except (KeyError, OverflowError):
+    except KeyError, OverflowError:
         if not name.isdigit() or int(name) > ID_MAX:
             raise permanent("user_unknown", f"user {name!r} does not exist on this host") from None
         user = User(int(name), int(name), (int(name),), "/")

@@ -4,8 +4,6 @@ These are the launch order and the records of a task attempt. Supervisors import
 uses only the standard library (see supervisor.py).
 """
 
-from __future__ import annotations
-
 import errno
 import os
 

@@ -4,8 +4,6 @@ All disk I/O runs in a dedicated thread pool, so a hung disk blocks neither the 
 agent's other threads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno
@@ -17,7 +15,7 @@ import threading
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from cube.host import entropy
 from cube.host.file_disk import sync_directory, sync_path
@@ -37,7 +35,6 @@ _NO_SPACE_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 _PREFIX = "sha256:"
 
 _log = logging.getLogger(__name__)
-T = TypeVar("T")
 
 
 class FileFingerprint(NamedTuple):
@@ -73,7 +70,7 @@ class FileBlobs:
         # maps each digest to the file's fingerprint at its last successful hash check
         self._verified: dict[str, FileFingerprint] = {}
 
-    async def run(
+    async def run[T](
         self,
         work: Callable[[], T],
         undo: Callable[[T], None] | None = None,

@@ -1,7 +1,5 @@
 """An implementation of BlobPeers that uses the peers' HTTP API."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator
 

@@ -8,8 +8,6 @@ that they have the blob. A node that is down remains a holder for ten minutes.
 Nodes that want the same blob form a chain (see Spread), so each node sends it about once.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence, Set

@@ -1,7 +1,5 @@
 """Decide when a disk is too full for new tasks, and when it has recovered."""
 
-from __future__ import annotations
-
 # margin, as a percentage of the minimum free space, that prevents flapping near the limit
 CLEAR_PERCENT = 125
 

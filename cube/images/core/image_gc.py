@@ -11,8 +11,6 @@ restarts. To protect an image that Cube pulled, use `docker tag`; pulling it aga
 effect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence, Set
 
 import msgspec

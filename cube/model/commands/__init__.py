@@ -4,8 +4,6 @@ cube.statemachine has one function for each command. Ids and random seeds are pa
 Times come from the log entry, which is timestamped by the leader.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.commands.cluster import (

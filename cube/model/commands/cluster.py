@@ -1,7 +1,5 @@
 """Commands that change the cluster's settings and its nodes."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.cluster import ClusterSettings, NodeFacts

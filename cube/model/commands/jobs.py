@@ -1,7 +1,5 @@
 """Commands that users issue to manage jobs and tasks."""
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

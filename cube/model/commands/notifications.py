@@ -1,7 +1,5 @@
 """The commands that change notification targets and record what they were sent."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.commands.storage import OwnSecret

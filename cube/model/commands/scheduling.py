@@ -1,7 +1,5 @@
 """Commands that carry scheduling plans from the leader and task reports from the nodes."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.autoscaling import ScaleDecision

@@ -1,7 +1,5 @@
 """Commands that store secrets, configs, site certificates and images, or record volumes."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.ids import NodeId, TaskId

@@ -1,7 +1,5 @@
 """Commands that manage tokens, gossip keys and the cluster's CA."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.commands.cluster import RemoveNode

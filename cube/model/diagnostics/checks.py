@@ -1,7 +1,5 @@
 """Describe health checks in a form that users recognise."""
 
-from __future__ import annotations
-
 from typing import assert_never
 
 from cube.model.job import CheckSpec, CheckType, DriverName

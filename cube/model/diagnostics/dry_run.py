@@ -1,7 +1,5 @@
 """The result types of a dry run, which predicts what a command would do if it were run now."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.cluster import JobVersion

@@ -3,8 +3,6 @@
 The functions take an event as the API sends it, so that they also work for other releases' events.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 

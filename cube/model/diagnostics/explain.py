@@ -1,7 +1,5 @@
 """The explanations that `cube why` shows for tasks that are unplaced or keep failing."""
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

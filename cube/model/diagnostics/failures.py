@@ -1,7 +1,5 @@
 """The record of a failed attempt, which its node keeps after the cluster has forgotten the task."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

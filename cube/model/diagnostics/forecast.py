@@ -1,7 +1,5 @@
 """The inputs and results of a forecast of hosts' losses. See cube.manager.forecast."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Limit logging to once a minute for events that unauthenticated clients can trigger at will."""
 
-from __future__ import annotations
-
 LOG_INTERVAL_MS = 60_000  # one line a minute shows an ongoing problem without filling the disk
 
 

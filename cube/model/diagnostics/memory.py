@@ -1,7 +1,5 @@
 """Format the message for tasks that run out of memory."""
 
-from __future__ import annotations
-
 from cube.model.units import format_size
 
 

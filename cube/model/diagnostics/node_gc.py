@@ -1,7 +1,5 @@
 """Types that describe a node's garbage: unused images and the leftovers of finished tasks."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.diagnostics.failures import KeptFailures

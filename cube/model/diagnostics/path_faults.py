@@ -3,8 +3,6 @@
 The diagnosis is based on the probe results that the nodes report.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 import msgspec

@@ -1,7 +1,5 @@
 """Classify the errors that drivers report when starting a task, by cause and by remedy."""
 
-from __future__ import annotations
-
 PORT_TAKEN = "port_taken"
 LOW_DISK = "low_disk"  # the node lacks the image, and the space to pull it
 CONTAINER_HUNG = "container_hung"  # the engine responds, but not about this container

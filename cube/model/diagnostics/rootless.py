@@ -1,7 +1,5 @@
 """The limitations of an agent that does not run as root, which are shown at startup."""
 
-from __future__ import annotations
-
 WITHOUT_ROOT = (
     "processes cannot have resource limits, ports below 1024 or separate users;",
     "containers cannot communicate across hosts",

@@ -1,7 +1,5 @@
 """Check where the names of sites point, for the list of problems and for the forecast."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 

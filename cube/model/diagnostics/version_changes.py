@@ -1,7 +1,5 @@
 """Say how a job's version differs from the one before it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from msgspec.structs import replace

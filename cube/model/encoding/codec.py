@@ -4,10 +4,7 @@ Unknown fields are ignored. This is safe because a new field keeps its default u
 supports it (see model.levels).
 """
 
-from __future__ import annotations
-
 import struct
-from typing import TypeVar
 
 import msgspec
 
@@ -18,7 +15,6 @@ FORMAT_VERSION = 1
 COMPRESSED = b"\x81"  # the first byte of a command that is compressed
 DECOMPRESSED_BYTES_MAX = 16 << 20
 
-_T = TypeVar("_T")
 _ENCODER = msgspec.msgpack.Encoder(order="deterministic")
 _COMMAND_DECODER = msgspec.msgpack.Decoder(Command)
 
@@ -46,7 +42,7 @@ def encode_part(value: object) -> bytes:
     return _ENCODER.encode(value)
 
 
-def decode(data: bytes, decoder: msgspec.msgpack.Decoder[_T]) -> _T:
+def decode[T](data: bytes, decoder: msgspec.msgpack.Decoder[T]) -> T:
     """Decode the output of encode(). Raise BadPacket for any other input."""
     if not data or data[0] != FORMAT_VERSION:
         raise BadPacket(
@@ -55,7 +51,7 @@ def decode(data: bytes, decoder: msgspec.msgpack.Decoder[_T]) -> _T:
     return decode_part(memoryview(data)[1:], decoder)
 
 
-def decode_part(data: memoryview | msgspec.Raw, decoder: msgspec.msgpack.Decoder[_T]) -> _T:
+def decode_part[T](data: memoryview | msgspec.Raw, decoder: msgspec.msgpack.Decoder[T]) -> T:
     """Decode the output of encode_part(). Raise BadPacket for any other input."""
     try:
         return decoder.decode(data)

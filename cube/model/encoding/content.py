@@ -5,8 +5,6 @@ field in a new release therefore changes neither the digests nor the sizes on wh
 its decisions. Fields of type Prose are omitted too, so that any release can reword a message.
 """
 
-from __future__ import annotations
-
 import functools
 import operator
 from collections.abc import Callable

@@ -8,8 +8,6 @@ not included. The header has a MAC whose key is derived from the cluster key. Th
 digest, and therefore the state.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import struct

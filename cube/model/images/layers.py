@@ -8,8 +8,6 @@ files.
 Source: "Layer DiffID" and "Layer ChainID" in opencontainers/image-spec.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import zlib
@@ -100,7 +98,7 @@ def _decode(data: bytes) -> Any:
         raise ValueError("the manifest or the configuration has too many JSON values")
     try:
         return json.loads(data.decode(), object_pairs_hook=tuple)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise ValueError("the manifest and the configuration must be JSON") from None
 
 

@@ -4,8 +4,6 @@ Sources: "Image Manifest" and "Image Index" in opencontainers/image-spec, and "I
 Version 2, Schema 2" in distribution/distribution.
 """
 
-from __future__ import annotations
-
 import re
 
 import msgspec
@@ -186,5 +184,5 @@ def platform_of(config: bytes, media_type: str) -> str:
         return ""
     try:
         return msgspec.json.decode(config, type=Platform).text
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         return ""

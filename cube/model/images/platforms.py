@@ -4,8 +4,6 @@ A platform is written as in `docker --platform`, such as linux/amd64 or linux/ar
 and the rules follow containerd's `platforms` package (`Normalize` and `Only`).
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Parse and normalise image references."""
 
-from __future__ import annotations
-
 import re
 
 import msgspec

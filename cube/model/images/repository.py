@@ -4,8 +4,6 @@ Names and digests follow the OCI distribution specification. Source: "Pulling ma
 opencontainers/distribution-spec.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from typing import Protocol

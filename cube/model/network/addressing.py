@@ -6,8 +6,6 @@ of the range has one address per service (a service is one group of a job). The 
 unused.
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 import ipaddress

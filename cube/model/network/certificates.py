@@ -3,8 +3,6 @@
 The whole cluster shares one certificate for each host name.
 """
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

@@ -4,8 +4,6 @@ While `NetworkSettings.is_closed`, every task on the task network is internal, a
 network cannot hold does not start. Only a restore closes the network, when no task is running yet.
 """
 
-from __future__ import annotations
-
 from cube.model.cluster_warnings import WarningText
 from cube.model.job import DriverName, GroupSpec
 

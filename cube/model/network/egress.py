@@ -4,8 +4,6 @@ A container's traffic has its host's address, so clouds and firewalls take it fo
 metadata holds the host's credentials and its user data, which may include a join token.
 """
 
-from __future__ import annotations
-
 import enum
 
 METADATA_IPV4 = (

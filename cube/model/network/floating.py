@@ -1,7 +1,5 @@
 """The records of the floating address. cube.sites.core.floating explains how nodes use them."""
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

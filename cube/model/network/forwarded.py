@@ -3,8 +3,6 @@
 Allow lists apply the same rule inside the proxy; see client_routes in cube.sites.core.access_config.
 """
 
-from __future__ import annotations
-
 import functools
 import ipaddress
 import re

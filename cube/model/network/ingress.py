@@ -1,7 +1,5 @@
 """Sites (host names routed to job groups over HTTPS) and the proxy job that serves them."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 from typing import NamedTuple
 

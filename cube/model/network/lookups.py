@@ -1,7 +1,5 @@
 """The nodes that the names of sites lead to, according to the leader's resolver."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.ids import NodeId

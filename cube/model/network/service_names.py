@@ -1,7 +1,5 @@
 """Resolve service references in a job file's `env`, such as `{ service = "shop.db.5432" }`."""
 
-from __future__ import annotations
-
 import re
 
 import msgspec

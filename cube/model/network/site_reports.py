@@ -1,7 +1,5 @@
 """The nodes' reports about sites whose requests fail. See cube.sites.core.failing_sites."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.ids import JobId

@@ -1,7 +1,5 @@
 """The requests that sites have answered, and their statistics. None of this is in the cluster state."""
 
-from __future__ import annotations
-
 import bisect
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Expand Docker Swarm's placeholders, such as `{{.Task.Slot}}`, in host names and variables."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 

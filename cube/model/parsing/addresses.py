@@ -3,8 +3,6 @@
 IPv6 hosts are bracketed, as in `[::1]:7700`, so every address is also a valid URL authority.
 """
 
-from __future__ import annotations
-
 import ipaddress
 
 from cube.model.units import whole_number

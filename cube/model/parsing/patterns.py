@@ -4,8 +4,6 @@ This is the only module that evaluates user-supplied patterns. Python's `re` can
 a 30-character string, and blocks all threads while it runs.
 """
 
-from __future__ import annotations
-
 import functools
 from typing import Protocol
 

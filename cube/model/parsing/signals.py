@@ -3,8 +3,6 @@
 The numbers are those of Linux on x86 and ARM, regardless of the current platform.
 """
 
-from __future__ import annotations
-
 import re
 
 _STANDARD = (  # in order of signal number, starting at 1

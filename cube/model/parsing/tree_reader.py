@@ -6,15 +6,12 @@ records an error and returns the default, so the caller can continue. Callers ch
 comparing two values, so that one mistake causes only one error.
 """
 
-from __future__ import annotations
-
 import bisect
 import difflib
 import enum
 import math
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import TypeVar
 
 from cube.model import units
 from cube.model.errors import BadConfig, ConfigError
@@ -34,7 +31,6 @@ NAME_SEARCH_WINDOW = 64
 KEY_CHARS_SHOWN = 80
 VALUE_CHARS_SHOWN = 40
 
-E = TypeVar("E", bound=enum.StrEnum)
 
 _BARE_KEY = re.compile(r"[A-Za-z0-9_-]+")
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]")
@@ -282,7 +278,7 @@ class Table:
             return value
         return default
 
-    def choice(
+    def choice[E: enum.StrEnum](
         self, key: str, values: type[E], default: E, *, required: bool = False, but: str = ""
     ) -> E:
         """Read a member of the enum `values`. The value passed as `but` is not accepted."""

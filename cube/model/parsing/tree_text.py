@@ -4,8 +4,6 @@ The standard parsers assume trusted files, but this input comes from the network
 therefore limits the input's size, nesting depth and number of digits.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import tomllib

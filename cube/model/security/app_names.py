@@ -4,8 +4,6 @@ Every new spec field must either be handled here or be listed as harmless in
 tests/unit/statemachine/test_apps.py. Otherwise that test fails.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

@@ -6,8 +6,6 @@ application therefore cannot obtain a removed job's volumes, events and logs by 
 name.
 """
 
-from __future__ import annotations
-
 import enum
 import re
 

@@ -5,8 +5,6 @@ details without an extra log entry. Other writes, such as rejected requests and 
 into dedicated commands.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 # Maximum length of each field. The limit is needed because audit notes are kept in the log and in

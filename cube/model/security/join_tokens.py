@@ -3,8 +3,6 @@
 The tokens' secrets are handled in cube.model.security.trust.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

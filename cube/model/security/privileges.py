@@ -5,8 +5,6 @@ allow`. The driver rejects tasks that need other privileges. The node publishes 
 driver's ALLOW attribute, so that the scheduler does not place such tasks on the node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from cube.model.job import ID_MAX, PARTNER_MODE, DockerOptions, MountSpec, MountType

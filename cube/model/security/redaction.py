@@ -1,7 +1,5 @@
 """Remove secret values from text written by a task or its engine."""
 
-from __future__ import annotations
-
 import base64
 import itertools
 import json

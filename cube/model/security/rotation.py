@@ -5,8 +5,6 @@ needs to continue the rotation, except the new cluster key. That key is never wr
 log, because a removed node may have both a copy of the log and the old key.
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 import hashlib

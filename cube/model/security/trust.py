@@ -5,8 +5,6 @@ tokens and sealed keys (the CA's key and the gossip keys). A sealed value is enc
 cluster key. The cluster key itself is never written to the log.
 """
 
-from __future__ import annotations
-
 import enum
 import hashlib
 import hmac

@@ -5,8 +5,6 @@ them, so ordinary values such as `1`, `true` or `production` stay, unless the va
 a password.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Sequence
 

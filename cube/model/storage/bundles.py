@@ -8,8 +8,6 @@ same digest. Nothing is compressed, and a node parses nothing but the listing, w
 A mount of type `files` names a bundle as REPOSITORY@DIGEST.
 """
 
-from __future__ import annotations
-
 import enum
 import re
 from collections.abc import Iterable, Iterator

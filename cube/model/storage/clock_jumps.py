@@ -1,7 +1,5 @@
 """Jumps of the cluster's time, which would otherwise misdate copies and backups."""
 
-from __future__ import annotations
-
 import msgspec
 
 SETBACKS_MAX = 16

@@ -1,7 +1,5 @@
 """The names of a copied project's volumes, and of the temporary copies that test backups."""
 
-from __future__ import annotations
-
 import re
 
 COPY_PREFIX = "cube-verify-"

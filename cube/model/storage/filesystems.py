@@ -6,8 +6,6 @@ makes the kernel ignore the type. Such options are rejected, so that permission 
 file system never gives access to the host's own files.
 """
 
-from __future__ import annotations
-
 import re
 
 PROPAGATIONS = ("shared", "rshared", "slave", "rslave")

@@ -5,8 +5,6 @@ Cube never changes a volume's data in place. A move or restore fills a new Docke
 copy has its own Docker name, so a task cannot start on an outdated or unfinished copy.
 """
 
-from __future__ import annotations
-
 import enum
 import hashlib
 import re

@@ -1,7 +1,5 @@
 """The replicated record of what Cube promises for a volume set. See cube.data.protection.set_plans."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.ids import NodeId

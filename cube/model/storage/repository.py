@@ -5,8 +5,6 @@ can read the address, so it may not hold a password. For `sftp:`, Cube writes ss
 rclone has too many options for an allow-list, so only its container really confines it.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import re

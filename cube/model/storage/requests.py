@@ -1,7 +1,5 @@
 """The commands that start operations on volumes. Each kind of operation has a type of its own."""
 
-from __future__ import annotations
-
 import enum
 from typing import ClassVar
 

@@ -9,8 +9,6 @@ A streamed database has a standby of its own, on the same node as that of the re
 one Docker volume and no rounds. See cube.model.storage.streams.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import msgspec

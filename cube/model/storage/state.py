@@ -1,9 +1,6 @@
 """The part of the cluster state that describes the data in volumes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
-from typing import TypeVar
 
 import msgspec
 
@@ -30,8 +27,6 @@ from cube.model.storage.requests import (
 from cube.model.storage.standbys import DiscardedCopy, Failover, SetStandbys, Standby
 from cube.model.storage.streams import ServerFault
 from cube.model.storage.verifications import RestoreTest, Verification
-
-R = TypeVar("R", bound=StartVolumeOperation)
 
 
 class Storage(msgspec.Struct, frozen=True, kw_only=True):
@@ -158,7 +153,7 @@ class Storage(msgspec.Struct, frozen=True, kw_only=True):
     def active(self) -> list[VolumeOperation]:
         return list(_active(self.operations))
 
-    def running(self, kind: type[R]) -> list[R]:
+    def running[R: StartVolumeOperation](self, kind: type[R]) -> list[R]:
         """Return the requests of the active operations of this type."""
         return [active.request for active in self.active() if isinstance(active.request, kind)]
 

@@ -4,8 +4,6 @@ Each value is stored as an immutable version. A secret's value is encrypted with
 before it is put in a command.
 """
 
-from __future__ import annotations
-
 import enum
 import re
 from collections.abc import Iterator

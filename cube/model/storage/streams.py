@@ -4,8 +4,6 @@ Such a standby has one Docker volume, and a task on its node that mounts it. The
 safe to fail over to are in cube.postgres.core.commits.
 """
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

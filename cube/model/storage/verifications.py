@@ -4,8 +4,6 @@ A test restores a project's newest backup as a *test copy*, which is a job of Cu
 The copy is a preview (see cube.model.previews) without a way out, and is deleted when the test ends.
 """
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

@@ -11,8 +11,6 @@ until a job of that name mounts the volume again. When a node is removed, its re
 *lost*.
 """
 
-from __future__ import annotations
-
 import enum
 import re
 from typing import NamedTuple

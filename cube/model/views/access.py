@@ -1,7 +1,5 @@
 """API views of API tokens, join tokens and browser sign-in."""
 
-from __future__ import annotations
-
 import msgspec
 
 

@@ -1,15 +1,9 @@
 """Response types shared by all API routes: list pages and error documents."""
 
-from __future__ import annotations
-
-from typing import Generic, TypeVar
-
 import msgspec
 
-Item = TypeVar("Item")
 
-
-class Page(msgspec.Struct, Generic[Item], frozen=True):
+class Page[Item](msgspec.Struct, frozen=True):
     """One page of a list. `next` is the cursor of the next page, or null on the last page."""
 
     items: tuple[Item, ...]

@@ -1,7 +1,5 @@
 """API views of applications."""
 
-from __future__ import annotations
-
 import msgspec
 
 

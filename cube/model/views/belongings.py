@@ -1,7 +1,5 @@
 """API views of what a job leaves behind. See cube.model.views for the conventions."""
 
-from __future__ import annotations
-
 import msgspec
 
 

@@ -1,7 +1,5 @@
 """API views of the cluster's status, Raft and gossip membership, settings and CA."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.views.theft import TheftView

@@ -1,7 +1,5 @@
 """The API's views of the sites' DNS records."""
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

@@ -1,7 +1,5 @@
 """API views of dry runs. See cube.model.views for the conventions."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.views.forecast import HostForecastView, ProjectView

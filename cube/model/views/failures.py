@@ -1,7 +1,5 @@
 """API views of the failed attempts that nodes keep."""
 
-from __future__ import annotations
-
 import msgspec
 
 

@@ -1,7 +1,5 @@
 """API views of the forecast of a host's loss. See cube.model.views for the conventions."""
 
-from __future__ import annotations
-
 import msgspec
 
 STAYS_UP, COMES_BACK, STAYS_DOWN = OUTCOMES = ("stays_up", "comes_back", "stays_down")  # best first

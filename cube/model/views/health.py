@@ -4,8 +4,6 @@ The findings alone cannot tell, because they leave out planned work: a node that
 voter that is catching up, or a task that is starting. The next host must wait for those too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 
 import msgspec

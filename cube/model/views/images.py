@@ -1,7 +1,5 @@
 """API views of the images stored in the cluster."""
 
-from __future__ import annotations
-
 import msgspec
 
 

@@ -1,7 +1,5 @@
 """API views of jobs and their versions, runs and deployments."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

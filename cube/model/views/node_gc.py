@@ -1,7 +1,5 @@
 """API views of garbage collection on a node."""
 
-from __future__ import annotations
-
 import msgspec
 
 

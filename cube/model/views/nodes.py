@@ -1,7 +1,5 @@
 """API views of nodes, including their capacity, usage and debug information."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.views.cluster import CaView, GossipMemberView

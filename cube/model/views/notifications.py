@@ -1,7 +1,5 @@
 """Views of the problems that need attention, and of notification targets."""
 
-from __future__ import annotations
-
 import msgspec
 
 

@@ -1,7 +1,5 @@
 """API views of services, their endpoints and their addresses."""
 
-from __future__ import annotations
-
 import msgspec
 
 

@@ -1,7 +1,5 @@
 """API views of secrets and configs."""
 
-from __future__ import annotations
-
 import msgspec
 
 

@@ -1,7 +1,5 @@
 """The API's summary of each project, with which `cube status` and the overview begin."""
 
-from __future__ import annotations
-
 import msgspec
 
 

@@ -1,7 +1,5 @@
 """API views of tasks, including the checks, statistics and logs that come from their nodes."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.views.traffic import RequestView

@@ -1,7 +1,5 @@
 """API views of what a theft of the cluster's keys has exposed. They hold names, never values."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.views.access import TokenMade

@@ -1,7 +1,5 @@
 """API views of the requests to a job's sites."""
 
-from __future__ import annotations
-
 import msgspec
 
 

@@ -3,8 +3,6 @@
 A `label` names a protected project's data as its file does, and is empty for any other data.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 

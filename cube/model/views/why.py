@@ -1,7 +1,5 @@
 """API views that explain why tasks are or are not placed."""
 
-from __future__ import annotations
-
 import msgspec
 
 

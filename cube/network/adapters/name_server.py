@@ -1,7 +1,5 @@
 """An asyncio NameServer that carries DNS packets over UDP and TCP without interpreting them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress
@@ -11,7 +9,6 @@ import socket
 from collections import Counter
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TypeVar
 
 from cube.model.errors import Unavailable
 from cube.network.core import dns
@@ -29,7 +26,6 @@ UPSTREAM_TIMEOUT_S = 2.0  # timeout for upstream DNS servers; clients retry afte
 IDLE_S = 10.0  # timeout for an idle TCP connection
 LENGTH_BYTES = 2  # length prefix of each TCP message (RFC 1035, 4.2.2)
 
-_Slot = TypeVar("_Slot")
 _log = logging.getLogger(__name__)
 
 
@@ -149,7 +145,7 @@ class AsyncNameServer:
                 writer.write(len(reply).to_bytes(LENGTH_BYTES, "big") + reply)
                 async with asyncio.timeout(IDLE_S):
                     await writer.drain()
-        except (OSError, EOFError):  # this also catches TimeoutError, a subclass of OSError
+        except OSError, EOFError:  # this also catches TimeoutError, a subclass of OSError
             return
         except asyncio.CancelledError:
             # If the connection was evicted, return normally, because asyncio logs a cancelled
@@ -204,7 +200,9 @@ class AsyncNameServer:
         return self._settings[1:]
 
 
-def _slot_to_evict(slots: Mapping[_Slot, str], counts: Counter[str], client: str) -> _Slot | None:
+def _slot_to_evict[Slot](
+    slots: Mapping[Slot, str], counts: Counter[str], client: str
+) -> Slot | None:
     """Return the oldest slot held by the client that holds the most slots.
 
     Return None if `client` itself holds that many slots. Without eviction, a few containers could

@@ -4,8 +4,6 @@ This module covers only the parts of DNS that Cube's resolver needs, and does no
 Packets come from untrusted containers, so any input must be either parsed or rejected.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Sequence
 

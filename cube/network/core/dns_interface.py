@@ -1,7 +1,5 @@
 """The interface for receiving DNS queries from tasks and sending queries upstream."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Protocol
 

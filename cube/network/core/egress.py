@@ -1,7 +1,5 @@
 """Warn about containers that cannot reach other hosts."""
 
-from __future__ import annotations
-
 from cube.model.cluster import ClusterState, in_mesh
 from cube.model.network.addressing import Transport
 from cube.model.units import listed

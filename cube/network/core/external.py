@@ -5,8 +5,6 @@ ports, a port is open only where a task runs. A port without a configured number
 assigned to its task.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.cluster import ClusterState, Job, Node, in_mesh, port_key

@@ -4,8 +4,6 @@ A client may use an address for as long as it likes, so a kept address acts like
 one whenever its own task does not serve. See cube.statemachine.handlers.task_addresses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from cube.model.lifecycle import TaskState

@@ -3,8 +3,6 @@
 tests/network runs the same contract tests against the fake and the real implementation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Protocol

@@ -14,8 +14,6 @@ Each group with sites shares a separate network with the proxies, so these group
 each other.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

@@ -18,8 +18,6 @@ A service's address is its virtual one, or those of its tasks (see cube.network.
 Programs on the host always get the virtual one, because nothing is forwarded for them.
 """
 
-from __future__ import annotations
-
 import enum
 import ipaddress
 from collections.abc import Callable, Sequence

@@ -5,8 +5,6 @@ Tasks on a node that is down count as lost, so they are not backends. The names 
 file apply to all of a group's tasks at once. For public ports, see cube.model.exposure.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple

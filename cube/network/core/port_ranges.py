@@ -1,7 +1,5 @@
 """Split and merge ranges of ports."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 
 from cube.network.core.values import Endpoint, PortRange
@@ -41,7 +39,7 @@ def outbound_ports(ranges: Iterable[PortRange]) -> range:
     for allowed in (EPHEMERAL, UNPRIVILEGED):
         starts = [allowed.start, *(max(span.stop, allowed.start) for span in taken)]
         stops = [*(min(span.start, allowed.stop) for span in taken), allowed.stop]
-        widest = max(map(range, starts, stops), key=len)
+        widest = max(map(range, starts, stops, strict=True), key=len)
         if len(widest) >= OUTBOUND_MIN:
             return widest
     return EPHEMERAL

@@ -4,8 +4,6 @@ A probe is as large as a task's largest packet, and its reply is small, so each 
 direction in which it sends. Smaller sizes are tried only after a probe is lost (see RFC 8899).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 
 import msgspec

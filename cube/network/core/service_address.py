@@ -4,8 +4,6 @@ Such an address stays the same while the tasks behind it come and go. If a node 
 stable address, the result explains why.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

@@ -5,8 +5,6 @@
 rule or program.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import msgspec

@@ -1,7 +1,5 @@
 """Send messages through a short-lived process, so that the agent never imports Apprise."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import ssl
@@ -63,7 +61,7 @@ class ProcessSender:
             return SendFailure(SendError.TLS)
         except ValueError:
             return SendFailure(SendError.INVALID)
-        except (aiohttp.ClientError, OSError):
+        except aiohttp.ClientError, OSError:
             return SendFailure(SendError.UNREACHABLE)
 
     async def _run(self, url: str, message: Message | None) -> SendFailure | None:
@@ -73,7 +71,7 @@ class ProcessSender:
             result: SendFailure | None = msgspec.json.decode(output, type=SendFailure | None)
         except TimeoutError:
             return SendFailure(SendError.TIMEOUT)
-        except (OSError, msgspec.MsgspecError):
+        except OSError, msgspec.MsgspecError:
             return SendFailure(SendError.CRASHED)
         return result
 

@@ -3,8 +3,6 @@
 It reads `[url, message or null]` from standard input, and writes a SendFailure or null.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import re

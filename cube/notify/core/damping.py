@@ -4,8 +4,6 @@ This is hysteresis, like `for` and `keep_firing_for` in Prometheus's alerting ru
 returns must stay away longer each time before it counts as over, so flapping causes few messages.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 

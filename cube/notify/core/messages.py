@@ -1,7 +1,5 @@
 """Turn notices into the text of one message."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Report a lost quorum, when there is no leader to do so and no log in which to record it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from cube.model.cluster import ClusterState, Node

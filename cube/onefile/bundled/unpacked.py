@@ -6,8 +6,6 @@ The file's shell header runs this with the Python that it has just unpacked:
     -m unpacked tidy BASE NAME          deletes other versions in BASE that no process runs from
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import gc

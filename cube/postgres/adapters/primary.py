@@ -1,7 +1,5 @@
 """Control the server in a database's task through psql."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib
@@ -10,7 +8,6 @@ import hmac
 import re
 import secrets
 from collections.abc import AsyncGenerator
-from typing import TypeVar
 
 import msgspec
 
@@ -22,8 +19,6 @@ from cube.postgres.core import scripts
 from cube.postgres.core.commits import PREFIX, ByteCount, Replication
 from cube.postgres.core.scripts import ROLE
 from cube.postgres.core.servers import SETTINGS, Server, depth_in_volume
-
-T = TypeVar("T")
 
 QUERY_TIMEOUT_S = 30.0
 CHECKPOINT_TIMEOUT_S = 3_600.0
@@ -173,7 +168,7 @@ class Psql:
                 output += chunk
         return output.removesuffix(_END)
 
-    async def fetch(self, sql: str, type_: type[T], timeout_s: float = QUERY_TIMEOUT_S) -> T:
+    async def fetch[T](self, sql: str, type_: type[T], timeout_s: float = QUERY_TIMEOUT_S) -> T:
         """Return the result of a query that yields one JSON value. The type must bound it."""
         output = await self.run(sql, timeout_s)
         try:
@@ -330,7 +325,7 @@ class PsqlPrimary:
         query = "select sum(pg_database_size(oid)) from pg_database;"
         return await self.psql.fetch(query, ByteCount)
 
-    async def base_backup(self, password: str) -> AsyncGenerator[bytes, None]:
+    async def base_backup(self, password: str) -> AsyncGenerator[bytes]:
         """Yield a tar archive of the data directory, with the WAL that makes it consistent.
 
         `password` is the standby's, or "". The session is closed meanwhile, to be in nobody's way.

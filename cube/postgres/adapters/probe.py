@@ -1,7 +1,5 @@
 """Examine a database's server from a shell that stays in its container."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Control the copy in a standby's task with PostgreSQL's own programs."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Awaitable, Callable
@@ -94,7 +92,7 @@ class ShellReplica:
                 found["wal_log_hints setting"] == "on"
                 or found["Data page checksum version"] != "0",
             )
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             return None
 
     async def rewind(self, copy: OldCopy, source: Source) -> bool:

@@ -1,7 +1,5 @@
 """Run shell scripts in a task's container."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

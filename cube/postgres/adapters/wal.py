@@ -1,7 +1,5 @@
 """Ask a server about its WAL. All functions may raise VolumeFailed."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from cube.postgres.adapters.primary import ARCHIVER, QUERY_TIMEOUT_S, Psql

@@ -14,8 +14,6 @@ The times are the server's. Recovery stops at the first commit that is later tha
 cannot get past commits that a wrong clock has dated in the future. That counts as a gap too.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections import defaultdict, deque

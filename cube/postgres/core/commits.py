@@ -20,8 +20,6 @@ No rule depends on a clock. Time decides only when a slow standby is given up, a
 may have been replaced is stopped, which limits how long its clients can read old data.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Annotated, NamedTuple
 

@@ -5,8 +5,6 @@ free connections, holds locks or has a new password, and its standby would be no
 verdicts decide only *when* to fail over. The rules in commits.py make that safe at any time.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from cube.data.protection.standby_tasks import newest_task

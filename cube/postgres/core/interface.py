@@ -1,7 +1,5 @@
 """The interfaces to a database's server and to its standby. All methods may raise VolumeFailed."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Awaitable, Callable
 from typing import Protocol

@@ -1,7 +1,5 @@
 """The shell scripts that replay archived WAL in a restored base backup. See also scripts.py."""
 
-from __future__ import annotations
-
 import datetime
 
 from cube.postgres.core.scripts import LABEL, PLAIN_RECOVERY

@@ -1,7 +1,5 @@
 """Decide how an old copy of a database can become a standby of the current one."""
 
-from __future__ import annotations
-
 import enum
 from typing import NamedTuple
 

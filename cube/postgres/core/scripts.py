@@ -3,8 +3,6 @@
 They use only PostgreSQL's programs and those that both BusyBox and coreutils have.
 """
 
-from __future__ import annotations
-
 from cube.model.sessions import INTERRUPTIBLE
 from cube.model.storage.streams import LAST_ERROR, LOG_PIPE, RUN_DIRECTORY
 from cube.postgres.core.commits import BULK_STALL_MS, PREFIX

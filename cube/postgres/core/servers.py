@@ -1,7 +1,5 @@
 """Decide whether a running PostgreSQL server can have a standby."""
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Mapping
 from typing import Annotated

@@ -5,8 +5,6 @@ gets a duplicate in the directory WORK of the new copy, where the new image's pg
 through a socket.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 import shlex

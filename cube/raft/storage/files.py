@@ -4,8 +4,6 @@ The checksum is CRC-32C, which processors support in hardware: a 2 KB record tak
 CRC-32's 2.5 µs. Only this module imports google_crc32c.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 

@@ -12,8 +12,6 @@ and retry() writes them to a new segment. A file is never synced again after a f
 kernel drops the pages it could not write and reports success the next time.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable, Iterator, Sequence

@@ -14,8 +14,6 @@ file cannot be mistaken for a marker. When the log is idle, an empty batch is wr
 last records.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator
 

@@ -8,8 +8,6 @@ PySyncObj's serializer is not used. It relies on pickle, mistakes a partly recei
 complete file, and lets a slow local snapshot overwrite a newer snapshot received from a peer.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import struct

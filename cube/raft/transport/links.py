@@ -4,8 +4,6 @@ A Link is opened by this member and is used only for sending. An Inbound connect
 peer and is used only for receiving.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

@@ -4,8 +4,6 @@ This package encrypts traffic and compares identities. The caller provides the c
 knows which node has which address.
 """
 
-from __future__ import annotations
-
 import ssl
 from typing import Protocol
 

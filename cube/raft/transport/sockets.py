@@ -4,8 +4,6 @@ Resolving a host name can take many seconds. A Resolver does it on other threads
 thread does not miss its heartbeats.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 import threading
@@ -66,7 +64,7 @@ def is_wildcard_address(address: str) -> bool:
     """Return True if the host is 0.0.0.0 or ::, which are valid for binding but not connecting."""
     try:
         return ipaddress.ip_address(split_address(address)[0]).is_unspecified
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

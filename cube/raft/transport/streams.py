@@ -4,8 +4,6 @@ TLS runs in memory, between the buffers and the socket. A loop iteration therefo
 send() and one recv() per peer, however many TLS records there are.
 """
 
-from __future__ import annotations
-
 import itertools
 import socket
 import ssl

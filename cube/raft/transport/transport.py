@@ -16,8 +16,6 @@ unauthenticated clients cost little: their number is limited (the oldest is evic
 are short, and their handshakes get only a share of each loop iteration.
 """
 
-from __future__ import annotations
-
 import logging
 import socket
 from collections.abc import Callable

@@ -6,8 +6,6 @@ anything else raises BadPacket. Unknown fields are dropped, so that a newer rele
 An unknown message type closes the connection.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Any
 

@@ -3,8 +3,6 @@
 place.py explains why the result is the same as when nodes are chosen one task at a time.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from cube.model.job import PlacementPolicy

@@ -4,8 +4,6 @@ Each zone has a heap of used nodes and a sorted list of unused nodes. This handl
 the vectorised algorithm cannot: many zones, shared or exhausted ports, and binpack with zones.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Sequence
 

@@ -5,8 +5,6 @@ imports numpy. To keep an idle agent's memory use low, the module is not importe
 computes its first plan.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Mapping, Sequence
 

@@ -3,8 +3,6 @@
 A score combines the node's cost from the Scan with the request's preferences and limits.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 

@@ -11,8 +11,6 @@ The rest of the scan is never needed again.
 - Zones and shared ports need a heap of used nodes in addition to the sorted list of unused nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 import msgspec

@@ -15,8 +15,6 @@ as it became free. Each victim's desired_reason names its preemptor, so the rese
 derived from the state.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence

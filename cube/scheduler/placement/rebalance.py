@@ -11,8 +11,6 @@ memory² over all nodes, as fractions of capacity. A move is skipped if it gains
 conflicts with the task's affinities.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Vectorised versions of the functions in score.py, for many nodes at once."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -1,7 +1,5 @@
 """Explain why slots have no live task, for the `cube why` command."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import assert_never
 

@@ -8,8 +8,6 @@ The details are in empty_slots (slots without a task), running_tasks (slots with
 (unreachable tasks) and volumes (moves and restores).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """A view of one group of a job, shared by the modules that implement `cube why`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from cube.model.cluster import ClusterState, Job

@@ -1,7 +1,5 @@
 """Explain why running tasks are unreachable by port or by name, for the `cube why` command."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Report nodes whose task states may be stale after an agent restart or a driver failure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from cube.model.cluster import ClusterState, Job, Node

@@ -1,7 +1,5 @@
 """Explain tasks that are not serving yet, failed recently or are outdated, for `cube why`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import assert_never
 

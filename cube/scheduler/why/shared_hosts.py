@@ -1,7 +1,5 @@
 """Describe the nodes that several members of a quorum share, and how to separate the members."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 

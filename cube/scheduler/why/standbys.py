@@ -1,7 +1,5 @@
 """Explain what a standby offers when its volume's node is gone, for `cube why` and `cube status`."""
 
-from __future__ import annotations
-
 from cube.data.explain.aftermath import describe_failover, main_reference, project_of
 from cube.data.explain.failures import describe_failure
 from cube.data.explain.standbys import (

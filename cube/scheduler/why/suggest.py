@@ -5,8 +5,6 @@ obstacles that the filters report on each node. cube.manager.suggestions then ch
 candidate really works, by running the whole scheduler on a copy of the state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 
 import msgspec

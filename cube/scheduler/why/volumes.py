@@ -1,7 +1,5 @@
 """Explain why tasks are waiting for their volumes, and suggest restores, for `cube why`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from cube.data.explain.missing_data import describe_missing, remedies

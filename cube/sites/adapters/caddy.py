@@ -10,8 +10,6 @@ Other accounts cannot access the parent directory, so the modes of these two mat
 container.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -178,7 +176,7 @@ def _reason(body: bytes) -> str:
     """Return the message from an `{"error": "…"}` response, or "" for any other response."""
     try:
         parsed = json.loads(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return ""
     message = parsed.get("error") if isinstance(parsed, dict) else None
     return _printable(message) if isinstance(message, str) else ""

@@ -1,7 +1,5 @@
 """Run a module in a child process, so that the agent never imports the libraries that it needs."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

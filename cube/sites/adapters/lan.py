@@ -3,8 +3,6 @@
 This implements `Lan` from cube.sites.core.floating.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno
@@ -19,7 +17,6 @@ import time
 from asyncio.subprocess import DEVNULL, PIPE, Process
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
 
 import psutil
 
@@ -33,8 +30,6 @@ from cube.host.interfaces import (
 )
 from cube.model.errors import Unavailable
 from cube.model.network.floating import AddressReport, Hindrance
-
-T = TypeVar("T")
 
 # RFC 5227 waits for seconds, but the site is down meanwhile, and wired hosts answer at once.
 PROBES = 3
@@ -59,7 +54,7 @@ class LinuxLan:
         # A renewal must not wait behind the long jobs of the shared threads.
         self._thread = ThreadPoolExecutor(1, "floating")
 
-    def _in_thread(self, function: Callable[..., T], *arguments: object) -> Awaitable[T]:
+    def _in_thread[T](self, function: Callable[..., T], *arguments: object) -> Awaitable[T]:
         return asyncio.get_running_loop().run_in_executor(self._thread, function, *arguments)
 
     async def inspect(self, address: str, *, probes: bool) -> AddressReport:

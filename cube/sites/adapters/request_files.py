@@ -4,8 +4,6 @@ The job with the most files loses its oldest one first, so a flood of requests t
 erase the logs of the others. Readers use only the files, and so need no lock.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -4,8 +4,6 @@ Nothing there is trusted, so only regular files are read, and no link is followe
 recognised by its first line, because its name changes and its inode may be reused.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os
@@ -70,7 +68,7 @@ class CaddySpool:
         try:
             self._position = _POSITION.unpack(self._position_file.read_bytes())
             return msgspec.json.decode(self._claims_file.read_bytes(), type=tuple[Claim, ...])
-        except (OSError, ValueError, struct.error):
+        except OSError, ValueError, struct.error:
             return ()
 
     def take(self, claims: Sequence[Claim], size_bytes: int) -> tuple[bytes, bool]:

@@ -1,7 +1,5 @@
 """Resolve names as the host's other programs do. See cube.sites.lookup_loop.Resolve."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

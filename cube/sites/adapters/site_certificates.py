@@ -6,8 +6,6 @@ cluster node. Their CA is derived from the cluster key instead. Every node there
 identical certificates, without any coordination or storage.
 """
 
-from __future__ import annotations
-
 import datetime
 import functools
 import hashlib
@@ -121,7 +119,7 @@ def read(pem: bytes, host: str) -> Certificate:
         raise BadPacket("one of the certificates is malformed") from None
     try:
         key = serialization.load_pem_private_key(found[0], password=None)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise BadPacket("the private key is malformed or encrypted") from None
     if certificates[0].public_key() != key.public_key():
         raise BadPacket("the private key does not match the first certificate")

@@ -1,7 +1,5 @@
 """Translate logins and allow lists to Caddy handlers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from ipaddress import IPv4Network
 

@@ -4,8 +4,6 @@ The proxy removes credentials before it writes a line. Any header or query param
 it removes them all, also from the errors that it prints.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 
@@ -109,7 +107,7 @@ def parse_requests(
     for text in data.splitlines():
         try:
             line = _LINE.decode(text)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             continue
         asked = line.request
         user, forwarded_for, user_agent, upgrade = _fields(line.user_id)

@@ -1,7 +1,5 @@
 """The interfaces for ordering public certificates: a certificate authority and a host name check."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 import msgspec

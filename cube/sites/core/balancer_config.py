@@ -1,7 +1,5 @@
 """The proxy's configuration for load balancers: a health check, and service for trusted ones."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from cube.model.broken_paths import isolated_nodes

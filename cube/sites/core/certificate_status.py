@@ -1,7 +1,5 @@
 """Describe the status of site certificates for `cube service ls` and `cube why`."""
 
-from __future__ import annotations
-
 import datetime
 from collections.abc import Iterator
 

@@ -4,8 +4,6 @@ Only one order runs at a time. Orders count against the authority's rate limits.
 starts only if the host name points to this cluster, and a failed order is retried with backoff.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """Find the site host names that need a public certificate, across all jobs."""
 
-from __future__ import annotations
-
 import ipaddress
 
 from msgspec.structs import replace

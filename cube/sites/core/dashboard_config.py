@@ -1,7 +1,5 @@
 """Forward the requests for the dashboard's site to the agent of the proxy's own node."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from cube.model.network.ingress import DASHBOARD_HEADER

@@ -1,7 +1,5 @@
 """Decide when a name is validated through a TXT record (DNS-01, RFC 8555 §8.4) instead of HTTP."""
 
-from __future__ import annotations
-
 from cube.model.dns import DnsSettings, RecordType, hidden_from
 from cube.model.network.certificates import SiteCertificate
 from cube.model.storage.stored_values import CERT

@@ -1,7 +1,5 @@
 """The interface through which Cube reads and changes the records of its DNS zone."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

@@ -5,8 +5,6 @@ success since then reports that too, which overrules the others. A report ends w
 a new task, or when visitors stay away, because nothing is known about a site without them.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Container, Iterable, Iterator
 from dataclasses import dataclass, field

@@ -16,8 +16,6 @@ The rules cannot cover a host whose clock stands still, or a machine outside the
 a node asks the LAN who has the address before it takes it, and now and then while it holds it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """Report which node holds the floating address, and what keeps nodes from holding it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from cube.model.cluster import ClusterState, Node

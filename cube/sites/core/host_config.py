@@ -1,7 +1,5 @@
 """Match a site's host name, which may be a wildcard."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from cube.model.network.ingress import is_wildcard

@@ -1,7 +1,5 @@
 """Pure functions that choose the names to resolve, and match their addresses with the nodes."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 The job file parser has already rejected values that contain placeholders.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 

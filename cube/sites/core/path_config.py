@@ -5,8 +5,6 @@ service that reads `/admin/../public` differently would then run a handler that 
 requests are rejected, because no single rewriting is right for every service.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

@@ -8,8 +8,6 @@ The proxy reuses a connection to a task only within the second in which it opene
 follow the service's address within a second when tasks come and go, even while no agent runs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import immutables

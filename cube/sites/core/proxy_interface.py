@@ -1,7 +1,5 @@
 """The host interfaces for serving sites: a configurable proxy and a source of certificates."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Protocol
 

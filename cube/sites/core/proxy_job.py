@@ -1,7 +1,5 @@
 """Pure functions that manage the proxy job and explain why a site is not served."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import msgspec

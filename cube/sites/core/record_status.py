@@ -1,7 +1,5 @@
 """Describe the DNS records of the sites, for `cube dns ls`, the findings and a deploy's warnings."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 

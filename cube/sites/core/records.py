@@ -11,8 +11,6 @@ These rules always hold:
 - A node that failed must serve for PROBATION_MS before it is added again, unless it is needed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 

@@ -9,8 +9,6 @@ A request must pass the logins and allow lists of both the task's version and th
 Adding one therefore takes effect at once, and removing one exposes no task that relies on it.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from cube.model.cluster import ClusterState, Job

@@ -1,7 +1,5 @@
 """Check that the DNS provider lets Cube change records, before a host's death depends on it."""
 
-from __future__ import annotations
-
 from cube.model.dns import DnsFailure, DnsSettings, address_record
 from cube.sites.core.dns_interface import Change, DnsProvider
 

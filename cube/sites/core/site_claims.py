@@ -4,8 +4,6 @@ The proxy logs only the URL, and the agent may read the line much later. A site 
 application meanwhile, which must not see the requests from before.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from urllib.parse import unquote

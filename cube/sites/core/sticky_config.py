@@ -5,8 +5,6 @@ therefore a placeholder that is named after its task, so that the cookie means t
 node, whatever address that node uses for the task.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Count the requests of each site, in total and for each recent step."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Container, Iterable, Mapping
 

@@ -1,7 +1,5 @@
 """The host interfaces for collecting requests. All methods block on the disk."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import Protocol
 

@@ -3,8 +3,6 @@
 See cube.data.specs.anonymous_volumes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

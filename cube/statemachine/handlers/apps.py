@@ -11,8 +11,6 @@ values take effect without a command from the application, so their handlers cal
 `is_withheld` instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable
 
 import msgspec

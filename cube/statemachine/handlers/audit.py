@@ -3,8 +3,6 @@
 These events are not part of the state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from cube.model.cluster import ClusterState

@@ -4,8 +4,6 @@ The count of such a group is changed within the job's newest version. No version
 task is touched and the rollback history stays as it is.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from cube.model import commands as c

@@ -1,7 +1,5 @@
 """Track the backup repository: who may initialise it, check results and password exposure."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason

@@ -1,7 +1,5 @@
 """Record the progress of site certificate orders and their open ACME challenges."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model import commands as c

@@ -7,8 +7,6 @@ transitive dependencies is also rejected, because searching such a graph once bl
 thread for a second.
 """
 
-from __future__ import annotations
-
 from cube.model.job import JobSpec
 from cube.model.outcome import Rejected, RejectReason
 from cube.statemachine.draft import Draft

@@ -9,8 +9,6 @@ version keep running. A restart creates a version with the same spec and a new g
 newest versions are kept, along with the rollback target and any version that a task still uses.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.data.deploys.database_outsiders import routes_of

@@ -1,7 +1,5 @@
 """Track the DNS records that Cube owns, and how long they send visitors to a drained node."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from cube.model.cluster import Node

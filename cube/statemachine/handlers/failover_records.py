@@ -1,7 +1,5 @@
 """Record finished failovers, and update them when they are acknowledged or lose a volume."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import msgspec

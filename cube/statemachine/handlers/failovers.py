@@ -1,7 +1,5 @@
 """Fence and acknowledge failovers. They start and finish like other operations (volume_operations)."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.data.protection.failovers import (

@@ -1,7 +1,5 @@
 """The handler for the lease of the floating address."""
 
-from __future__ import annotations
-
 from cube.model.network.floating import AddressLease, LeaseAddress
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.statemachine.actors import announce

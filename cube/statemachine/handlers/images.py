@@ -9,8 +9,6 @@ An external image is also pinned on submission if its registry was queried and r
 differs from the running one. cube.data.deploys.image_choice chooses these digests.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

@@ -1,7 +1,5 @@
 """Handlers for the commands that users run on jobs, one function per command."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.data.deploys.previews import as_preview

@@ -3,8 +3,6 @@
 A token's use is counted before the joining node receives its certificate.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model import commands as c

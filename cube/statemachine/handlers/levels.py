@@ -1,7 +1,5 @@
 """Raise the cluster's feature level once all nodes support it. See model.levels."""
 
-from __future__ import annotations
-
 from cube.model import commands as c
 from cube.model.cluster import NodeFacts
 from cube.model.levels import NAMES_SHOWN_MAX

@@ -1,7 +1,5 @@
 """Change a job's version and its database's copy in one step. See cube.data.deploys.major_upgrades."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from cube.data.deploys.major_upgrades import (

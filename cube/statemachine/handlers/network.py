@@ -4,8 +4,6 @@ Each address is stored as a unique number. Where it is cheap to do so, a freed n
 right away.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import msgspec

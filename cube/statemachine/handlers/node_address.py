@@ -1,7 +1,5 @@
 """Move a node's tasks and their ports when the node comes back with a new address."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.cluster import Node, port_key

@@ -1,7 +1,5 @@
 """Handlers for node registration, status changes, operator settings and node removal."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.data.protection.leases import removal_blocker

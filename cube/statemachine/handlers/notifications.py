@@ -1,7 +1,5 @@
 """Add and remove notification targets, and record what is to be sent and what was sent."""
 
-from __future__ import annotations
-
 from typing import assert_never
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Start, stop and delete one-off commands. See cube.model.one_offs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

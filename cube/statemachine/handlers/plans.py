@@ -1,7 +1,5 @@
 """Apply scheduler plans, validating each stop, update, placement and removal separately."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.data.protection.project_leases import starts_with_project_lease

@@ -1,7 +1,5 @@
 """Back up, restore or revert all volume sets of a project. See StartProjectOperation."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

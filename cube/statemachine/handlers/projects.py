@@ -1,7 +1,5 @@
 """Act on what the nodes find in a project's volumes. See cube.data.specs.plan."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from cube.data.specs.databases import likely_databases, postgres_major

@@ -1,7 +1,5 @@
 """Allow only operators to change the proxy job, whose tasks have the private keys of all sites."""
 
-from __future__ import annotations
-
 from cube.model import commands as c
 from cube.model.cluster import Job
 from cube.model.images.repository import split_own

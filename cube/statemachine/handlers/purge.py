@@ -7,8 +7,6 @@ Volumes can be deleted only after the tasks have stopped, so the client does tha
 whatever else uses them. A node that is away deletes its volumes by itself when it returns.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from cube.data.deploys.belongings import Kind, data_belongings, is_away, stored_belongings

@@ -1,7 +1,5 @@
 """Remove the tasks of deleted jobs, cron runs and one-offs."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.cluster import Job

@@ -5,8 +5,6 @@ version is kept, because a rollback could need it. Of the other images in a repo
 keeps only the newest few.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 
 import msgspec

@@ -3,8 +3,6 @@
 The scheduler starts their replacements in the right order; see cube.scheduler.restores.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from cube.data.protection.failovers import lossless_volumes, usable_copy

@@ -5,8 +5,6 @@ on the state. The leader checks this before it proposes the next phase, and the 
 again. As a result, no phase starts until every registered node has completed the previous phase.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 import msgspec

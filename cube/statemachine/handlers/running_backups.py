@@ -1,7 +1,5 @@
 """Decide how many backups may run, and which of them give way to another operation."""
 
-from __future__ import annotations
-
 from cube.data.volumes.sets import VolumeSet, active_backups, owners_of_set
 from cube.model.cluster import ClusterState
 from cube.model.storage.operations import (

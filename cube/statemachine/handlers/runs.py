@@ -8,8 +8,6 @@ A run is a batch Job that has a `parent` and is not in `job_names`. Its id is th
 number that is never reused. Stopping or deleting the parent also stops or deletes its runs.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.data.volumes.one_offs import one_off_spec

@@ -1,7 +1,5 @@
 """Keep a job's run histories in step with the schedules in its newest version."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.cluster import Job

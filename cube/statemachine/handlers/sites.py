@@ -1,7 +1,5 @@
 """Check that each site routes to only one job, and record where the names of sites lead."""
 
-from __future__ import annotations
-
 from cube.model.cluster import Job
 from cube.model.job import JobSpec
 from cube.model.levels import LEVEL_0_7

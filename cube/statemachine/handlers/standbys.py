@@ -4,8 +4,6 @@ Every change goes through _store, which discards exactly those Docker volumes th
 longer refer to and that have become neither current nor set aside.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 import msgspec

@@ -6,8 +6,6 @@ configs of a cron job, because each run records its own versions. Storing a new 
 an existing job version, so a rollback restores the old values too.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.data.deploys.belongings import is_from_project

@@ -4,8 +4,6 @@ The log decides between a failover and everything that could take commits from t
 whichever comes first rules out the other.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from cube.data.protection.standby_tasks import standby_spec

@@ -6,8 +6,6 @@ removed. Its later tasks on that node use the address again, and until then the 
 (cube.network.core.forwarding). Only a node that runs short of addresses takes some back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from cube.model.cluster import Job, Node, in_mesh

@@ -5,8 +5,6 @@ node becomes suspect, and the leader can declare it down again. A task's `fence`
 log entry that placed the task, so later tasks of a slot have higher fences.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.data.protection.project_leases import needing_project_lease

@@ -7,8 +7,6 @@ timestamps are unchanged. The jump is located by searching the timestamps for a 
 there is no such gap, the clock was wrong from the start and all timestamps move.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, pairwise
@@ -311,7 +309,7 @@ class _TimeShift:
                 # the state.
                 return value
             moved = tuple([self.of(item) for item in value])
-            return moved if any(map(is_not, moved, value)) else value
+            return moved if any(map(is_not, moved, value, strict=True)) else value
         if kind is dict:
             return {key: self.of(item) for key, item in value.items()}
         changes: dict[str, Any] = {}

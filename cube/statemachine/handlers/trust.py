@@ -3,8 +3,6 @@
 Secrets arrive already hashed or sealed.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model import commands as c

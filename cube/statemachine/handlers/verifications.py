@@ -1,7 +1,5 @@
 """Start and end restore tests, and their copies. See cube.model.storage.verifications."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from cube.data.recovery.isolated_specs import isolated

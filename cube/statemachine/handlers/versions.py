@@ -1,7 +1,5 @@
 """Check and store a new version of an existing job."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.cluster import Job, JobVersion

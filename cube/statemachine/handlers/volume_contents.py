@@ -1,7 +1,5 @@
 """Record what nodes find in their volumes. See cube.data.volumes.contents."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.data.volumes.contents import after_seeing

@@ -6,8 +6,6 @@ cases, a *placeholder* entry points to a Docker volume that does not exist yet, 
 empty one.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection
 

@@ -1,7 +1,5 @@
 """Start, advance and finish moves, backups, restores and failovers (model.storage.operations)."""
 
-from __future__ import annotations
-
 import re
 
 import msgspec

@@ -4,8 +4,6 @@ A volume belongs to the node where its first task is placed. cube.model.storage.
 how a volume's record outlives the job and the node. The volume's data is never touched.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 

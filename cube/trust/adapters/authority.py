@@ -3,8 +3,6 @@
 The module does no I/O: keys are passed as PEM strings and times as milliseconds.
 """
 
-from __future__ import annotations
-
 import datetime
 import functools
 import hashlib
@@ -197,7 +195,7 @@ def is_issued_by(certificate_der: bytes, ca_pem: str) -> bool:
         x509.load_der_x509_certificate(certificate_der).verify_directly_issued_by(
             _certificate(ca_pem)
         )
-    except (InvalidSignature, ValueError, TypeError, BadPacket):
+    except InvalidSignature, ValueError, TypeError, BadPacket:
         return False
     return True
 
@@ -339,7 +337,7 @@ def _certificate(pem: str) -> x509.Certificate:
 def _key(pem: str) -> ec.EllipticCurvePrivateKey:
     try:
         key = serialization.load_pem_private_key(pem.encode(), password=None)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         # The original exception may quote the private key.
         raise BadPacket("not a private key") from None
     if not isinstance(key, ec.EllipticCurvePrivateKey):

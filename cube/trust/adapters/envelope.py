@@ -3,8 +3,6 @@
 The cluster key itself is never stored in the log.
 """
 
-from __future__ import annotations
-
 import os
 
 from cryptography.exceptions import InvalidTag

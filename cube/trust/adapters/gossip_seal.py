@@ -9,8 +9,6 @@ random nonces are very unlikely to repeat. The cluster's id and everything befor
 authenticated.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import os

@@ -1,9 +1,6 @@
 """The HTTPS client (ports.trust.JoinRemote) that a host uses to join a cluster."""
 
-from __future__ import annotations
-
 import ssl
-from typing import TypeVar
 
 import aiohttp
 import msgspec
@@ -34,8 +31,6 @@ BOOTSTRAP_PATH = "/v1/internal/bootstrap"  # GET with a nonce returns a sealed B
 ENROL_PATH = "/v1/internal/enrol"
 # POST with a CallBackRequest returns 200 with a CallBackReport, or 403 with an EnrolRefusal
 CALL_BACK_PATH = "/v1/internal/call-back"
-
-T = TypeVar("T")
 
 
 class HttpJoin:
@@ -118,13 +113,15 @@ class HttpJoin:
             raise Unavailable(f"cannot reach {address}: {error}") from error
 
 
-def _answer_or_refusal(address: str, status: int, body: bytes, kind: type[T]) -> T | EnrolRefusal:
+def _answer_or_refusal[T](
+    address: str, status: int, body: bytes, kind: type[T]
+) -> T | EnrolRefusal:
     try:
         if status == 200:
             return msgspec.json.decode(body, type=kind)
         if status == 403:
             return msgspec.json.decode(body, type=EnrolRefusal)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         # Drop the original exception, because it might quote a key.
         raise Unavailable(f"{address} is not a Cube agent of this release") from None
     raise Unavailable(f"{address} returned HTTP status {status}")

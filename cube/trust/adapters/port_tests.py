@@ -5,8 +5,6 @@ mistaken for it. Its Raft and gossip ports speak first. Its API's port and gossi
 a greeting.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket
@@ -104,7 +102,7 @@ async def _succeeds(test: Awaitable[bool]) -> bool:
     try:
         async with asyncio.timeout(TIMEOUT_S):
             return await test
-    except (OSError, EOFError, ValueError):
+    except OSError, EOFError, ValueError:
         return False
 
 

@@ -4,8 +4,6 @@ The token's holder signs a ticket. Any node can verify the signature with the pu
 log, but cannot forge a signature.
 """
 
-from __future__ import annotations
-
 import hashlib
 
 from cryptography.exceptions import InvalidSignature
@@ -33,6 +31,6 @@ class Ed25519Tickets:
     def is_signed(self, key: bytes, message: bytes, signature: bytes) -> bool:
         try:
             ed25519.Ed25519PublicKey.from_public_bytes(key).verify(signature, message)
-        except (InvalidSignature, ValueError):
+        except InvalidSignature, ValueError:
             return False
         return True

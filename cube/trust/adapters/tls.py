@@ -5,12 +5,9 @@ directory with mode 0600. After renew(), new connections use the new certificate
 connections are unaffected.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 from cube.model.errors import BadPacket, Unavailable
 from cube.model.ids import ClusterId, NodeId
@@ -44,8 +41,6 @@ class DelegatingContext(ssl.SSLContext):
     ) -> ssl.SSLObject:
         return self.now.wrap_bio(incoming, outgoing, server_side, server_hostname, session)
 
-
-_Kind = TypeVar("_Kind", bound=ssl.SSLContext)
 
 # Takes a peer's node id, public key hash and DER certificate. Returns why the peer is rejected, or
 # an empty string if it is accepted.
@@ -191,7 +186,7 @@ def _delegating_context(protocol: int, now: ssl.SSLContext) -> DelegatingContext
     return _strict(context, protocol)
 
 
-def _strict(context: _Kind, protocol: int) -> _Kind:
+def _strict[Kind: ssl.SSLContext](context: Kind, protocol: int) -> Kind:
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     # Nodes are identified by the id in the certificate's URI, not by host name.
     context.check_hostname = False

@@ -4,8 +4,6 @@ With bootstrap_expect, each node nominates ("vouches for") one node to create th
 choice is permanent, and is announced only after it has been saved.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -8,8 +8,6 @@ The tunnel's port is not tested, because a host's firewall opens it only once th
 tasks is up. See cube.network.path_probes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Protocol

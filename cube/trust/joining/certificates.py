@@ -4,8 +4,6 @@ A joining node fetches the cluster's CA and compares it with the fingerprint in 
 then does it send the token's secret, and only to a peer with a certificate from that CA.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import logging

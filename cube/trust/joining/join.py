@@ -1,7 +1,5 @@
 """Join an existing cluster, or create a new one."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -127,7 +125,7 @@ class Joiner:
         try:
             async with asyncio.timeout(TWIN_TIMEOUT_S):
                 view = await self._remote.bootstrap(address)
-        except (Unavailable, OutcomeUnknown, Redirected, TimeoutError):
+        except Unavailable, OutcomeUnknown, Redirected, TimeoutError:
             return False
         is_here = not is_elsewhere and view.gossip_address == self._request.gossip_address
         return view.node_id == self._request.node_id and not is_here
@@ -135,7 +133,7 @@ class Joiner:
     async def _view(self, address: str) -> BootstrapView | None:
         try:
             return await self._fetch_view(address)
-        except (Unavailable, OutcomeUnknown, Redirected):
+        except Unavailable, OutcomeUnknown, Redirected:
             return None
 
     async def join(self, addresses: Sequence[str], *, insecure: bool = False) -> NodeRecord:

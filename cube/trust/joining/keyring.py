@@ -1,7 +1,5 @@
 """Store this node's keys in its data directory and keep them in sync with the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -50,7 +48,7 @@ class Keyring:
         if data is not None:
             try:
                 self.now = msgspec.json.decode(data, type=NodeKeys)
-            except (msgspec.MsgspecError, ValueError, RecursionError):
+            except msgspec.MsgspecError, ValueError, RecursionError:
                 # Drop the original exception, because its message might contain a key.
                 raise BadPacket(f"{KEYS} in the data directory is damaged") from None
 

@@ -4,8 +4,6 @@ The record is available before the node has the log. It is saved before it is re
 so a crash never creates two clusters or two identities for one node.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.errors import BadPacket

@@ -1,7 +1,5 @@
 """Register this node's facts (such as its name, addresses and drivers) in the cluster's state."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

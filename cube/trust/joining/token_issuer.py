@@ -1,7 +1,5 @@
 """Generate API tokens, join tokens and gossip keys. Implements ports.cluster.TokenIssuer."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ The agent holds only one chunk at a time, and a hostile archive can reach nothin
 `scripts/bench volumes --only archives` measured 3 MB of growth for a volume of 2 GB.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

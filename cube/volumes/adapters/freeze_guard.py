@@ -6,8 +6,6 @@ and prints FROZEN. It thaws them when a third line arrives, the input ends or th
 expires. Finally, it prints the outcome, such as IN_TIME, and waits for the next Order.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

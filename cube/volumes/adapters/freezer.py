@@ -1,7 +1,5 @@
 """Freeze the containers that use a volume set, through a guard process (see freeze_guard)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -4,8 +4,6 @@ A copy gets a second tag, which marks it as Cube's. Only such an image is replac
 changes, because any other image of that name may be there for a reason.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

@@ -1,7 +1,5 @@
 """Run cube.volumes.mirror.program in a helper container, and call its commands."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """Convert the data of a Redis or Valkey server before it starts. See core.redis_scripts."""
 
-from __future__ import annotations
-
 import logging
 import posixpath
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Read and write the backup repository with restic 0.14 or newer, in a confined container."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

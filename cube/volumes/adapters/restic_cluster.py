@@ -3,8 +3,6 @@
 A state snapshot has the directory /cluster/state, and an images snapshot has /cluster/images.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Awaitable, Callable, Iterable

@@ -3,8 +3,6 @@
 The full listings stay in the helper containers. The agent reads only their differences.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -1,7 +1,5 @@
 """Make point-in-time copies of a volume set in temporary Docker volumes on the same node."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Serve the rounds of a standby to its target node. See cube.volumes.core.transfer."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import re

@@ -1,7 +1,5 @@
 """Pull the rounds of a standby from its source node. See cube.volumes.core.transfer."""
 
-from __future__ import annotations
-
 from cube.cluster.state_feed import States
 from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import FailureCode

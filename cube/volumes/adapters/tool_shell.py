@@ -4,8 +4,6 @@ A script starts within milliseconds, whereas a new container or `docker exec` co
 processor time than most of these scripts do.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shlex

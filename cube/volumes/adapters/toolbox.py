@@ -5,8 +5,6 @@ link that a task planted cannot reach the host. Its standard input is connected 
 ends when that connection does.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
@@ -16,7 +14,7 @@ import urllib.parse
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import docker.errors
 
@@ -44,7 +42,6 @@ from cube.volumes.core.tools import NAME_PREFIX, Mounts, Purpose, Trust
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 LABEL_TOOL = "cube.tool"  # marks a helper container; the value is the id of its node
 VOLUMES = "/volumes"
@@ -340,7 +337,7 @@ class Toolbox:
         self._setup = asyncio.Lock()
         self._has_leftovers = True
 
-    async def call(self, function: Callable[[Client], T], timeout_ms: int = 0) -> T:
+    async def call[T](self, function: Callable[[Client], T], timeout_ms: int = 0) -> T:
         """Make requests to the engine, like Engine.call."""
         with _engine_failures():
             return await self.engine.call(function, timeout_ms)

@@ -1,7 +1,5 @@
 """Create, measure and remove the volumes in this node's engine."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from functools import partial

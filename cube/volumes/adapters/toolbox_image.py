@@ -4,8 +4,6 @@ No registry is needed. The image's tag is a digest of its files, so an upgraded 
 new image. All functions block.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import hashlib

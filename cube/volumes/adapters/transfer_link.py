@@ -4,8 +4,6 @@ Volume data never passes through the event loop. Both ends send a frame every fe
 slow disk or a task that is slow to stop is not mistaken for a dead connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import enum

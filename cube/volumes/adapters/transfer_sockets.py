@@ -3,8 +3,6 @@
 The sockets have no asyncio transport, so that a thread can take them over afterwards.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Serve volumes to the target node of a move, standby or salvage. See cube.volumes.core.transfer."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Pull volumes from their source node. See cube.volumes.core.transfer."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence

@@ -3,8 +3,6 @@
 The modules that do the copying are imported on first use, because they load the Docker SDK.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

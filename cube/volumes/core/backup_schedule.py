@@ -1,7 +1,5 @@
 """Decide when a node backs up its volume sets, and which node checks the repository."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from cube.data.explain.backups import checking_node

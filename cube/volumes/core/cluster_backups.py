@@ -1,7 +1,5 @@
 """Decide when to back up the cluster's state and images, and which snapshots to restore."""
 
-from __future__ import annotations
-
 import datetime
 import enum
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ exits with 0 if the data is sound, with DAMAGED after printing a fault, and othe
 Redis needs none, because it compares its checksums when it starts.
 """
 
-from __future__ import annotations
-
 DAMAGED = 65
 TIMEOUT_MS = 6 * 3_600_000
 

@@ -1,7 +1,5 @@
 """Decide when a protected set leaves a host that cannot write, by switching over to its standby."""
 
-from __future__ import annotations
-
 from cube.data.protection.failovers import can_switch_over
 from cube.data.protection.set_plans import protection_of
 from cube.data.recovery.volume_options import backup_options

@@ -1,7 +1,5 @@
 """Find the Docker volumes that a node may delete because the state records them as obsolete."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import msgspec

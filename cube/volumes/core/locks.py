@@ -7,8 +7,6 @@ renewal can arrive up to LEASE_S after it was granted, so the holder outlives th
 absence by at most twice LEASE_S, plus the time to stop.
 """
 
-from __future__ import annotations
-
 import datetime
 import hashlib
 from collections.abc import Collection, Iterable

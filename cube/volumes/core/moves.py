@@ -1,7 +1,5 @@
 """Decide how much disk space a move needs, when it has copied enough, and when it has stalled."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from cube.data.volumes.sets import set_of, tasks_of_set

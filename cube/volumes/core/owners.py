@@ -4,8 +4,6 @@ A job gets a record for every volume in its spec, even if the node then refuses 
 Any copy is labelled as belonging to the job, so copying must follow the same rules as mounting.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from cube.model.cluster import ClusterState

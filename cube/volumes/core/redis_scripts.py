@@ -4,8 +4,6 @@ A server reads either its snapshot or its append-only file, which is called the 
 ignores the other. Before each start, Cube therefore brings the one that it will read up to date.
 """
 
-from __future__ import annotations
-
 import enum
 import re
 from typing import NamedTuple

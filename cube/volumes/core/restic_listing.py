@@ -4,8 +4,6 @@ restic prints all snapshots on one line. Jobs control how many there are and how
 are, so a limit on the whole line would let one job make every listing fail.
 """
 
-from __future__ import annotations
-
 import codecs
 import json
 import re

@@ -1,7 +1,5 @@
 """Parse restic's output, and encode the details of volume backups as snapshot tags."""
 
-from __future__ import annotations
-
 import datetime
 import re
 from collections.abc import Iterable, Mapping
@@ -117,7 +115,7 @@ def parse_lock(output: bytes) -> Lock:
 def parse_message(line: bytes) -> Message | None:
     try:
         return msgspec.json.decode(line, type=Message)
-    except (ValueError, RecursionError):  # restic prints files' names verbatim
+    except ValueError, RecursionError:  # restic prints files' names verbatim
         return None
 
 
@@ -228,7 +226,7 @@ def plain_text(line: bytes) -> str:
     try:
         value = msgspec.json.decode(line, type=dict[str, object])
         return str(value.get("message") or value.get("error") or "")
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return line.decode(errors="replace")
 
 

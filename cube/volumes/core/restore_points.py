@@ -5,8 +5,6 @@ be older than its backups. Each backup of the project's files is a restore point
 replayed up to its time.
 """
 
-from __future__ import annotations
-
 import bisect
 from collections import Counter
 from collections.abc import Iterator, Sequence

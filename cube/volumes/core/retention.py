@@ -6,8 +6,6 @@ that way. Each backup therefore records the retention policy in force when it wa
 policy keeps the *last* backup of each period, so new backups would displace existing ones.
 """
 
-from __future__ import annotations
-
 import datetime
 from collections import Counter, defaultdict
 from collections.abc import Sequence

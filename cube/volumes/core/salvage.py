@@ -8,8 +8,6 @@ A file is *partial* if a round caught it half written, and it has not changed si
 replaces it, provided that it begins with the same bytes. Only the transfer can check that.
 """
 
-from __future__ import annotations
-
 import enum
 import posixpath
 import re

@@ -1,7 +1,5 @@
 """Decide whether a standby may run rounds, and when its next round is due."""
 
-from __future__ import annotations
-
 from cube.data.protection.failovers import lacks_last_copy
 from cube.data.protection.freeze_budget import (
     BUDGET_PERCENT,

@@ -5,8 +5,6 @@ link into its path, and lead it to its own environment, its keys or the reposito
 that no longer changes are harmless, because restic stores and restores them without following them.
 """
 
-from __future__ import annotations
-
 import enum
 
 from cube.data.specs.project_files import is_copy_name

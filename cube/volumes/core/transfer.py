@@ -6,8 +6,6 @@ then repeats Pass, and a standby repeats Capture. Both may end with LastPass. A 
 ListFiles, WantFiles and Send.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.data.volumes.task_volumes import mounted_by

@@ -1,7 +1,5 @@
 """The shell scripts with which a salvage copies files between two helper containers."""
 
-from __future__ import annotations
-
 import re
 
 import msgspec

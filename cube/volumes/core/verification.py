@@ -3,8 +3,6 @@
 See cube.model.storage.verifications.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Container, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Divide a large file into blocks, and find those that differ from another version's digests."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import os

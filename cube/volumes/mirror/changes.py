@@ -4,8 +4,6 @@ Invariant: an entry that differs from its row in the index is covered by a hint,
 below a directory without a watch. DESIGN.md describes the one exception, which the audit repairs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools

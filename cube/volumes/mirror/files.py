@@ -1,7 +1,5 @@
 """Read and write the entries of a directory tree, without following any link."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno

@@ -1,7 +1,5 @@
 """The index of a copy, which records the version of each entry that the copy has."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import stat

@@ -6,8 +6,6 @@ capture takes just its end, and the rest is checked afterwards. That would miss 
 was exactly undone in between.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import time

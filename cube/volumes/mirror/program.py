@@ -5,8 +5,6 @@ object that has a `result`, or a `code` and a `detail`. Objects with `is_working
 program accepts nothing after an error, and ends as soon as its input does.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json

@@ -5,8 +5,6 @@ A crash repeats the records since the last checkpoint. That is harmless, because
 its paths or blocks whatever they held. Only a rename does not, so it has a checkpoint on each side.
 """
 
-from __future__ import annotations
-
 import contextlib
 import marshal
 import os

@@ -4,8 +4,6 @@ The format is marshal's, because 0.6.0 uses it. That module trusts its input: it
 a length asks for, and builds code objects. So the bytes are checked before it sees them.
 """
 
-from __future__ import annotations
-
 import marshal
 import re
 from collections.abc import Callable, Iterable, Iterator
@@ -77,7 +75,7 @@ def read(stream: IO[bytes]) -> Any:
     try:
         _check_plain_data(data)
         return marshal.loads(data)
-    except (ValueError, TypeError, EOFError):
+    except ValueError, TypeError, EOFError:
         raise InvalidRecord from None
 
 

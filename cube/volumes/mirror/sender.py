@@ -1,7 +1,5 @@
 """Bring a copy up to date in live passes, and then make it show one instant."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import stat

@@ -3,8 +3,6 @@
 A record is a tuple of a kind, a path and the arguments listed below. None ends a sequence.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import time

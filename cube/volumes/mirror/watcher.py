@@ -4,8 +4,6 @@ The kernel queues an event before its system call returns, so no marker event is
 queue has been read, every finished call is known.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

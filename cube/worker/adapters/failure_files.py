@@ -1,14 +1,11 @@
 """Store each failed attempt in a file: its record as one line of JSON, then its output as MessagePack."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
 import shutil
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -20,7 +17,6 @@ from cube.model.launch import LogChunk
 DIRECTORY = "failures"  # in the data directory
 RECORD_BYTES_MAX = 16 << 10
 
-T = TypeVar("T")
 _Output = list[tuple[str, bytes, int]]
 
 _log = logging.getLogger(__name__)
@@ -58,7 +54,7 @@ class FailureFiles:
     def _path(self, failure: Failure) -> Path:
         return self._directory / failure.id.replace("/", "_")
 
-    async def _in_thread(self, work: Callable[[], T]) -> T:
+    async def _in_thread[T](self, work: Callable[[], T]) -> T:
         try:
             return await asyncio.to_thread(work)
         except OSError as error:
@@ -93,5 +89,5 @@ class FailureFiles:
             return [LogChunk(*chunk) for chunk in msgspec.msgpack.decode(data, type=_Output)]
         except FileNotFoundError:
             return []
-        except (msgspec.DecodeError, UnicodeError):
+        except msgspec.DecodeError, UnicodeError:
             return [LogChunk("stderr", b"-- cube: the kept output is damaged --\n", failure.at_ms)]

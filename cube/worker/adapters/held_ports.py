@@ -1,7 +1,5 @@
 """Reserve the host ports that the kernel forwards to tasks, so that no other program binds them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """Check whether a host port is free before the worker starts a task on it."""
 
-from __future__ import annotations
-
 import errno
 import socket
 

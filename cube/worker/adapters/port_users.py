@@ -1,7 +1,5 @@
 """Find the name and pid of the program that uses a host port, by reading /proc."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import os

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import asyncio
 import socket
 
@@ -81,7 +79,7 @@ class SocketProber:
                     return None
                 cookies = {name: one.coded_value for name, one in response.cookies.items()}
                 return Redirect(location, cookies)
-        except (aiohttp.ClientError, OSError, ValueError):
+        except aiohttp.ClientError, OSError, ValueError:
             return None
 
     async def tcp(self, address: str, port: int, timeout_ms: int) -> Probed:

@@ -3,8 +3,6 @@
 This is done when the agent starts and during each periodic resync.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ The task's phase determines the next instruction, and the instruction's result (
 determines the next phase. This module knows nothing about other tasks.
 """
 
-from __future__ import annotations
-
 import functools
 
 import msgspec

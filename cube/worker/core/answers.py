@@ -10,8 +10,6 @@ prepared instead. All nodes therefore run the same image, even if the tag is mov
 deployment. Waiting for the report delays a version's first tasks by about 30 ms.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.backoff import doubling_ms

@@ -14,8 +14,6 @@ to go. New requests keep arriving, so it waits only for slow ones. If it has a s
 follows: it refuses the proxies, which hold back new requests, and still serves its other clients.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from cube.model.job import HANDOVER_MS_MAX, SHUTDOWN_DELAY_MS, DriverName, GroupSpec

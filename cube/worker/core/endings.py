@@ -10,8 +10,6 @@ requested restart (Task.restart_after) is not a failure either. The request is s
 state, so it is carried out exactly once even if the agent dies and restarts in the meantime.
 """
 
-from __future__ import annotations
-
 import signal
 
 import msgspec

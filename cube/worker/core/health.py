@@ -16,8 +16,6 @@ is therefore not healthy until they have finished, and can still be stopped whil
 a task's ports (see cube.model.listening) is tracked in the same way.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.job import CheckSpec, CheckType, DriverName, GroupSpec, JobType, OnCheckFailure

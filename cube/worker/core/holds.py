@@ -7,8 +7,6 @@ A host that shuts down holds its tasks in the same way (cube.volumes.shutdown), 
 home of a database that is cut off (cube.postgres.primary_loop).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from cube.model.lifecycle import VOLUME_HELD

@@ -1,7 +1,5 @@
 """The input events that the worker's state machine receives."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.closed_ports import ClosedPort

@@ -4,8 +4,6 @@ Instructions run concurrently. Each is answered by one input with the same token
 Cancel and Drain, which have no token.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.commands import TaskReport

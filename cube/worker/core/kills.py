@@ -4,8 +4,6 @@ If a server's worker processes keep being killed, the task still shows as `runni
 restarts. The kill count is then the only sign of a problem.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.backoff import doubling_ms

@@ -1,7 +1,5 @@
 """Build the driver's launch spec (Launch) from a placed task and its group's spec."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import MappingProxyType
 

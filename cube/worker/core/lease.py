@@ -7,8 +7,6 @@ signal, and SIGKILL follows after `stop_timeout`. The task must have exited by t
 stop that begins late gets a shorter timeout.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from cube.model.ids import TaskId

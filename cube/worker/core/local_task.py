@@ -1,7 +1,5 @@
 """The worker's record of one task: its desired state, observed state and current phase."""
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass, field
 

@@ -9,8 +9,6 @@ The structure follows dask's worker_state_machine.py, and the per-task steps fol
 agent/exec.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterable, Sequence
 

@@ -12,8 +12,6 @@ shows a later attempt. The state refuses that once the task has been replaced or
 failed over, so the leader need not wait for a lease.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.commands import TaskReport

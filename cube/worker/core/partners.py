@@ -5,8 +5,6 @@ partner's container. If the partner starts again, the task loses its network and
 restarted. This does not count as a failure.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from cube.model.job import JobType

@@ -4,8 +4,6 @@ The scheduler applies `depends_on` only to first starts and updates. But a failo
 expired lease starts a whole project again, so the worker keeps that order too, for a limited time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 
 import msgspec

@@ -3,8 +3,6 @@
 A program does that if it expects to handle HTTPS itself, although a proxy has already done so.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from urllib.parse import urljoin, urlsplit
 

@@ -5,8 +5,6 @@ times a minute, except for its final state. A task in a crash loop waits up to a
 report can be batched with others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -5,8 +5,6 @@ only 20 entries, or about six attempts. A policy that allows more attempts per w
 enforced less strictly after an agent restart.
 """
 
-from __future__ import annotations
-
 import hashlib
 
 import msgspec

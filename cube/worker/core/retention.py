@@ -5,8 +5,6 @@ loops go first. Within each of the two classes, the application that uses the mo
 one application cannot push out the failures of another that uses less.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping, Sequence
 

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.lifecycle import GIVE_UP_MS

@@ -1,7 +1,5 @@
 """Decide whether the proxy can reach a task at its site's port. See cube.model.closed_ports."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from cube.model.closed_ports import ClosedPort

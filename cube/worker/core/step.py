@@ -1,7 +1,5 @@
 """Collect the instructions issued during Worker.step, and track their pending results."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from cube.model.cluster import MESSAGE_CHARS_MAX

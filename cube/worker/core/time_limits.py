@@ -3,8 +3,6 @@
 The limit counts from the task's placement, on the node's monotonic clock, so it needs no leader.
 """
 
-from __future__ import annotations
-
 from cube.model.launch import Observation, RunState
 from cube.model.reasons import TaskReason
 from cube.model.units import format_duration

@@ -1,7 +1,5 @@
 """Simulated hosts, each with a stock Docker Engine, and the registry that holds their images."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -15,7 +13,6 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TypeVar
 
 from tests.faults.networks import CLIENTS, Hosts
 from tests.support.programs import ENGINE_CONFIG, ENGINE_PROGRAMS, find_program
@@ -37,8 +34,6 @@ _ENVIRONMENT = {
 # These reap each other, so their CPU time cannot be told apart.
 _CONTAINER_PROGRAMS = re.compile("sh|cat|runc|containerd-shim|docker-init|server|wget")
 
-T = TypeVar("T")
-R = TypeVar("R")
 Usage = defaultdict[str, float]  # by program
 
 
@@ -65,7 +60,7 @@ def wait_until(condition: Callable[[], object], pause_s: float = 0.1) -> None:
     raise TimeoutError(f"timed out after {TIMEOUT_S} s; last error: {last_error}")
 
 
-def in_parallel(function: Callable[[T], R], items: Iterable[T]) -> list[R]:
+def in_parallel[T, R](function: Callable[[T], R], items: Iterable[T]) -> list[R]:
     with ThreadPoolExecutor() as pool:
         return list(pool.map(function, items))
 

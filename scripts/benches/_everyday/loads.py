@@ -4,8 +4,6 @@ Requests enter on the first host and are served on the last. The CPU time is tha
 machine, because the kernel charges its work on a packet to whichever process happens to be running.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

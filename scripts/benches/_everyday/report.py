@@ -1,7 +1,5 @@
 """Compare the samples of two systems that took turns, and format the result as Markdown."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Mapping, Sequence
 

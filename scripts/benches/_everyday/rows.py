@@ -1,7 +1,5 @@
 """The measurements. Each function takes one sample of one system."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections import defaultdict

@@ -6,8 +6,6 @@ published port and a site, and no health check to disturb the samples. `blog` ha
 volume and a site.
 """
 
-from __future__ import annotations
-
 import abc
 import json
 import re

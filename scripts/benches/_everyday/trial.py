@@ -1,7 +1,5 @@
 """Take samples of one system, by timing its commands and by probing it from a container."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

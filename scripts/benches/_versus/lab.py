@@ -1,7 +1,5 @@
 """Simulate hosts with namespaces and cgroups, and measure their processes."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Format the figures as a Markdown table."""
 
-from __future__ import annotations
-
 import statistics
 from typing import Any
 
@@ -43,7 +41,7 @@ def table(results: Figures) -> str:
     ]
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
     lines.insert(1, ["-" * width for width in widths])
-    text = ["| " + " | ".join(map(str.ljust, line, widths)) + " |" for line in lines]
+    text = ["| " + " | ".join(map(str.ljust, line, widths, strict=True)) + " |" for line in lines]
     text += [
         "",
         "TLS on for both. Median (min-max; n). Memory is PSS, CPU is per cent of one core.",

@@ -1,7 +1,5 @@
 """The measurements that make up the rows of the comparison."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import queue

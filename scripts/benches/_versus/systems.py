@@ -1,7 +1,5 @@
 """Drive Cube and Nomad through their HTTP APIs, behind one interface."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import http.client

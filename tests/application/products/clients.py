@@ -1,7 +1,5 @@
 """Deploy each product, and use it through its own API from outside the cluster."""
 
-from __future__ import annotations
-
 import abc
 import contextlib
 import hashlib

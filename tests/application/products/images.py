@@ -1,7 +1,5 @@
 """Images of the products, with the paths, users and volumes of the official images."""
 
-from __future__ import annotations
-
 from tests.application import base_images
 from tests.application.base_images import ENVIRONMENT, _cached
 from tests.campaigns.software.images import START_MARIADB, entrypoint, image_with

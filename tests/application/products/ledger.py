@@ -4,8 +4,6 @@ The client makes one write at a time. So data from one instant has all writes up
 a part of the next one, and nothing of the rest. The rules use only that, and nothing that Cube reports.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

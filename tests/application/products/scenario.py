@@ -4,8 +4,6 @@ A power cut unplugs the host, discards the writes that have not reached its disk
 processes. Files that it destroys in this way are only reported.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

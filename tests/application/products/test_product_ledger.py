@@ -1,7 +1,5 @@
 """Tests that the ledger's rules notice each way of breaking the promise."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that one line protects real products. scripts/campaigns/products is the long version."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

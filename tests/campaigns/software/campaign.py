@@ -8,8 +8,6 @@ a module client.py, which runs in a service of its own and raises an exception o
 - `use()`, if it exists, does what is special to the software, once.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Images for the stacks, with the volumes, users and start-up of the official images."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.application import base_images

@@ -1,7 +1,5 @@
 """Tests for container options common in compose files: terminals, sysctls and memory."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

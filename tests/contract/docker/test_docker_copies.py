@@ -1,7 +1,5 @@
 """Tests for copying files into volumes when the task or its image interferes with the copy."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

@@ -1,7 +1,5 @@
 """Tests for behaviour specific to the Docker driver: limits, ports, names, images and ownership."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

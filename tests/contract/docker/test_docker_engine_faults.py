@@ -3,8 +3,6 @@
 The tests use their own private engine.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import AsyncIterator, Iterator

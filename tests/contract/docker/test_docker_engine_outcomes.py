@@ -1,7 +1,5 @@
 """Tests for how engine restarts, upgrades, full disks and host reboots affect tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Tests for copying files into and out of containers that have no `tar` (`cube cp`)."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import os

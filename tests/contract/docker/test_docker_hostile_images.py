@@ -1,7 +1,5 @@
 """Tests that an application's image or volume cannot harm the engine or the host."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import secrets

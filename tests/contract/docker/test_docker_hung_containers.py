@@ -1,7 +1,5 @@
 """Tests for one container that hangs in an engine that otherwise works, on private engines."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

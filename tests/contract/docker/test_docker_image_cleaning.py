@@ -1,7 +1,5 @@
 """Tests for image garbage collection on a real engine with a small disk."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import shutil

@@ -1,7 +1,5 @@
 """Tests that an image's own health check, stop signal and volumes work on a real engine."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import secrets

@@ -1,7 +1,5 @@
 """Tests for image tags, digests, pull policies and logins on a real engine and a test registry."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

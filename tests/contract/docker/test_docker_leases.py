@@ -4,8 +4,6 @@ A test expires a lease by not renewing it. Closing the driver stands for the age
 tests/faults/test_leased_containers.py for real agents.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Tests for containers that a user stops, removes, restarts or renames outside Cube."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

@@ -1,7 +1,5 @@
 """Tests that the engine's network for tasks can always be created again."""
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 import signal

@@ -1,7 +1,5 @@
 """Tests for file systems that the engine mounts, and for the options of mounts."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import AsyncIterator
 from pathlib import Path

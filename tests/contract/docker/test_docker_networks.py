@@ -3,8 +3,6 @@
 They also cover network isolation between jobs and between clusters.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Iterator

@@ -1,7 +1,5 @@
 """Tests for container limits, privileges and networks, and for the options that a node allows."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

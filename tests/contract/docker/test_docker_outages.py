@@ -1,7 +1,5 @@
 """Tests for what the driver knows about its containers while the engine does not respond."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -3,8 +3,6 @@
 A separate registry server stands in for the node's registry.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that job validation and a real engine agree on which specs to reject or accept."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any
 

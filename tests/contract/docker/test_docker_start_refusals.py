@@ -1,7 +1,5 @@
 """Tests for start failures on a real engine, including port conflicts."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

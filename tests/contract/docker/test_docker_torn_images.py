@@ -1,7 +1,5 @@
 """Tests that no task runs on an image that a real power cut has torn."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gzip

@@ -1,7 +1,5 @@
 """Tests that the driver lists and removes only the volumes that its own cluster created."""
 
-from __future__ import annotations
-
 import contextlib
 
 import docker.errors

@@ -1,7 +1,5 @@
 """Tests that salvage an abandoned copy with a real engine, rsync and Git."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The contract of StandbyTransfer, for the fake and for the real one between two nodes on a real engine."""
 
-from __future__ import annotations
-
 import asyncio
 import mmap
 import os

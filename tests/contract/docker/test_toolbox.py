@@ -1,7 +1,5 @@
 """Tests of the volume tools' containers and of VolumeDisk, against a real engine."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import secrets

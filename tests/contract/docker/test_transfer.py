@@ -1,7 +1,5 @@
 """Tests for both ends of a volume transfer, using real helpers, TLS and a Docker engine."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

@@ -1,7 +1,5 @@
 """A test rig for transfers between two nodes on one real engine, over a link that can be broken."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import secrets

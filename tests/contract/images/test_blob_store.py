@@ -1,7 +1,5 @@
 """Tests for the file-based blob store, including permissions and full or damaged disks."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Tests for cluster blob storage, using real disks and the real API between nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager

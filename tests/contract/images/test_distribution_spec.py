@@ -6,8 +6,6 @@ cover its endpoints end-1 to end-14. The numbers in comments (code-N) are its er
 Source: opencontainers/distribution-spec v1.1.1, spec.md and conformance/.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 from typing import Any

@@ -3,8 +3,6 @@
 The port must listen only on loopback and serve only the registry.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import socket

@@ -3,8 +3,6 @@
 Each client is tested against the API port and the loopback port. Both require a login.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import json

@@ -1,7 +1,5 @@
 """Tests that the process driver obeys the driver contract, with and without cgroups."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Tests that all of a task's processes end when the task does, even if no agent is running."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

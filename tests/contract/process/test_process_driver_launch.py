@@ -1,7 +1,5 @@
 """Tests for the environment, user, directory and limits that the process driver gives a task."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Tests for process identity, crash recovery and cleanup in the process driver."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests for resource, disk and log limits in the process driver, and for per-task overhead."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

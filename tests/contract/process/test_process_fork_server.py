@@ -1,7 +1,5 @@
 """Tests for the process from which supervisors are forked."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import secrets

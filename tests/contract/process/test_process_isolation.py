@@ -1,7 +1,5 @@
 """Tests that tasks cannot access host files, other tasks or the agent, which runs as root."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

@@ -1,7 +1,5 @@
 """Tests for the window between forking a task's command and executing it."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

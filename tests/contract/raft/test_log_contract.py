@@ -1,7 +1,5 @@
 """Contract tests for cube.ports.log.Log, run against both the fakes and real Raft."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

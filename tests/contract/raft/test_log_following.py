@@ -1,7 +1,5 @@
 """Tests that learners can follow any voter through failures, elections and compaction."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from functools import partial

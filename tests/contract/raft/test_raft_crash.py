@@ -1,7 +1,5 @@
 """Tests that acknowledged entries survive `kill -9` of Raft member processes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for in-process Raft under partitions, corruption, replica bugs and unknown peers."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """Tests that Raft members keep their identity and voter status after an address change."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

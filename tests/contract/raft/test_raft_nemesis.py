@@ -4,8 +4,6 @@ The faults happen under load. Set CUBE_RAFT_NEMESIS_S to run longer, and CUBE_RA
 repeat a run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Tests that Raft over TLS admits only valid members and keeps working while rejecting others."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

@@ -1,7 +1,5 @@
 """Tests that members of a real log have identical state at each entry, even after restarts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from cube.cluster.state_feed import AppliedEntry, StateFeed

@@ -1,7 +1,5 @@
 """A test with three full agents in which the leader's state diverges from that of its followers."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

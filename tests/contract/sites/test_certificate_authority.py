@@ -3,8 +3,6 @@
 They run against both the fake authority and a real ACME server.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import subprocess

@@ -1,7 +1,5 @@
 """Tests of DNS-01 certificates with a real authority (Pebble), name server (BIND) and proxy."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ssl

@@ -1,7 +1,5 @@
 """Contract tests for DnsProvider: the fake, a real BIND, and imitations of four hosted providers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """Tests of logins, allow lists, h2c and sticky sessions in the real Caddy, old and new."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import importlib.util

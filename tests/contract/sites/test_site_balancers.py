@@ -1,7 +1,5 @@
 """Tests of the real proxy's health check, and of its service to load balancers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import http.client

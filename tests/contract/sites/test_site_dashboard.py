@@ -1,7 +1,5 @@
 """Tests of the hop from the real Caddy to the real API, for the dashboard's site."""
 
-from __future__ import annotations
-
 import contextlib
 import ssl
 import time

@@ -3,8 +3,6 @@
 The expected values were recorded from Traefik 3.7.
 """
 
-from __future__ import annotations
-
 import random
 import ssl
 from collections.abc import AsyncIterator

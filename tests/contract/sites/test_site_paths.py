@@ -3,8 +3,6 @@
 Both proxies are real. They get the same labels, and forward to a server that reports what it got.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Tests that the real Caddy proxy accepts the generated configuration and keeps it on restart."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Tests that the oldest and the newest Caddy log every request once, and no credentials."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Tests that the real Caddy gives a wildcard only its own requests and handshakes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ssl

@@ -1,7 +1,5 @@
 """Tests that the alerts in docs/monitoring fire when action is needed, but not on failover."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that shell completion offers the right candidates and quotes them safely in real shells."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

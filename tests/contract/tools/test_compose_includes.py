@@ -3,8 +3,6 @@
 Docker Compose flattens each project into one file, which must give the same job as the project.
 """
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

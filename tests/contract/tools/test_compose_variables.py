@@ -1,7 +1,5 @@
 """Tests that generated env files and interpolations give the values that Docker Compose gives."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import tempfile

@@ -1,7 +1,5 @@
 """Tests of builds whose context is a part of the Git repository outside the project's directory."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

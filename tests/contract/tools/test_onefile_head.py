@@ -5,8 +5,6 @@ makes before trusting an unpacked copy. A shell script stands in for Python. Eac
 this host's tools and with busybox.
 """
 
-from __future__ import annotations
-
 import ast
 import io
 import os

@@ -1,7 +1,5 @@
 """A compose file may read the files that its own Git repository tracks, and no others."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The adapters that one node uses for backups, and helpers that fill and compare volumes."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import stat

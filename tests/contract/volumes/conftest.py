@@ -1,7 +1,5 @@
 """Fixtures for the tests of backups, which use a real Docker engine, rsync and restic."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

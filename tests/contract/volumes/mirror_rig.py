@@ -1,7 +1,5 @@
 """Both ends of cube.volumes.mirror as plain processes, and a task that changes files at random."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import mmap

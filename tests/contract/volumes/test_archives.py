@@ -1,7 +1,5 @@
 """Tests for packing and unpacking volumes with the real tar. Python's tarfile is the reference."""
 
-from __future__ import annotations
-
 import io
 import os
 import tarfile

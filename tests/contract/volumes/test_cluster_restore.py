@@ -1,7 +1,5 @@
 """Tests that save a cluster with the real restic, and run `cube cluster restore --repository`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of backing up files whose names look like restic's own output, with a real restic."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests that a standby's copy equals its volume at one instant, whatever changes or crashes."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import mmap

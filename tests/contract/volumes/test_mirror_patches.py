@@ -1,7 +1,5 @@
 """Tests that a large, busy file costs what has changed in it, and still shows one instant."""
 
-from __future__ import annotations
-
 import io
 import marshal
 import os

@@ -1,7 +1,5 @@
 """Tests of the scripts that configure Redis and convert its data, against a real server."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

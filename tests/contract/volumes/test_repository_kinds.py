@@ -1,7 +1,5 @@
 """Tests of repositories on an SFTP server, behind rclone, and in a directory."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of the restic adapter against a real engine and a real S3 server."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

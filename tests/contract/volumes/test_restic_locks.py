@@ -1,7 +1,5 @@
 """Tests of leases and abandoned locks, with a real engine and a real restic."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Tests of freezing containers and copying their volumes for a backup, against a real engine."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import mmap

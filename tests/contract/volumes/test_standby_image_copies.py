@@ -1,7 +1,5 @@
 """Tests for comparing and copying an image between two real engines."""
 
-from __future__ import annotations
-
 import contextlib
 from http import HTTPStatus
 

@@ -1,7 +1,5 @@
 """Tests of uploading and downloading the WAL of a hostile database, with a real engine and restic."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests that images pushed through the distribution API survive the loss of a node."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import random

@@ -1,7 +1,5 @@
 """Tests for images of another architecture, with a real agent and engine."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

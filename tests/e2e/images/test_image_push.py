@@ -1,7 +1,5 @@
 """Tests for `cube image push` and `cube run --build` with a real Docker Engine and CLI."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """End-to-end tests for image tags that are moved to a different image."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import docker

@@ -1,7 +1,5 @@
 """Tests for an image's VOLUME with a real agent. tests/faults/data/test_histories.py has the rest."""
 
-from __future__ import annotations
-
 import io
 
 import docker

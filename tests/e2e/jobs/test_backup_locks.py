@@ -1,7 +1,5 @@
 """Tests that real agents remove the lock of a host that has died, and of a cluster that has."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

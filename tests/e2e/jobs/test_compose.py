@@ -1,7 +1,5 @@
 """Tests that run compose files, including the bundled example, on a real Docker Engine."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for typical compose files. Each file's header describes the expected behavior."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,8 +3,6 @@
 This includes having no memory limit, running as PID 1 and running one-off migrations.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import docker

@@ -1,7 +1,5 @@
 """Tests that run a compose file's hooks and plain dependencies on a real Docker Engine."""
 
-from __future__ import annotations
-
 import uuid
 from pathlib import Path
 

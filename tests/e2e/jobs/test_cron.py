@@ -4,8 +4,6 @@ tests/unit/manager/test_cron_leaders.py covers every possible timing of a leader
 run's scheduled time.
 """
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Iterator
 from pathlib import Path

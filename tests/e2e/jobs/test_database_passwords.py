@@ -1,7 +1,5 @@
 """Tests that run the commands which `cube run` suggests for a changed login, on real servers."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Tests that a deploy runs its own build and touches only its own data, on a real engine."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

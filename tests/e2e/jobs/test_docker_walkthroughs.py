@@ -3,8 +3,6 @@
 They cover the shop.toml example, node failures and the adoption of containers by restarted agents.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

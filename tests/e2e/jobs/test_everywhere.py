@@ -1,7 +1,5 @@
 """Tests for a Swarm-style stack with two collectors and a monitoring agent on every node."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 

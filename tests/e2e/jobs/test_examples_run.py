@@ -3,8 +3,6 @@
 The markers for examples that cannot run here are defined in tests/documented/pages.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

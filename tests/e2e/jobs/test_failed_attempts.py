@@ -1,7 +1,5 @@
 """Tests that the output of a crash outlives its task, with real agents and both drivers."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 

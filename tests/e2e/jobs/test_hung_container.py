@@ -1,7 +1,5 @@
 """A test of a container that hangs in Docker, with a real agent and a private engine."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that task data survives the redeployment of a compose file and the removal of a node."""
 
-from __future__ import annotations
-
 import io
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that projects with large directories and thousands of variables run on a real engine."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import os

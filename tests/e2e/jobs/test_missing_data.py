@@ -1,7 +1,5 @@
 """Tests that missing data stops a task, and that the remedies work, on two agents with engines."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -1,7 +1,5 @@
 """Tests that a job's services reach each other by name on a shared Docker Engine."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import docker

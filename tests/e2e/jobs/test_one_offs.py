@@ -1,7 +1,5 @@
 """Tests for `cube task run` and `cube exec JOB/GROUP` with real agents and both drivers."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Tests for `network_mode: service:X` (shared networks) on a real Docker Engine."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import docker

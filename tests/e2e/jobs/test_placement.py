@@ -3,8 +3,6 @@
 The volume tests use Docker.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import secrets

@@ -1,7 +1,5 @@
 """Tests for `cube port-forward` with real agents, containers and PostgreSQL."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Tests for tasks that cannot start because of a Docker error or a port that is in use."""
 
-from __future__ import annotations
-
 import os
 import socket
 

@@ -3,8 +3,6 @@
 All tests share one secure two-node cluster.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

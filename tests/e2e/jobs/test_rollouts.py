@@ -1,7 +1,5 @@
 """Tests for updating and draining a service under load, on real agents and Docker."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 

@@ -3,8 +3,6 @@
 The commands go to n1, and the volumes are on n2.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

@@ -1,7 +1,5 @@
 """Tests that a real agent backs up a volume to an S3 server, and restores it."""
 
-from __future__ import annotations
-
 import json
 from functools import partial
 from pathlib import Path

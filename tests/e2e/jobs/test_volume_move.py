@@ -1,7 +1,5 @@
 """Tests that a volume moves between two real agents of an insecure cluster on one engine."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests that real agents neither copy nor delete a volume for a job that could not mount it."""
 
-from __future__ import annotations
-
 import secrets
 from pathlib import Path
 

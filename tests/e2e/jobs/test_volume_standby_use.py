@@ -1,7 +1,5 @@
 """Tests that backups and moves use a standby, with two real agents that each have an engine."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

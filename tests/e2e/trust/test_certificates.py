@@ -1,7 +1,5 @@
 """Tests that sites get certificates from a real ACME server, even if the leader changes."""
 
-from __future__ import annotations
-
 import itertools
 import os
 from collections.abc import Iterator

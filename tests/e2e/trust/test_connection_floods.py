@@ -1,7 +1,5 @@
 """Tests that unauthenticated clients cannot bring down an agent through its ports."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

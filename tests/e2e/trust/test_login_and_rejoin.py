@@ -1,7 +1,5 @@
 """Tests for logging in from a laptop, and for the rejoin instructions that a removed node prints."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Tests for `cube login ssh://` and the commands after it, with real ssh, sshd, sudo and agents."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

@@ -4,8 +4,6 @@ The secrets are given distinctive marker values (canaries). All of Cube's files,
 output are then searched for those values.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import hashlib

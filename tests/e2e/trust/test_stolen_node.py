@@ -3,8 +3,6 @@
 The rotation must not cause downtime.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json
@@ -150,7 +148,7 @@ class Thief:
                     return connection.recv(1) == b""
             except TimeoutError:
                 return False
-            except (ssl.SSLError, ConnectionError):
+            except ssl.SSLError, ConnectionError:
                 return True
 
 

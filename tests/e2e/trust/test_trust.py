@@ -1,7 +1,5 @@
 """Tests for node and user authentication on real agents that run without --insecure."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -6,8 +6,6 @@ service starts, it asks the observer what to do first, which is how both sides c
 or start equally slowly. tests/faults/data/comparison.py judges the observations.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Judge what a client and an operator saw of one ordinary event, with Docker Compose as the oracle."""
 
-from __future__ import annotations
-
 import itertools
 import re
 import statistics

@@ -5,8 +5,6 @@ data is correct if it passes the database's integrity check, the balances add up
 contains every acknowledged transaction.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import itertools

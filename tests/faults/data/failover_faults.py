@@ -1,7 +1,5 @@
 """The faults of the failover campaign. Each one is aimed at one database, and is over on return."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -1,7 +1,5 @@
 """A cluster whose PostgreSQL databases fail over automatically, and the checks after each fault."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import json

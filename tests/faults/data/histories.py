@@ -7,8 +7,6 @@ be read back under Docker Compose must be readable under Cube.
 Records are read and written through /proc/PID/root, which is the container's own view of its files.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import io

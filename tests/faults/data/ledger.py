@@ -4,8 +4,6 @@ The clients reach a server through its own socket, so they work on both sides of
 without an agent. All times are in seconds on this machine's true clock.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import subprocess

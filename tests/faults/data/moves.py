@@ -1,7 +1,5 @@
 """Move a database's volume between three hosts while hosts, agents and links fail."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

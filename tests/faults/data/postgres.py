@@ -1,7 +1,5 @@
 """A PostgreSQL job with a streaming standby on three hosts, and a client that keeps a ledger."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os
@@ -12,7 +10,6 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
 
 from tests.application.base_images import POSTGRES, import_image
 from tests.application.team import Team
@@ -21,8 +18,6 @@ from tests.faults.cluster import Agent
 from tests.faults.networked import empty_hosts
 from tests.support.programs import require
 from tests.support.protection import is_protected
-
-T = TypeVar("T")
 
 VOLUME, PORT = "bank_db", 5432
 REPLY_TIMEOUT_S = 8
@@ -197,7 +192,7 @@ class Bank:
         agent = self.team.cluster.agents[self.team.command_host - 1]
         self.wait("the project is protected", lambda: is_protected(agent, "bank"))
 
-    def wait(self, what: str, condition: Callable[[], T | None]) -> T:
+    def wait[T](self, what: str, condition: Callable[[], T | None]) -> T:
         try:
             found = wait_for(what, condition, self.timeout_s)
         except AssertionError as error:

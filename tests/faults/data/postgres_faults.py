@@ -1,7 +1,5 @@
 """The faults of scripts/campaigns/postgres. Each one repairs the hosts before it returns."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """A short history of availability. Only the campaign, on an idle machine, judges lengths of time."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

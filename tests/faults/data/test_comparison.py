@@ -1,7 +1,5 @@
 """The verdict on observations whose outcome is known."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that `cube run` keeps the data that the real Docker Compose has left on the hosts."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests that a protected project outlives its host at any moment of a deploy, with real servers."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that a protected project leaves a host that cannot write, on real engines and disks."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

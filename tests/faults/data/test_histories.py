@@ -1,7 +1,5 @@
 """A few of the histories of scripts/campaigns/histories, with Docker Compose as the oracle."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """A test of a project that begins on one host, with a real server, power cuts and a ledger."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

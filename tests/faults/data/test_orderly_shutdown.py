@@ -1,7 +1,5 @@
 """Tests that a host's orderly shutdown loses no writes, under real systemd and Docker units."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

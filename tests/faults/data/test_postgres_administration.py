@@ -3,8 +3,6 @@
 Only two of the three nodes take tasks, so an old home is the next standby.
 """
 
-from __future__ import annotations
-
 import random
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Tests of real database servers that fail while their hosts stay up."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import shlex

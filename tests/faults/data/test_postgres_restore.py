@@ -1,7 +1,5 @@
 """Tests of restores to a point in time, with real servers."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

@@ -1,7 +1,5 @@
 """Tests of a streaming standby with real servers. To see the outages, add `-n0 -s`."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import random

@@ -1,7 +1,5 @@
 """Tests of major upgrades, from Debian's PostgreSQL 15 to version 18 with BusyBox."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

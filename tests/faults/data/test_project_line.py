@@ -1,7 +1,5 @@
 """Tests of `max_loss` for a whole project, with real servers."""
 
-from __future__ import annotations
-
 import re
 import time
 from pathlib import Path

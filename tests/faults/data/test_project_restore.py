@@ -1,7 +1,5 @@
 """A test of a whole project's backup and restore, with PostgreSQL and files that change together."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

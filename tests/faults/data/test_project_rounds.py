@@ -1,7 +1,5 @@
 """Tests of the rounds of a project with several services, on real engines."""
 
-from __future__ import annotations
-
 import json
 import time
 

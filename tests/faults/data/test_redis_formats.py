@@ -1,7 +1,5 @@
 """Tests that Cube makes a real Redis save in time, and converts its data between deploys."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

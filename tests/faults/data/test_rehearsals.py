@@ -1,7 +1,5 @@
 """A test that a copy of production calls a server outside the cluster only with consent."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

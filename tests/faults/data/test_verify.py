@@ -1,7 +1,5 @@
 """Tests of `cube volume verify`, with a real server, a real repository and planted faults."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests for a manual failover on real hosts, and for the tools of scripts/campaigns/failovers."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from pathlib import Path

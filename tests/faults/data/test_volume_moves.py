@@ -3,8 +3,6 @@
 scripts/campaigns/volumes runs the same scenario with many more faults.
 """
 
-from __future__ import annotations
-
 import gc
 
 import pytest

@@ -6,8 +6,6 @@ closes the direct connections of its clients, who may be sending a request at th
 browser, they then repeat a quick GET once, if no byte of its response has arrived (RFC 9112, 9.3.1).
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import select

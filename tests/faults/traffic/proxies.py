@@ -1,7 +1,5 @@
 """The image of the proxy, and a TLS context for its clients."""
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import io

@@ -1,7 +1,5 @@
 """Tests that sites get trusted certificates, with real proxies, and an external authority and DNS."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import http.client

@@ -1,7 +1,5 @@
 """Tests for ranges, IPv6, host addresses and internal networks, with real agents and engines."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that real containers cannot reach a cloud's metadata, and that `cube why` says so."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Tests that names resolve as in Docker, with a real agent and engine."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import socket

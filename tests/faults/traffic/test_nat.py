@@ -1,7 +1,5 @@
 """Tests that hosts behind NAT routers, which do no hairpin NAT, form a cluster and serve sites."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import shutil
@@ -143,7 +141,7 @@ def is_served(agent: Agent) -> bool:
                 connection.request("GET", "/")
                 if len(connection.getresponse().read()) != PAGE_BYTES:
                     return False
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 return False
     return True
 

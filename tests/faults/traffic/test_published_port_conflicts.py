@@ -1,7 +1,5 @@
 """Tests that the CLI reports, for each host, whether a published port is reachable or in use."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

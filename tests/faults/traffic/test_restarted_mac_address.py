@@ -1,7 +1,5 @@
 """Tests that a container keeps its MAC address when a current engine connects it again."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

@@ -3,8 +3,6 @@
 They print how long that took. tests/unit/sites checks the limits in virtual time.
 """
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import threading

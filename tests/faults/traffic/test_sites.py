@@ -1,7 +1,5 @@
 """Tests that external clients reach sites by name through the real proxy on several hosts."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json
@@ -329,7 +327,7 @@ def test_drained_node_is_reported_and_fails_its_health_check_but_keeps_serving(s
                 connection.request("GET", path, headers={"X-Forwarded-Proto": "https"})
                 answer = connection.getresponse()
                 return answer.status, answer.read().decode().strip()
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 return None
 
     def wait_for_check(*wanted: tuple[int, str]) -> None:

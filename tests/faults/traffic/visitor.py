@@ -1,7 +1,5 @@
 """A site visitor outside the cluster, with no knowledge of its hosts."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import ssl

@@ -1,7 +1,5 @@
 """Five simulated hosts, the requests that clients send them, and the history of those requests."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections import Counter

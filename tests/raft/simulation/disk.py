@@ -5,8 +5,6 @@ either its old or its new content, and each directory keeps only the first few o
 changes. Creating a directory is durable at once, and synced data is never damaged.
 """
 
-from __future__ import annotations
-
 import errno
 import fnmatch
 import os

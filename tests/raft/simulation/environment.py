@@ -4,8 +4,6 @@ The code reaches the operating system only through a few names that its modules 
 and `monotonic`. Those names are replaced while a simulation runs, so production code needs no hooks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """A simulated host, which runs one real Raft member with a small state machine."""
 
-from __future__ import annotations
-
 import contextlib
 import zlib
 from collections import deque

@@ -10,8 +10,6 @@ the leader relies on TCP for that and would append it twice.
 Send buffers are unlimited, and there are no keepalive probes.
 """
 
-from __future__ import annotations
-
 import enum
 import errno
 from collections import Counter, deque

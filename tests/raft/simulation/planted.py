@@ -5,8 +5,6 @@ one of the safeguards around PySyncObj. If that code has changed since, planting
 message that names the missing text.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 import textwrap

@@ -8,8 +8,6 @@ breaks a property. Pre-vote makes two candidates in one term rare. A new leader 
 together with its no-op, so one acknowledgement usually covers both.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections import Counter, defaultdict
 from typing import NamedTuple

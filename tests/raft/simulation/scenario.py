@@ -4,8 +4,6 @@ Each seed enables its own subset of the faults, because some bugs appear only wh
 absent. Some faults wait for a dangerous moment, such as a sync, a vote or an election.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import traceback

@@ -4,8 +4,6 @@ A simulated thread is a greenlet, so production code can block in poll() or fsyn
 *step* runs one thread until it blocks again.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import random

@@ -3,8 +3,6 @@
 Only the adapters that start a helper container or a program in a task are replaced.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

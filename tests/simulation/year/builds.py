@@ -1,7 +1,5 @@
 """Simulated builds of the application, whose digests tell which release they contain."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Sequence

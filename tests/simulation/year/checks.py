@@ -1,7 +1,5 @@
 """Compare what the API says about the project with the ledger and the running containers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The programs in the project's containers, and an engine that has their volumes."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import hashlib

@@ -5,8 +5,6 @@ and the loss of data. Each hazard here sets up such a situation on the year's pr
 that no failover even starts. The seeds take the hazards in turn.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

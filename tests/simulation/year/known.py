@@ -1,7 +1,5 @@
 """The faults that Cube is known to have. Remove an entry when its fault is fixed."""
 
-from __future__ import annotations
-
 import re
 
 # The violations that each fault causes.

@@ -4,8 +4,6 @@ The ledger looks only at the simulated disks and containers. The *current* copy 
 one that last acknowledged a write.
 """
 
-from __future__ import annotations
-
 import bisect
 import dataclasses
 import math

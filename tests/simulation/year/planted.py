@@ -1,7 +1,5 @@
 """Bugs for the checks of the year that no known fault exercises. See tests/simulation/planted.py."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import inspect

@@ -1,7 +1,5 @@
 """The compose files of the project `shop`, and of another project that mounts its uploads."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The year for one seed: events, the faults around them, and the recovery after each."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import enum

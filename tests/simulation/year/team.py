@@ -1,7 +1,5 @@
 """The actions of the project's team, which agrees to every question that Cube asks."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

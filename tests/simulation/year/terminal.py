@@ -4,8 +4,6 @@ The command line is synchronous, so each command runs in a thread. That thread a
 take turns, which keeps a run deterministic.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import datetime

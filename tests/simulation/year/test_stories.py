@@ -1,7 +1,5 @@
 """Tests that tell one short story each on the year's project, with no random events."""
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import random

@@ -1,7 +1,5 @@
 """Tests that run parts of the simulated year. `scripts/campaigns/simulate --year` runs whole ones."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

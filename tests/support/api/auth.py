@@ -1,7 +1,5 @@
 """Helpers for unit/api/security/test_api_auth.py, which other tests use too."""
 
-from __future__ import annotations
-
 from aiohttp import web
 
 from cube.model.errors import BadPacket

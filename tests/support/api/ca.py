@@ -1,7 +1,5 @@
 """Helpers for unit/api/security/test_api_ca.py, which other tests use too."""
 
-from __future__ import annotations
-
 from cube.model import commands as c
 from cube.model.ids import ClusterId
 from cube.trust.adapters.authority import X509Certificates

@@ -1,7 +1,5 @@
 """Helpers for unit/api/tasks/test_api_exec.py, which other tests use too."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Helpers for unit/api/test_api_forecast.py, which other tests use too."""
 
-from __future__ import annotations
-
 from tests.support.builders import World, node_facts
 
 

@@ -1,7 +1,5 @@
 """Helpers for unit/api/tasks/test_log_memory.py, which other tests use too."""
 
-from __future__ import annotations
-
 from cube.model.launch import LogChunk
 from cube.model.lifecycle import TaskState
 from tests.fakes.served import Served

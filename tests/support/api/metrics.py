@@ -1,7 +1,5 @@
 """Helpers for unit/api/test_metrics.py, which other tests use too."""
 
-from __future__ import annotations
-
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.fakes.served import Served

@@ -1,7 +1,5 @@
 """Helpers for unit/api/test_request_forwarding.py, which other tests use too."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator
 

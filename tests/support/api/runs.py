@@ -1,7 +1,5 @@
 """Helpers for unit/api/jobs/test_api_runs.py, which other tests use too."""
 
-from __future__ import annotations
-
 from cube.model.job import ReschedulePolicy
 from tests.fakes.cron_cluster import HOUR_MS, Crontab, nightly
 

@@ -1,7 +1,5 @@
 """Helpers for unit/api/test_api_streams.py, which other tests use too."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Helpers for unit/api/security/test_token_revocation_ends_streams.py, which other tests use too."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Helpers for unit/cli/cluster/test_cli_apps.py, which other tests use too."""
 
-from __future__ import annotations
-
 from cube.model import commands as c
 from cube.model.security.trust import ApiToken, TokenRole, format_api_token, secret_hash
 from tests.fakes.served import Served

@@ -1,7 +1,5 @@
 """Helpers for unit/cli/images/test_cli_building.py, which other tests use too."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Helpers for unit/client/test_conversation.py, which other tests use too."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pty

@@ -1,7 +1,5 @@
 """Helpers for unit/client/test_credentials.py, which other tests use too."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.support.trust.node_tls import Authority

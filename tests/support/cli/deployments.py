@@ -1,7 +1,5 @@
 """Helpers for unit/cli/jobs/test_cli_deployments.py, which other tests use too."""
 
-from __future__ import annotations
-
 from cube.model.views.jobs import GroupCounts, JobView
 
 JOB = JobView(

@@ -1,7 +1,5 @@
 """Helpers for unit/cli/test_cli_failover.py, which other tests use too."""
 
-from __future__ import annotations
-
 import datetime
 
 import msgspec

@@ -1,7 +1,5 @@
 """Helpers for unit/cli/hosts/test_host_planning.py, which other tests use too."""
 
-from __future__ import annotations
-
 import json
 
 from cube.cli.commands.hosts import software

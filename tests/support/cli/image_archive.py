@@ -1,7 +1,5 @@
 """Helpers for unit/cli/images/test_cli_image_archive.py, which other tests use too."""
 
-from __future__ import annotations
-
 import io
 import json
 import tarfile

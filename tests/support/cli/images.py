@@ -1,7 +1,5 @@
 """Helpers for unit/cli/images/test_cli_images.py, which other tests use too."""
 
-from __future__ import annotations
-
 from cube.model import commands as c
 from cube.model.images.repository import Blob, PushedImage
 from tests.support.builders import Machine

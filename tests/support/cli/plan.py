@@ -1,7 +1,5 @@
 """Helpers for unit/cli/jobs/test_cli_plan.py, which other tests use too."""
 
-from __future__ import annotations
-
 from tests.fakes.served import Served
 from tests.support import command_line
 

@@ -1,7 +1,5 @@
 """Helpers for unit/cli/jobs/test_cli_progress_output.py, which other tests use too."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.views.tasks import TaskView

@@ -1,7 +1,5 @@
 """Helpers for unit/cli/cluster/test_cli_restore.py, which other tests use too."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -1,7 +1,5 @@
 """Helpers for unit/cli/test_cli_salvage.py, which other tests use too."""
 
-from __future__ import annotations
-
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage.standbys import AcknowledgeFailover, RecordSalvage
 from tests.support.builders import Machine

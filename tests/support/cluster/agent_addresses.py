@@ -1,7 +1,5 @@
 """Helpers for contract/test_agent_addresses.py, which other tests use too."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

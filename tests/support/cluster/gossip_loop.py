@@ -1,7 +1,5 @@
 """Helpers for unit/cluster/test_gossip_loop.py, which other tests use too."""
 
-from __future__ import annotations
-
 from cube.gossip.settings import GossipSettings
 
 FAST = GossipSettings(

@@ -1,7 +1,5 @@
 """Helpers for contract/test_http_join.py, which other tests use too."""
 
-from __future__ import annotations
-
 import contextlib
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable

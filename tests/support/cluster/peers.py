@@ -1,7 +1,5 @@
 """Helpers for unit/agent/test_peers.py, which other tests use too."""
 
-from __future__ import annotations
-
 from cube.agent.cluster_view import ClusterView
 from cube.agent.peers import PeerRequestHandler
 from cube.cluster.leader_clock import LeaderClock

@@ -1,7 +1,5 @@
 """Helpers for unit/compose/test_compose_hostpaths.py, which other tests use too."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

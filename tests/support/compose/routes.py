@@ -1,7 +1,5 @@
 """Helpers for unit/compose/test_compose_routes.py, which other tests use too."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cube.compose.project import Composed, yield_taken_sites

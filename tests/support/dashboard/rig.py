@@ -1,7 +1,5 @@
 """Helpers for dashboard/test_dashboard.py, which other tests use too."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Helpers for unit/drivers/docker/test_docker_parts.py, which other tests use too."""
 
-from __future__ import annotations
-
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.launch import Launch
 

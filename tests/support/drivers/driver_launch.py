@@ -1,7 +1,5 @@
 """Helpers for contract/process/test_process_driver_launch.py, which other tests use too."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path

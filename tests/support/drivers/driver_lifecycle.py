@@ -1,7 +1,5 @@
 """Helpers for contract/process/test_process_driver_lifecycle.py, which other tests use too."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import AsyncIterator

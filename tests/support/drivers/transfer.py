@@ -1,7 +1,5 @@
 """Helpers for contract/docker/test_transfer.py, which other tests use too."""
 
-from __future__ import annotations
-
 import os
 
 ODD_NAMES = ("line\nbreak", "-x", "#comment", " a  b ", "*[?\\", os.fsdecode(b"\xff"))

@@ -6,8 +6,6 @@ that `cube host add` installs. Requires root and mmdebstrap.
 Debian 12's packages are given the engine and the image store that the other tests use.
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import json

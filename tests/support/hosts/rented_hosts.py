@@ -3,8 +3,6 @@
 Host N has the public address 10.99.0.N. Nothing can reach the real internet.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pty

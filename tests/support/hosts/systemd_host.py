@@ -8,8 +8,6 @@ On a host with this machine's files, the `cube` executable has the same path (`C
 scripts/tools/systemd-hosts starts hosts for interactive use.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Helpers for contract/images/test_registry_tools.py, which other tests use too."""
 
-from __future__ import annotations
-
 import tarfile
 from io import BytesIO
 

@@ -1,7 +1,5 @@
 """Helpers for network/test_attackers.py, which other tests use too."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections.abc import Iterator
@@ -19,7 +17,6 @@ WEB, DB1, DB2, BLOG = (task_address(RANGE, *one) for one in ((1, 2), (1, 3), (2,
 GATE1, GATE2 = gateway(RANGE, 1), gateway(RANGE, 2)
 CLIENT = "10.99.0.250"
 PROCESS_PORT = 6000
-IP_PKTINFO = 8  # The socket module defines this constant only in Python 3.12 and later.
 
 
 @pytest.fixture(scope="module", params=list(Transport))

@@ -1,7 +1,5 @@
 """Helpers for unit/network/test_names.py, which other tests use too."""
 
-from __future__ import annotations
-
 import dns.edns
 import dns.flags
 import dns.message

@@ -1,7 +1,5 @@
 """Helpers for unit/network/test_resolver.py, which other tests use too."""
 
-from __future__ import annotations
-
 import asyncio
 
 from cube.model.cluster import ClusterState

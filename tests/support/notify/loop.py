@@ -1,7 +1,5 @@
 """Helpers for unit/notify/test_notify_loop.py, which other tests use too."""
 
-from __future__ import annotations
-
 import asyncio
 
 from cube.api.attention import findings

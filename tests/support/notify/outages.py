@@ -1,7 +1,5 @@
 """Helpers for unit/notify/test_outages.py, which other tests use too."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Helpers for unit/notify/test_status_lines.py, which other tests use too."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

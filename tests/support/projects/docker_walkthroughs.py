@@ -1,7 +1,5 @@
 """Helpers for e2e/jobs/test_docker_walkthroughs.py, which other tests use too."""
 
-from __future__ import annotations
-
 import docker
 
 from tests.e2e.harness import (

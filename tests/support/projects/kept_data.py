@@ -1,7 +1,5 @@
 """Helpers for e2e/jobs/test_kept_data.py, which other tests use too."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 IMAGE = "cube-test-user:1"

@@ -1,7 +1,5 @@
 """Helpers for e2e/jobs/test_names_on_one_engine.py, which other tests use too."""
 
-from __future__ import annotations
-
 from tests.e2e.harness import TestCluster, wait_for
 from tests.support.projects.docker_walkthroughs import docker_ready
 

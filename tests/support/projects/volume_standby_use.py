@@ -1,7 +1,5 @@
 """Helpers for e2e/jobs/test_volume_standby_use.py, which other tests use too."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from tests.e2e.harness import Json, Node, TestCluster

@@ -1,7 +1,5 @@
 """Helpers for property/test_dry_run_properties.py, which other tests use too."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

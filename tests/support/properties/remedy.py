@@ -1,7 +1,5 @@
 """Helpers for property/test_remedy_properties.py, which other tests use too."""
 
-from __future__ import annotations
-
 from cube.manager import suggestions
 from cube.manager.simulation import Simulation
 from cube.manager.suggestions import try_remedies

@@ -1,7 +1,5 @@
 """Helpers for property/test_scheduler_properties.py, which other tests use too."""
 
-from __future__ import annotations
-
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.lifecycle import Desired, TaskState

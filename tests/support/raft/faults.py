@@ -1,7 +1,5 @@
 """Helpers for contract/raft/test_raft_faults.py, which other tests use too."""
 
-from __future__ import annotations
-
 from cube.raft import PySyncObjLog
 from cube.raft.node import RaftNode
 from tests.support.raft_support import RealCluster

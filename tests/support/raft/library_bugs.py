@@ -1,7 +1,5 @@
 """Helpers for raft/test_raft_library_bugs.py, which other tests use too."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any

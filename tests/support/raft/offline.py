@@ -1,7 +1,5 @@
 """Helpers for unit/raft/test_raft_offline.py, which other tests use too."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 

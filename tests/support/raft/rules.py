@@ -1,7 +1,5 @@
 """Helpers for raft/test_raft_rules.py, which other tests use too."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Helpers for unit/scheduler/test_scheduler_anonymous_volumes.py, which other tests use too."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import Any
 

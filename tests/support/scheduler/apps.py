@@ -1,7 +1,5 @@
 """Helpers for unit/statemachine/test_apps.py, which other tests use too."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cube.model import commands as c

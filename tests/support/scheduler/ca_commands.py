@@ -1,7 +1,5 @@
 """Helpers for unit/statemachine/test_ca_commands.py, which other tests use too."""
 
-from __future__ import annotations
-
 from cube.model import commands as c
 from cube.model.security.rotation import (
     ENVELOPE_VERSION,

@@ -1,7 +1,5 @@
 """Helpers for unit/scheduler/test_crash_loops.py, which other tests use too."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Any

@@ -1,7 +1,5 @@
 """Helpers for unit/scheduler/test_scheduler_dropped_volumes.py, which other tests use too."""
 
-from __future__ import annotations
-
 from cube.model.commands.storage import MountedVolumes, ReportVolumes
 from cube.model.task import Task
 from tests.fakes.scheduler_cluster import Cluster

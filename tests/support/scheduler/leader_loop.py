@@ -1,7 +1,5 @@
 """Helpers for unit/manager/test_leader_loop.py, which other tests use too."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any

@@ -1,7 +1,5 @@
 """Helpers for unit/scheduler/test_scheduler_peers.py, which other tests use too."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from collections.abc import Callable

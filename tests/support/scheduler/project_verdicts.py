@@ -1,7 +1,5 @@
 """Helpers for unit/manager/test_project_verdicts.py, which other tests use too."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import yaml

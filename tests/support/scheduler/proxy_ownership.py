@@ -1,7 +1,5 @@
 """Helpers for unit/statemachine/test_proxy_ownership.py, which other tests use too."""
 
-from __future__ import annotations
-
 from cube.model import commands as c
 from cube.model.ids import JobId
 from cube.model.job import PortSpec

@@ -1,7 +1,5 @@
 """Helpers for unit/scheduler/test_scheduler_pulls.py, which other tests use too."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Helpers for unit/scheduler/test_scheduler_standby_room.py, which other tests use too."""
 
-from __future__ import annotations
-
 from cube.model import commands as c
 from cube.model.job import Affinity, FailoverMode, JobSpec, Placement
 from cube.model.resources import Resources

@@ -1,7 +1,5 @@
 """Helpers for unit/scheduler/test_scheduler_volume_moves.py, which other tests use too."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cube.model import commands as c

@@ -1,7 +1,5 @@
 """The process that orders certificates, with a test's BIND in place of the machine's resolver."""
 
-from __future__ import annotations
-
 import os
 
 import dns.resolver

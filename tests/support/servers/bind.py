@@ -1,7 +1,5 @@
 """A name server for tests: Debian's BIND, with one zone that accepts signed updates."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import secrets

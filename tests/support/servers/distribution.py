@@ -1,7 +1,5 @@
 """Runs Debian's `docker-registry` on loopback as a third-party registry for tests."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import re

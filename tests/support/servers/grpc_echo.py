@@ -9,8 +9,6 @@ A reply is the message and the address that it came from. An empty line ends a c
 the client prints. The next line starts another call.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

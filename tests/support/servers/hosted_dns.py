@@ -4,8 +4,6 @@ Each class lists the rules that it takes from its provider's published descripti
 this is Cube's DNS process, with all requests sent to the imitation at $CUBE_TEST_DNS_API.
 """
 
-from __future__ import annotations
-
 import http.server
 import itertools
 import json

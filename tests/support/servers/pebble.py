@@ -1,7 +1,5 @@
 """An ACME server for tests: Debian's `pebble` on loopback, with its own untrusted CA."""
 
-from __future__ import annotations
-
 import datetime
 import http.server
 import ipaddress

@@ -3,8 +3,6 @@
 It follows https://doc.powerdns.com/authoritative/http-api/zone.html.
 """
 
-from __future__ import annotations
-
 import http.server
 import json
 import threading

@@ -1,7 +1,5 @@
 """A real HTTP server and a real SMTP server that keep the messages they receive."""
 
-from __future__ import annotations
-
 import contextlib
 import email
 import email.policy

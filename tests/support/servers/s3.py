@@ -1,7 +1,5 @@
 """Runs `rclone serve s3` as a real S3 server for backup tests."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

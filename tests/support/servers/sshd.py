@@ -1,7 +1,5 @@
 """Run sshd on loopback, as an SFTP server or as a host to log in to. Requires root."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import shlex

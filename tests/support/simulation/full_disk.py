@@ -1,25 +1,22 @@
 """Helpers for simulation/test_full_disk.py, which other tests use too."""
 
-from __future__ import annotations
-
 import multiprocessing
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ProcessPoolExecutor
-from typing import Any, TypeVar
+from typing import Any
 
 from tests.simulation.cluster import Cluster
 
-T = TypeVar("T")
-Scenario = Callable[[Cluster], Coroutine[Any, Any, T]]
+type Scenario[T] = Callable[[Cluster], Coroutine[Any, Any, T]]
 
 
-def run_in_subprocess(scenario: Scenario[T], size: int = 3) -> T:
+def run_in_subprocess[T](scenario: Scenario[T], size: int = 3) -> T:
     """Run the scenario in a separate process and return its result."""
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
         return process.submit(run_scenario, scenario, size).result()
 
 
-def run_scenario(scenario: Scenario[T], size: int) -> T:
+def run_scenario[T](scenario: Scenario[T], size: int) -> T:
     cluster, found = Cluster(seed=3, size=size), []
 
     async def main() -> None:

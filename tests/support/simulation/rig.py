@@ -1,7 +1,5 @@
 """Helpers for simulation/test_simulation.py, which other tests use too."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Helpers for unit/sites/test_certificate_loop.py, which other tests use too."""
 
-from __future__ import annotations
-
 from cube.model import commands as c
 from cube.model.errors import Unavailable
 from cube.model.network.certificates import CertificateStage

@@ -1,7 +1,5 @@
 """Helpers for unit/sites/test_certificate_orders.py, which other tests use too."""
 
-from __future__ import annotations
-
 import immutables
 import msgspec
 

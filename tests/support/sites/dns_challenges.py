@@ -1,7 +1,5 @@
 """Helpers for unit/sites/test_dns_challenges.py, which other tests use too."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from cube.model import commands as c

@@ -1,7 +1,5 @@
 """Helpers for unit/sites/test_proxy_config.py, which other tests use too."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cube.model.job import GroupSpec, PortSpec

@@ -1,7 +1,5 @@
 """Helpers for faults/traffic/test_sites.py, which other tests use too."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import socket
@@ -60,7 +58,7 @@ class Site:
     def try_ask(self, path: str = "/") -> tuple[int, str, str] | None:
         try:
             return self.ask(path)
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return None
 
     def certificate(self) -> bytes | None:

@@ -1,7 +1,5 @@
 """Helpers for contract/sites/test_site_access.py, which other tests use too."""
 
-from __future__ import annotations
-
 from cube.model.logins import parse_users
 from cube.model.middlewares import BasicAuth, Middleware
 from tests.support.logins import ANN, BOB

@@ -1,7 +1,5 @@
 """Helpers for unit/sites/test_site_loop.py, which other tests use too."""
 
-from __future__ import annotations
-
 from cube.model import commands as c
 from cube.model.ids import NodeId
 from cube.model.job import PortSpec

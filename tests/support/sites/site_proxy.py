@@ -1,7 +1,5 @@
 """Helpers for contract/sites/test_site_proxy.py, which other tests use too."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import http.client

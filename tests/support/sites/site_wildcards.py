@@ -1,7 +1,5 @@
 """Helpers for contract/sites/test_site_wildcards.py, which other tests use too."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Helpers for tidy/test_tidy.py, which other tests use too."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from fnmatch import fnmatch

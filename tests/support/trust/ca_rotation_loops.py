@@ -1,7 +1,5 @@
 """Helpers for unit/trust/test_ca_rotation_loops.py, which other tests use too."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Helpers for unit/trust/test_enrolment.py, which other tests use too."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Helpers for unit/trust/test_node_tls.py, which other tests use too."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

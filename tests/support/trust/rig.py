@@ -1,7 +1,5 @@
 """Helpers for e2e/trust/test_trust.py, which other tests use too."""
 
-from __future__ import annotations
-
 import ssl
 import urllib.error
 import urllib.request

@@ -1,7 +1,5 @@
 """Helpers for unit/volumes/test_backup_schedule.py, which other tests use too."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import MagicMock
 

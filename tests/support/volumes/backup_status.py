@@ -1,7 +1,5 @@
 """Helpers for unit/volumes/test_backup_status.py, which other tests use too."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.data.volumes.sets import VolumeSet, sets_on

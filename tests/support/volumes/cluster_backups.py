@@ -1,7 +1,5 @@
 """Helpers for unit/volumes/test_cluster_backups.py, which other tests use too."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.cluster import ClusterState

@@ -1,7 +1,5 @@
 """Helpers for contract/volumes/test_cluster_restore.py, which other tests use too."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

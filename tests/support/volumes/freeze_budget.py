@@ -1,7 +1,5 @@
 """A cluster whose standby runs its rounds as the freeze budget allows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

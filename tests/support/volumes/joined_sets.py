@@ -1,7 +1,5 @@
 """Helpers for unit/data/test_joined_sets.py, which other tests use too."""
 
-from __future__ import annotations
-
 from cube.data.volumes.sets import VolumeSet, set_or_alone
 from tests.support.compose_cluster import LINE, ComposeCluster, Tree, service
 from tests.support.scheduler.project_verdicts import POSTGRES

@@ -1,7 +1,5 @@
 """Helpers for unit/volumes/test_locks.py, which other tests use too."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from msgspec.structs import replace

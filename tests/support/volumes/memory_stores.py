@@ -1,7 +1,5 @@
 """Protected projects with a Redis server."""
 
-from __future__ import annotations
-
 from cube.model.commands.storage import RecordSaving
 from cube.model.task import Saving
 from tests.support.compose_cluster import LINE, ComposeCluster, service

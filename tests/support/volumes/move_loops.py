@@ -1,7 +1,5 @@
 """Helpers for unit/volumes/test_move_loops.py, which other tests use too."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Coroutine
 from typing import Any

@@ -1,7 +1,5 @@
 """Helpers for faults/data/test_postgres_restore.py, which other tests use too."""
 
-from __future__ import annotations
-
 import datetime
 import json
 import os

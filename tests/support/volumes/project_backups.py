@@ -1,7 +1,5 @@
 """Helpers for unit/volumes/test_project_backups.py, which other tests use too."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator
 from typing import Any

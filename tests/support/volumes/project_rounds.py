@@ -1,7 +1,5 @@
 """Helpers for faults/data/test_project_rounds.py, which other tests use too."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.e2e.harness import Json, wait_for

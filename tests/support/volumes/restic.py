@@ -1,7 +1,5 @@
 """Helpers for contract/volumes/test_restic.py, which other tests use too."""
 
-from __future__ import annotations
-
 from cube.model.storage.repository import restic_environment
 from cube.volumes.adapters.restic import Restic
 from tests.contract.volumes.backup_rig import BackupRig

@@ -1,7 +1,5 @@
 """Helpers for unit/volumes/test_restic_output.py, which other tests use too."""
 
-from __future__ import annotations
-
 from cube.ports.volume_backups import StoredBackup
 from cube.volumes.core import restic_output as output
 from cube.volumes.core.restic_listing import Listing

@@ -1,7 +1,5 @@
 """A cluster in which tests play the node's part in a restore test of the project `shop`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cube.model import commands as c

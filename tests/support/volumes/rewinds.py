@@ -1,7 +1,5 @@
 """Helpers for unit/data/test_rewinds.py, which other tests use too."""
 
-from __future__ import annotations
-
 from cube.model.outcome import Done
 from cube.model.storage.requests import StartUndo
 from tests.support.compose_cluster import LINE, ComposeCluster, Tree, service

@@ -1,7 +1,5 @@
 """Helpers for unit/volumes/test_standby_use.py, which other tests use too."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cube.volumes.operation_loop import RunningOperation

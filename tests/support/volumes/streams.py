@@ -1,7 +1,5 @@
 """Helpers for unit/postgres/test_streams.py, which other tests use too."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.commands.storage import ReportVolumes, SeenVolume

@@ -1,7 +1,5 @@
 """Helpers for unit/volumes/test_volume_commands.py, which other tests use too."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass

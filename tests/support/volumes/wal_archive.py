@@ -1,7 +1,5 @@
 """Helpers for unit/postgres/test_wal_archive.py, which other tests use too."""
 
-from __future__ import annotations
-
 from cube.postgres.core.archive import (
     Base,
     Piece,

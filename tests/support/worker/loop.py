@@ -1,7 +1,5 @@
 """Helpers for unit/worker/test_worker_loop.py, which other tests use too."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

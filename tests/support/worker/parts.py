@@ -1,7 +1,5 @@
 """Helpers for unit/worker/core/test_worker_parts.py, which other tests use too."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cube.model.ids import ClusterId, NodeId

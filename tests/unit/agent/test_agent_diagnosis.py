@@ -1,7 +1,5 @@
 """Tests for the recent log lines and host details that an agent provides for bug reports."""
 
-from __future__ import annotations
-
 import logging
 
 from cube.agent.runtime.diagnosis import LINE_CHARS_MAX, LINES_MAX, RecentLog, diagnose

@@ -1,7 +1,5 @@
 """Tests for the drivers that an agent enables and the notices that it prints at startup."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the messages that an agent prints when it cannot start or continue."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

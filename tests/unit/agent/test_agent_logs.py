@@ -1,7 +1,5 @@
 """Tests for the formats of the agent's own log: text, JSON and the systemd journal."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -1,7 +1,5 @@
 """Tests for joining the task network and for choosing a new cluster's address range."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

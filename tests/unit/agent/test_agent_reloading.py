@@ -1,7 +1,5 @@
 """Tests for reloading an agent's configuration while it runs."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import pytest

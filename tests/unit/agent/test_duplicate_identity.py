@@ -1,7 +1,5 @@
 """Tests that when two agents share a node identity, the agent that registered first exits."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

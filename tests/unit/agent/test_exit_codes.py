@@ -1,7 +1,5 @@
 """Tests for the exit codes that an agent uses when a restart would not help."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

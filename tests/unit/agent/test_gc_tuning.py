@@ -1,7 +1,5 @@
 """Tests for freezing long-lived objects, so that the garbage collector does not rescan them."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

@@ -1,7 +1,5 @@
 """Tests for how a node chooses and validates its bind and advertise addresses."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for node registration, heartbeats, leases and gossip metadata."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that data from before the oldest supported release is refused and left as it is."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

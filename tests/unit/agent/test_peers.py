@@ -3,8 +3,6 @@
 The tests use an in-memory log.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -4,8 +4,6 @@ The tests use a header to simulate a connection authenticated with the forwardin
 certificate.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from aiohttp import web

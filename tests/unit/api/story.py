@@ -3,8 +3,6 @@
 The responses come from the real handlers and the real state machine, and are the same on every run.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -1,7 +1,5 @@
 """Tests for setting the backup repository and its secrets, through the API and the command line."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator
 from typing import cast

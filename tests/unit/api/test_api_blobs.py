@@ -1,7 +1,5 @@
 """Tests for the node-to-node blob routes, including invalid requests and interrupted transfers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the DNS settings, the credentials and `cube dns`, through the API and the command line."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for what the API and the command line accept and say about the floating address."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

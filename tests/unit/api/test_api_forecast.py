@@ -1,7 +1,5 @@
 """Tests for /v1/forecast, and for the commands that mention it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from pathlib import Path

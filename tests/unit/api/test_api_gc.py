@@ -1,7 +1,5 @@
 """Tests for garbage collection on nodes, through the HTTP API and the command line."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for the API routes for images stored in the cluster's own registry."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

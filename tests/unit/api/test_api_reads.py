@@ -1,7 +1,5 @@
 """Tests for the API's read routes: response shapes, filters, pagination and consistency."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that the route table has the expected routes and roles."""
 
-from __future__ import annotations
-
 from cube.api.call import Kind
 from cube.api.routes import ROUTES
 from cube.api.security.auth import Role

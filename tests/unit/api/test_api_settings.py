@@ -1,7 +1,5 @@
 """Tests for cluster-wide settings, through the HTTP API and the command line."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

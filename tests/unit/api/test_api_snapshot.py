@@ -1,7 +1,5 @@
 """Tests for downloading a snapshot of the state with POST /v1/raft/snapshot."""
 
-from __future__ import annotations
-
 from cube.api.handlers.cluster.raft_snapshot import SAVES_MAX
 from cube.model.encoding.saved_state import (
     PREFIX_BYTES,

@@ -1,7 +1,5 @@
 """Tests that a node with stale state handles writes in the same way as an up-to-date node."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cube.api.openapi.document import described, name_of

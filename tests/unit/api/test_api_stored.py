@@ -1,7 +1,5 @@
 """Tests for /v1/secrets and /v1/configs. Secret values must never be returned."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for streaming responses: resumable events, local and forwarded task logs, and limits."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests for listing and removing volumes. A volume claimed by a job cannot be removed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

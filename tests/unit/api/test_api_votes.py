@@ -1,7 +1,5 @@
 """Tests for voter management through the API: node removal, learners and warnings."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for API writes: status codes, preconditions, idempotency, outages and bad requests."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import http.client

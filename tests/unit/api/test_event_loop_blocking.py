@@ -1,7 +1,5 @@
 """Tests that expensive requests block neither the event loop nor other callers' requests."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

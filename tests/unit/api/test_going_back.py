@@ -1,7 +1,5 @@
 """Tests that a bad migration can be undone with the commands that Cube prints."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that /metrics exports each metric from the right node and has a bounded output size."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Tests that a forwarded request is sent only to the intended node."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import aiohttp

@@ -4,8 +4,6 @@ Responses are checked against the document in every API test (tests/fakes/docume
 tests/e2e/test_api_document.py.
 """
 
-from __future__ import annotations
-
 import gzip
 import re
 from typing import Any

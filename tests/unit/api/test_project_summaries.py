@@ -1,7 +1,5 @@
 """Tests of the line that sums up a project, and of what its versions say about themselves."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

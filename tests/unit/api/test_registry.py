@@ -1,7 +1,5 @@
 """Tests for the built-in image registry: push, pull and the specification's error codes."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

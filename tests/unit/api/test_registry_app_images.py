@@ -1,7 +1,5 @@
 """Tests that an application cannot push an image that reuses another image's cached layers."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import json

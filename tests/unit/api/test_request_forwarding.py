@@ -4,8 +4,6 @@ In place of the user's token, a forwarded request carries a ticket: a signed, sh
 that is valid only for that request.
 """
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from aiohttp import WSMsgType

@@ -1,7 +1,5 @@
 """Tests for parsing W3C Trace Context headers and propagating them to other nodes."""
 
-from __future__ import annotations
-
 import pytest
 from multidict import CIMultiDict
 

@@ -1,7 +1,5 @@
 """Tests for serving the dashboard's files: content, security policy and caching."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from pathlib import Path

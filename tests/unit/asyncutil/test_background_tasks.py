@@ -1,7 +1,5 @@
 """Tests for tasks that outlive their callers."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 

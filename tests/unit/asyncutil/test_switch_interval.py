@@ -1,7 +1,5 @@
 """Tests for changing the interpreter's thread switch interval."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests of a failover's notice, and of the offers with which `cube volume salvage` ends it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from unittest.mock import AsyncMock
 

@@ -1,7 +1,5 @@
 """Tests that `cube cp` preserves files and that hostile archives cannot escape the destination."""
 
-from __future__ import annotations
-
 import io
 import os
 import subprocess

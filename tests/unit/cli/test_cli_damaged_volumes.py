@@ -1,7 +1,5 @@
 """Tests for what users are told after a Docker volume was deleted or replaced outside Cube."""
 
-from __future__ import annotations
-
 from cube.api.render_volumes import operation_view
 from cube.model import commands as c
 from cube.model.commands.storage import ReportVolumes, SeenVolume

@@ -1,7 +1,5 @@
 """Tests that `cube debug bundle` includes useful diagnostics but no secrets."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

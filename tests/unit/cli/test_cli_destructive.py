@@ -4,8 +4,6 @@ Every command and write route must appear in one of the tables below. This force
 new command or route to classify it.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

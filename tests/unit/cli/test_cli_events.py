@@ -1,7 +1,5 @@
 """Tests that `cube events` prints past events and exits, or keeps streaming with -f."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests for what users are told about standbys and failovers, through the real API and commands."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Tests that compare `cube --help` with the real tree of commands."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

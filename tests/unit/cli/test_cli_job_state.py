@@ -1,7 +1,5 @@
 """Tests for the helpers that tell a command which tasks to wait for."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests that `-o json` prints valid JSON on a busy cluster, on an empty cluster and on errors."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the command line on imitations of macOS and Windows."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for how `cube login` protects tokens and how the CLI selects the `cube dev` cluster."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

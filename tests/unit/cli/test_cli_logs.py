@@ -1,7 +1,5 @@
 """Tests that `cube logs` merges the output of existing and new tasks in time order."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

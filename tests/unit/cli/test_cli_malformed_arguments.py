@@ -1,7 +1,5 @@
 """Tests that malformed arguments produce a short error with no traceback and no leaked token."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.cli import root

@@ -1,7 +1,5 @@
 """Tests for the suggestions shown when users type commands from other tools."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

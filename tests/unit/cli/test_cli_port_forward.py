@@ -1,7 +1,5 @@
 """Tests for the arguments of `cube port-forward`."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.cli.commands.tasks.port_forward import parse_ports

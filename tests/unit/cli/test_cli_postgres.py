@@ -1,10 +1,7 @@
 """Tests for what users are told about PostgreSQL standbys, through the real API and commands."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
-from typing import TypeVar
 
 import pytest
 
@@ -42,10 +39,9 @@ from tests.support.shown_databases import join, new_database, record, seed, sync
 from tests.support.volume_operations import node_id
 
 NO_PSQL = VolumeFailure(FailureCode.NOT_POSTGRES, "the image has no psql")
-T = TypeVar("T")
 
 
-async def with_client(api: Served, use: Callable[[Client], T]) -> T:
+async def with_client[T](api: Served, use: Callable[[Client], T]) -> T:
     def run() -> T:
         with Client([f"http://{api.address}"]) as client:
             return use(client)

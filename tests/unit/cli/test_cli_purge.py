@@ -1,7 +1,5 @@
 """Tests for `cube rm --purge`, from the command line down to the state machine."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 

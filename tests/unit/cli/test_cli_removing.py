@@ -1,7 +1,5 @@
 """Tests for how `cube stop` and `cube rm` wait for tasks to exit."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests for the reports of abandoned files, and for `cube volume salvage`."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -3,8 +3,6 @@
 The module also tests the warning that is shown when the quorum is lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

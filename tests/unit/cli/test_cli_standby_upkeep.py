@@ -1,7 +1,5 @@
 """Tests for standbys whose node cannot take over, and for the failovers of deleted volumes."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests for the CLI's import overhead and for errors raised before it contacts an agent."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Tests for `cube secret` and `cube config` against the real API."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import os

@@ -4,8 +4,6 @@
 values would be stored.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

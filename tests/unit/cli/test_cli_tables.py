@@ -1,7 +1,5 @@
 """Tests that tables fit the terminal width and stay complete when piped."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

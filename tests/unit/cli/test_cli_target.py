@@ -3,8 +3,6 @@
 They can come from flags, environment variables, a saved context or the local agent.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for how `cube ui` opens the dashboard in a browser, or prints its URL."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

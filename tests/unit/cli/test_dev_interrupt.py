@@ -1,7 +1,5 @@
 """Tests that Ctrl-C stops `cube dev` no matter what the interpreter is doing."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 from typing import cast

@@ -1,7 +1,5 @@
 """Tests for starting `cube dev` while another instance is running or after one was killed."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests for the checks that `cube dev --run` makes before it starts any agent."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

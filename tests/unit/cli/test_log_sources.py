@@ -3,8 +3,6 @@
 This includes lines with the same timestamp, even if the stream is interrupted between them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Tests for what the CLI sends to an impostor that has taken over a stopped agent's port."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -1,7 +1,5 @@
 """Tests for the client against the real API: typed responses, errors, failover and streams."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket
@@ -9,7 +7,6 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable
 from functools import partial
-from typing import TypeVar
 
 import msgspec
 import pytest
@@ -23,8 +20,6 @@ from cube.model.lifecycle import TaskState
 from tests.fakes.served import SETTINGS, Served, served
 from tests.support.builders import START_MS, World, job_spec
 
-T = TypeVar("T")
-
 HELLO = b"""
 name = "hello"
 type = "service"
@@ -35,7 +30,7 @@ command = ["true"]
 """
 
 
-async def in_thread(call: Callable[[], T]) -> T:
+async def in_thread[T](call: Callable[[], T]) -> T:
     return await asyncio.wait_for(asyncio.to_thread(call), 20)
 
 

@@ -1,7 +1,5 @@
 """Tests that the client uses cluster time to compute ages when the local clock is wrong."""
 
-from __future__ import annotations
-
 import datetime
 
 import pytest

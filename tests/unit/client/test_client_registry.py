@@ -3,8 +3,6 @@
 tests/e2e/images/test_image_push.py covers pushes with real engines.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from cube.client.client import Client

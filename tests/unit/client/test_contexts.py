@@ -3,8 +3,6 @@
 Context files must be private and complete, and corrupt files must not cause errors.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for `cube exec` and its WebSocket client: pipes, terminals and broken connections."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Tests for how the CLI discovers credentials and which servers it sends them to."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Awaitable, Callable

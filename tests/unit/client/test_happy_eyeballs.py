@@ -1,7 +1,5 @@
 """Tests for connecting to several addresses in parallel and using the first that accepts."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests for updating a user's copy of ca.crt during a CA rotation."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

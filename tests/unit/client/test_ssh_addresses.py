@@ -1,7 +1,5 @@
 """Tests for ssh:// addresses: their syntax, ssh's command line, and their place in a context."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Iterator

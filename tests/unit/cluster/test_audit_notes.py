@@ -3,8 +3,6 @@
 In a burst of writes, the first few are recorded individually and the rest are only counted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Tests for the warnings about failed backups and lost log entries."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.agent.cluster_view import ahead_of_leader, failed_backups

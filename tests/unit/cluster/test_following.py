@@ -1,7 +1,5 @@
 """Tests for how a learner chooses the node that it fetches the log from."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

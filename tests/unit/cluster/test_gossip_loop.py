@@ -1,7 +1,5 @@
 """Tests for the gossip loop, which uses bounded queues to connect its state machine to the network."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator

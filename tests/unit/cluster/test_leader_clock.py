@@ -4,8 +4,6 @@ The clock follows the majority of node clocks. It never stalls, and it moves bac
 large correction.
 """
 
-from __future__ import annotations
-
 import hypothesis.strategies as st
 from hypothesis import given
 

@@ -1,7 +1,5 @@
 """Tests that a learner keeps following the log as its sources fail, using an in-memory log."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any

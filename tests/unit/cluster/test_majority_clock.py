@@ -1,7 +1,5 @@
 """Tests for deriving the cluster's time from the majority of node clocks."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.cluster.core.clocks import (

@@ -3,8 +3,6 @@
 Addresses learned through gossip take precedence over those stored in the cluster state.
 """
 
-from __future__ import annotations
-
 from cube.cluster.member_addresses import MemberAddresses
 from cube.cluster.member_list import encode_meta
 from cube.cluster.state_feed import StateFeed

@@ -3,8 +3,6 @@
 The node keeps its tasks until the restart deadline passes, even if the leader changes.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

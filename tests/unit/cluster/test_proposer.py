@@ -1,7 +1,5 @@
 """Tests that the proposer applies each command once and reports when the outcome is unknown."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that a node starting without a quorum reports which voters are missing."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.cluster.silent_voters import without_quorum

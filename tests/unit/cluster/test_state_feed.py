@@ -1,7 +1,5 @@
 """Tests that applied log entries are published in order across threads and kept for a while."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 The tests deliver heartbeats manually.
 """
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any, cast
 

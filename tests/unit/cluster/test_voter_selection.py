@@ -1,7 +1,5 @@
 """Tests for each rule that selects the cluster's voters."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

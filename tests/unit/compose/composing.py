@@ -1,7 +1,5 @@
 """Shared helpers that convert a compose file into a job or a set of errors."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any

@@ -3,8 +3,6 @@
 Expected values come from `docker compose config` 5.5 and from crontab(5).
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

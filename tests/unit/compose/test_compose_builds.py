@@ -3,8 +3,6 @@
 tests/e2e/images/test_image_push.py checks that Docker accepts the arguments.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

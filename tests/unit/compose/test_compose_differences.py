@@ -1,7 +1,5 @@
 """Tests that the differences in docs/reference/compose.md are reported once, if they apply."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

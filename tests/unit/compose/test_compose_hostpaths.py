@@ -3,8 +3,6 @@
 Data goes into volumes, configuration is stored in the cluster, and anything else is an error.
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that a project's files do not cost PostgreSQL its streaming standby."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

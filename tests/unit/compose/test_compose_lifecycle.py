@@ -3,8 +3,6 @@
 The expected values were observed with Docker Compose 5.5.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from cube.cli.images.build_order import bases_first

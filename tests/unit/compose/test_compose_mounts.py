@@ -1,7 +1,5 @@
 """Tests for `driver_opts`, mount options, `volumes_from` and paths below other paths."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

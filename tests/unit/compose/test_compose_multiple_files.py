@@ -1,7 +1,5 @@
 """Tests for multi-file compose projects: extends, include, merging, resets and profiles."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

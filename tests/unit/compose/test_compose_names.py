@@ -1,7 +1,5 @@
 """Tests for per-network aliases, Swarm's placeholders and fixed addresses in compose files."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Tests that peers get their own copies of a project's path, and that other services share it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

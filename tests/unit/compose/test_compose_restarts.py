@@ -1,7 +1,5 @@
 """Tests that failed health checks and one-shot services cause restarts only when configured to."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

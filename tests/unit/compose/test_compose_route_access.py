@@ -1,7 +1,5 @@
 """Logins, allow lists, h2c and sticky sessions in labels become settings of sites."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Routes for Traefik, caddy-docker-proxy and nginx-proxy become sites, but never lose a login."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of converting a service that has a schedule."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

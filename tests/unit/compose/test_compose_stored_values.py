@@ -1,7 +1,5 @@
 """Tests for secrets and configs that are defined in a compose file and stored by Cube."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that advice and errors about a compose job use the keys of a compose file."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

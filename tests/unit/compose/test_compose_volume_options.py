@@ -1,7 +1,5 @@
 """Tests for `x-cube` on a compose file's top-level volumes."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.model.errors import BadConfig

@@ -1,7 +1,5 @@
 """Traefik's host patterns become wildcard sites, which never take a protected route's requests."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.compose.routes.withdraw import SiteRights

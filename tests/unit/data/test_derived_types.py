@@ -1,7 +1,5 @@
 """Tests for the kinds, states and options that are derived from a volume's stored fields."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests of deploys that mount volumes which are on different hosts."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

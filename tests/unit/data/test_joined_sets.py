@@ -1,7 +1,5 @@
 """Tests that a set keeps its protection when further volumes or jobs join it."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.data.protection.project_leases import needing_project_lease

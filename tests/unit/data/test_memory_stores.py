@@ -1,7 +1,5 @@
 """Tests that Redis and Valkey are made to save in time, and count as protected only then."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

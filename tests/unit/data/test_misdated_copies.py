@@ -1,7 +1,5 @@
 """Tests that a jump of the cluster's time neither prevents a failover nor misdates a backup."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Tests that an image's VOLUME does not count as data merely because a mount is inside it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that no service starts on data from before its migration."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

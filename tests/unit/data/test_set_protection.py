@@ -1,7 +1,5 @@
 """Tests for how the cluster accepts, combines and explains the `max_loss` of jobs' volumes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

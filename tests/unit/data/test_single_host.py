@@ -1,7 +1,5 @@
 """Tests of `max_loss` in a cluster that has too few hosts for a streaming standby."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.data.recovery.volume_options import archives_wal

@@ -1,7 +1,5 @@
 """Tests of a database that is streamed although its set has other volumes."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.data.protection.failovers import usable_copy

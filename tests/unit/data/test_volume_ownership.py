@@ -1,7 +1,5 @@
 """Tests that a volume has one owner, and a database's directory one server."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

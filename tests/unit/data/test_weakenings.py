@@ -1,7 +1,5 @@
 """Tests that Cube asks before a change takes protection away, and only then."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import Mock
 

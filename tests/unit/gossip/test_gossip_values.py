@@ -1,7 +1,5 @@
 """Tests for gossip's merge rules, rumour queue, suspicion timers, settings and encoding."""
 
-from __future__ import annotations
-
 import random
 
 import msgspec

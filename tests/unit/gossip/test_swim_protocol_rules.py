@@ -1,7 +1,5 @@
 """Tests for the SWIM gossip protocol, one rule per test."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

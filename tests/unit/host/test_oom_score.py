@@ -1,7 +1,5 @@
 """Tests for the OOM score that makes the kernel kill tasks before the agent."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

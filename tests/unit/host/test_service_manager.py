@@ -1,7 +1,5 @@
 """Tests for notifying the service manager through the sd_notify(3) protocol."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -1,7 +1,5 @@
 """Tests for removing a task's directory tree, regardless of what the task left in it."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for placing image blobs on nodes, evicting them and choosing download sources."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import immutables

@@ -1,7 +1,5 @@
 """Tests for removing images when the disk fills up, and for persisting image records."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Sequence
 from typing import Any

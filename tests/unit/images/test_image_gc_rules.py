@@ -3,8 +3,6 @@
 An image must never be removed if it is in use, was used recently or was not pulled by Cube.
 """
 
-from __future__ import annotations
-
 import hypothesis.strategies as st
 import msgspec
 import pytest

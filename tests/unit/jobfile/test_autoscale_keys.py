@@ -1,7 +1,5 @@
 """Tests for `autoscale` in job files and compose files."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

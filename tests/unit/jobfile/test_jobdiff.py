@@ -1,7 +1,5 @@
 """Tests for diffing two job specs. Each change is identified by its path in the job file."""
 
-from __future__ import annotations
-
 from cube.jobfile.diff import SpecChange, spec_changes
 from tests.support.builders import job_spec
 

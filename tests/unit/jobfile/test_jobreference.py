@@ -1,7 +1,5 @@
 """Tests that the job file reference and `cube job init --all` cover every key in the model."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from itertools import groupby

@@ -1,7 +1,5 @@
 """Tests for changing individual settings of a job with `cube update`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the keys `max_loss` and `failover` in job files and compose files."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.compose.project import Composed, parse_compose

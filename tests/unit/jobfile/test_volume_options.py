@@ -1,7 +1,5 @@
 """Tests for volume options in job files."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests for autoscaling together with deploys, failures and full clusters. The target is 500 millicores."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from typing import Any
 

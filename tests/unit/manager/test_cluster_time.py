@@ -3,8 +3,6 @@
 The tests run the real loop with an in-memory log and virtual time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any

@@ -3,8 +3,6 @@
 The tests run real leader loops with an in-memory log and virtual time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -3,8 +3,6 @@
 The tests in tests/property check the accuracy of dry runs in general.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from types import SimpleNamespace

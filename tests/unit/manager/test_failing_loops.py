@@ -1,7 +1,5 @@
 """Tests for reporting a leader loop that keeps failing because a library cannot be loaded."""
 
-from __future__ import annotations
-
 import asyncio
 
 from cube.agent.cluster_view import explain_leader

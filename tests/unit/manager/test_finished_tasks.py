@@ -1,7 +1,5 @@
 """Tests that all reports agree on whether a service that has exited is down."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.api.recoveries import is_down_without

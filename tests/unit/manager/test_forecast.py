@@ -1,7 +1,5 @@
 """Tests for the forecast of what happens to each job if a host dies."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

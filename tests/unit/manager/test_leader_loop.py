@@ -1,7 +1,5 @@
 """Tests for the leader loop, which plans from the latest state and runs only on the leader."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

@@ -4,8 +4,6 @@ Tasks that were replaced or are no longer wanted must be stopped, and the others
 The tests use the real state machine, scheduler and worker in virtual time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

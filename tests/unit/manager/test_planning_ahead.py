@@ -1,7 +1,5 @@
 """Tests for computing the next plan while the previous plan is being committed."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for the verdict on each project, and that its advice works when it is followed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the suggestions made by `cube why`. Each suggestion is applied to check that it works."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.manager.suggestions import why

@@ -1,7 +1,5 @@
 """Tests for promoting learners, replacing dead voters and transferring leadership."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for joining and splitting host:port addresses."""
 
-from __future__ import annotations
-
 import hypothesis.strategies as st
 import pytest
 from hypothesis import given

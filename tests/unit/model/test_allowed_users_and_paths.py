@@ -1,7 +1,5 @@
 """Tests for restricting the users and paths that tasks on a node may use."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.model.security.privileges import (

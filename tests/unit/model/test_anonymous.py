@@ -1,7 +1,5 @@
 """Tests for the names of anonymous volumes and hosts, and for updates that would lose such data."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

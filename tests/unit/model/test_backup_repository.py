@@ -1,7 +1,5 @@
 """Tests for the address, password and credentials of the backup repository."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for bundles: what a node accepts, how it reads packs, and which parts of a volume it reads."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

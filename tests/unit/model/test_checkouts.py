@@ -1,7 +1,5 @@
 """Tests for the rules that tell what a checkout lacks from what its user has changed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for the wire format of commands and snapshots. Malformed data raises BadPacket."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for copying files into volumes: the three-way comparison and job validation."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the job file parser rejects options that every Docker Engine would reject."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.jobfile.read import parse_toml

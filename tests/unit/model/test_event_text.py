@@ -1,7 +1,5 @@
 """Tests that every kind of event has a sentence."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for the table of allowed task state transitions."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from cube.model.diagnostics.log_throttle import LOG_INTERVAL_MS, LogThrottle
 
 

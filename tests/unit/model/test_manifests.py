@@ -1,7 +1,5 @@
 """Tests for parsing image manifests, including malformed and hostile input."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for detecting when `cube run` would replace a job that was submitted from elsewhere."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.model.origin import ORIGIN_CHARS_MAX, files_of, is_origin, origins_differ, project_of

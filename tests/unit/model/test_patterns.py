@@ -1,7 +1,5 @@
 """Tests that user-supplied regular expressions cannot hang or crash a node."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.jobfile.read import parse_tree

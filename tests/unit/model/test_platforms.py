@@ -1,7 +1,5 @@
 """Tests for the rules about which images a processor runs. The cases follow containerd's."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.model.images.platforms import Processor, mismatch, normalized, processor_of, runs_on

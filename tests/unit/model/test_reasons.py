@@ -1,7 +1,5 @@
 """Tests that reason codes in the replicated state encode stably and tolerate unknown values."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.model import commands as c

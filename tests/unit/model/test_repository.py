@@ -1,7 +1,5 @@
 """Tests for recognising images that are stored in the cluster's own registry."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.model import commands as c

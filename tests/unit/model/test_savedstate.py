@@ -1,7 +1,5 @@
 """Tests for the header of a saved state file and for detecting corruption."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

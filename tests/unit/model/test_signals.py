@@ -1,7 +1,5 @@
 """Tests for parsing signal names and numbers into their canonical names."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

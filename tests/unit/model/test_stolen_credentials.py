@@ -1,7 +1,5 @@
 """Tests that the list shown after a theft names every place with a password, and no value."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

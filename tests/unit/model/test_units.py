@@ -1,7 +1,5 @@
 """Tests for parsing and formatting durations, sizes and CPU amounts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for finding the volumes that are frozen, copied and moved together."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.data.volumes.sets import jobs_of_set, set_of, sets_on, tasks_of_set

@@ -1,7 +1,5 @@
 """Tests for the claims that jobs hold on volumes. Only unclaimed volumes may be removed."""
 
-from __future__ import annotations
-
 from cube.data.volumes.claims import all_volumes, claims_of
 from cube.model import commands as c
 from cube.model.ids import NodeId

@@ -1,7 +1,5 @@
 """Tests for jobs that request a port which the scheduler has assigned to another job's task."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Tests for DNS name conflicts, port conflicts, firewall rule order and slow host inspections."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 

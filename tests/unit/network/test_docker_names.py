@@ -1,7 +1,5 @@
 """Tests for names that resolve as in Docker, and for skipping upstream servers."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the `cube status` warning about hosts whose containers cannot reach other hosts."""
 
-from __future__ import annotations
-
 from cube.model.network.addressing import Mesh, MeshKind
 from cube.network.core.egress import without_egress
 from tests.fakes.mesh_cluster import MeshCluster, mesh_facts

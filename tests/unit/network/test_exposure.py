@@ -1,7 +1,5 @@
 """Tests that a container's port is public only if its file says so."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the addresses at which a job is reachable from outside the cluster."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

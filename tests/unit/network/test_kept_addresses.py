@@ -1,7 +1,5 @@
 """Tests that a name resolves to its task's own address, which keeps leading to the service."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

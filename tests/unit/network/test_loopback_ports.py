@@ -1,7 +1,5 @@
 """Tests that a port published on 127.0.0.1 leads to its service from every node, and only there."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

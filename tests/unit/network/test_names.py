@@ -3,8 +3,6 @@
 Packets are built and parsed with dnspython, which shares no code with Cube's implementation.
 """
 
-from __future__ import annotations
-
 import dns.edns
 import dns.flags
 import dns.message

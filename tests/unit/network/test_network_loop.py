@@ -1,7 +1,5 @@
 """Tests for the loop that applies the cluster state to a host's network."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for diagnosing missed network probes: the faulty node, the cause and a suggested fix."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

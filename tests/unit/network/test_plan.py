@@ -1,7 +1,5 @@
 """Tests for computing a node's network plan, which describes how tasks reach each other."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests for the DNS resolver: local answers, upstream forwarding and failures."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

@@ -3,8 +3,6 @@
 If no address is available, the reason must be explained.
 """
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

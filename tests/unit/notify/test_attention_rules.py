@@ -1,7 +1,5 @@
 """Tests of the rules that decide what needs attention."""
 
-from __future__ import annotations
-
 import immutables
 from msgspec.structs import replace
 

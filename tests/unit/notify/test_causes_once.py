@@ -1,7 +1,5 @@
 """Tests that `cube why` states each cause once."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

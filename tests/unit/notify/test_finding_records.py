@@ -1,7 +1,5 @@
 """Tests for the form in which findings are stored."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

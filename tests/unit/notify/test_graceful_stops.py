@@ -1,7 +1,5 @@
 """Tests that a task within its grace period is not a problem, and that real outages still are."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that a job cannot stall, silence or abuse the notifications."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.api.attention import findings

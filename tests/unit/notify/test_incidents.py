@@ -1,7 +1,5 @@
 """Tests that each cause is one problem and one message, and that a second cause is not hidden."""
 
-from __future__ import annotations
-
 import json
 import re
 from unittest.mock import Mock

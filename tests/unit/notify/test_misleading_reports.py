@@ -1,7 +1,5 @@
 """Tests that reports hide no problem, invent none, and promise nothing that cannot happen."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

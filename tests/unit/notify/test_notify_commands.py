@@ -1,7 +1,5 @@
 """Tests of `cube notify` and its routes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

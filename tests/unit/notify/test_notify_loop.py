@@ -1,7 +1,5 @@
 """Tests of what is sent and when, with the real rules, state machine and scheduler."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.model import commands as c

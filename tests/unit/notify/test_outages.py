@@ -1,7 +1,5 @@
 """Tests that every outage is announced within a minute, and that planned work is not."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that `cube status`, `cube why`, the API and the metrics report the same problems."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any

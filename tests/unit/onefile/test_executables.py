@@ -1,15 +1,13 @@
 """Tests for building and caching the hosts' executable, with tiny packages in local files."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import tarfile
 import zipfile
+from compression import zstd
 from pathlib import Path
 
 import pytest
-from compression import zstd
 
 import cube
 from cube.cli.errors import to_command_error

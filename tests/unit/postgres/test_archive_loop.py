@@ -1,7 +1,5 @@
 """Virtual-time tests for the loop that archives a database's WAL."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

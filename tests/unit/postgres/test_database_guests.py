@@ -1,7 +1,5 @@
 """Tests for which databases have guests, and for the trust that their upgrades need."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

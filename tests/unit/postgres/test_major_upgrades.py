@@ -1,7 +1,5 @@
 """Tests for the state machine's part in major upgrades, and for reading what containers print."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

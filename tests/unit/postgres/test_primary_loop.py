@@ -1,7 +1,5 @@
 """Virtual-time tests for the loop that makes a database's commits wait for its standby."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator

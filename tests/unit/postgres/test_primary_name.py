@@ -1,7 +1,5 @@
 """Tests of the name by which a standby finds its primary."""
 
-from __future__ import annotations
-
 from unittest.mock import MagicMock, Mock
 
 import dns.message

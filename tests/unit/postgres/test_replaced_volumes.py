@@ -1,7 +1,5 @@
 """Tests of a service that exchanges its volume for another."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Tests of what the volume commands make of a repository with base backups and WAL."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import AsyncIterator, Callable, Sequence

@@ -1,7 +1,5 @@
 """Tests for when the agent repairs the standby's role."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock, Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the decisions on suitable servers, on stopping one, and on reusing old copies."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 from unittest.mock import AsyncMock, Mock

@@ -1,7 +1,5 @@
 """Tests of when a server counts as faulty, and of the failovers that follow."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator, Callable, Iterable

@@ -1,7 +1,5 @@
 """Tests for the state machine's part in the rules of cube.postgres.core.commits."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Tests of an update whose image upgrades the database's files by itself."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of the decisions about a database's archived WAL."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock, Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for accepting or rejecting Raft messages based on the sender's role."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.raft.allowed import Roles, accepts_message

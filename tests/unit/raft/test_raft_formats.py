@@ -1,7 +1,5 @@
 """Tests for the on-disk Raft formats."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

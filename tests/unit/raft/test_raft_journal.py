@@ -1,7 +1,5 @@
 """Tests for how the Raft journal survives kills, power loss, corruption and a full disk."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """A test that PySyncObj leaves the standard library as it was."""
 
-from __future__ import annotations
-
 import importlib
 import socket
 

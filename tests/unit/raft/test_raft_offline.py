@@ -3,8 +3,6 @@
 Reading must change nothing, and recovery to a single-voter cluster must be atomic.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable
@@ -219,7 +217,7 @@ def test_interrupted_recovery_leaves_the_old_state_or_completes_on_restart(
                 patch.setattr(os, name, injector.around(getattr(os, name)))
             try:
                 start_recovery(directory, THE_ORDER, place / "copy")
-            except (Killed, OSError):
+            except Killed, OSError:
                 pass
             else:
                 if injector.left > 0:

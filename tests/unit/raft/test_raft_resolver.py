@@ -1,7 +1,5 @@
 """Tests for resolving Raft peers' host names without blocking."""
 
-from __future__ import annotations
-
 import socket
 import threading
 

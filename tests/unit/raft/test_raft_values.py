@@ -1,7 +1,5 @@
 """Tests for the pure parts of the Raft adapter: membership, commands and messages."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for the autoscaler's formula."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.model.autoscaling import Autoscale, CpuSample, ScaleReason

@@ -1,7 +1,5 @@
 """Tests for deployments whose tasks run, but cannot be reached at their site's port."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -3,8 +3,6 @@
 The tests run the real scheduler, worker and state machine in virtual time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

@@ -4,8 +4,6 @@ The real compose reader, scheduler, worker and state machine run in virtual time
 minutes can be checked. The expected delays are Docker's (moby/moby restartmanager).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that a plan stops no tasks if the change that prompted it is undone before it commits."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.model import commands as c

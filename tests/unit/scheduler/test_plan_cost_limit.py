@@ -1,7 +1,5 @@
 """Tests for the limit on how many tasks one plan scans. Consecutive plans cover all tasks."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.model import commands as c

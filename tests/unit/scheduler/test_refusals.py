@@ -4,8 +4,6 @@ The scheduler first tries other nodes and then applies the group's reschedule po
 errors are retried indefinitely.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from cube.api.slots import slots_of_job

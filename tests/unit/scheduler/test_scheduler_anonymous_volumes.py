@@ -1,7 +1,5 @@
 """Tests that a slot keeps the anonymous volumes to which its tasks write, and only those."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

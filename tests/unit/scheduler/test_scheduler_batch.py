@@ -1,7 +1,5 @@
 """Tests for scheduling batch jobs: placing, stopping and keeping tasks, and the job's status."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cube.api.slots import slots_of_job

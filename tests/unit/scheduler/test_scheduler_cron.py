@@ -1,7 +1,5 @@
 """Tests for cron schedules and the lifecycle of cron runs, with manually triggered planning."""
 
-from __future__ import annotations
-
 import datetime
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for applying stale plans to cron jobs, and for state that a cron job's runs share."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

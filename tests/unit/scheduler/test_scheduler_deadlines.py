@@ -1,7 +1,5 @@
 """Tests that a rollout's deadline applies to new tasks and excludes time spent in expected waits."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that scratch space, and volumes that nothing declares, do not tie a slot to its node."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

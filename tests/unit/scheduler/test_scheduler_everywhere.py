@@ -1,7 +1,5 @@
 """Tests for jobs that mix per-node groups with groups that have a fixed count."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -3,8 +3,6 @@
 The new task must wait for the stopping task, even if they belong to different jobs.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

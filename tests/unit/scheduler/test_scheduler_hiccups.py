@@ -1,7 +1,5 @@
 """Tests that a silent agent or a restart of Docker costs no task, no standby and no message."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable

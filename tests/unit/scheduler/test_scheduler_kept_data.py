@@ -1,7 +1,5 @@
 """Tests that tasks never start on an empty volume by accident and that migrations run once."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

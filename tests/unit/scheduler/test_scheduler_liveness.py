@@ -3,8 +3,6 @@
 See docs/architecture.md#when-a-node-fails.
 """
 
-from __future__ import annotations
-
 import immutables
 import msgspec
 import pytest

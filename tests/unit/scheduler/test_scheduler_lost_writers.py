@@ -1,7 +1,5 @@
 """Tests for a task with a volume that goes on running while its node is taken for down."""
 
-from __future__ import annotations
-
 from cube.model.job import VolumeOptions
 from cube.model.lifecycle import Desired, NodeStatus
 from tests.support.failovers import StandbyCluster, database

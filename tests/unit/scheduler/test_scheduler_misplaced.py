@@ -3,8 +3,6 @@
 Such tasks move according to the group's update policy.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for the life of a one-off command in the state machine and the scheduler."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

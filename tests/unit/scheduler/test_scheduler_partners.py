@@ -4,8 +4,6 @@ Each task must run on the same node as its partner, which is the other group's t
 slot.
 """
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

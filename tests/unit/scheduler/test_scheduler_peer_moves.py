@@ -1,7 +1,5 @@
 """Tests that moves keep a quorum's majority, and that only evident quorums are said to have one."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, cast
 from unittest.mock import AsyncMock, MagicMock

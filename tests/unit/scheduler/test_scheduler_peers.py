@@ -1,7 +1,5 @@
 """Tests that the members of a quorum get different nodes, and are replaced one at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for placing images only on nodes whose processors can run them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

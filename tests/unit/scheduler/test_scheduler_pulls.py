@@ -1,7 +1,5 @@
 """Tests that no task is stopped until the node of its replacement has pulled the image."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for reconciling desired and actual tasks by computing and applying whole plans."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

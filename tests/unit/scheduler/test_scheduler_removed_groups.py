@@ -1,7 +1,5 @@
 """Tests for removed groups, whose tasks stop once the job's new version is healthy."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

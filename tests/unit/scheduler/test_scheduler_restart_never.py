@@ -1,7 +1,5 @@
 """Tests that a task with restart.policy = "never" is not started again after it exits."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the steps that the leader takes during a deployment, and for its outcome."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

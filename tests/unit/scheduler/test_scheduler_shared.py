@@ -1,7 +1,5 @@
 """Tests for shared volumes. All tasks that mount a shared volume must run on the same node."""
 
-from __future__ import annotations
-
 from cube.model import commands as c
 from cube.model.job import GroupSpec, JobSpec, JobType, MountSpec, MountType
 from cube.model.resources import Resources

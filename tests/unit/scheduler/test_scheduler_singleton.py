@@ -1,7 +1,5 @@
 """Tests for how long a slot waits for a lost task whose exit has not been confirmed."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the room that a standby's node keeps free for a failover."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.manager.forecast import forecast

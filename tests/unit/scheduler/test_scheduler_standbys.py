@@ -1,7 +1,5 @@
 """Tests for the choice of standbys, and for the decision to fail over."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests for choosing a volume move's target node, and for moving volumes during a drain."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

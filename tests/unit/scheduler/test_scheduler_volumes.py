@@ -1,7 +1,5 @@
 """Tests for placing tasks on the node that has their volumes, and for explaining any delay."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cube.model import commands as c

@@ -1,7 +1,5 @@
 """Tests for the warning that task states may be stale when Docker does not respond."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model import commands as c

@@ -1,7 +1,5 @@
 """Tests for how long deployments watch their tasks, and for the crashes that they still catch."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

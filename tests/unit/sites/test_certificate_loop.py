@@ -1,7 +1,5 @@
 """Tests for ordering certificates when the leader can die at any point."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -1,7 +1,5 @@
 """Table-driven and property-based tests for choosing the next certificate to order."""
 
-from __future__ import annotations
-
 import itertools
 from functools import partial
 

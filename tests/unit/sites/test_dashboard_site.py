@@ -1,7 +1,5 @@
 """Tests for the dashboard as a site: its proxy job, its name, and the API behind it."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

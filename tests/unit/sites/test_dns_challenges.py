@@ -1,7 +1,5 @@
 """Tests for certificates that are validated through TXT records, which must never be left behind."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.api.security.app_scope import view_for

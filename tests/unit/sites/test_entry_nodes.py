@@ -1,7 +1,5 @@
 """Tests for the choice of the nodes that visitors are sent to."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

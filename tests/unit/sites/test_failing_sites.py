@@ -1,7 +1,5 @@
 """Tests that a site is reported while all of its requests fail, and at no other time."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

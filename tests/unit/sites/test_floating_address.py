@@ -1,7 +1,5 @@
 """Tests that run the real loop and state machine of the floating address in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import random

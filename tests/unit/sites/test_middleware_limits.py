@@ -1,7 +1,5 @@
 """Tests that one job's middlewares cannot exhaust the proxy that all jobs share."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for projects that keep their own proxy on ports 80 and 443."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

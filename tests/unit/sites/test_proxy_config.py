@@ -1,7 +1,5 @@
 """Tests for deriving a node's proxy configuration from the cluster state."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

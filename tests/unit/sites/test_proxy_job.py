@@ -1,7 +1,5 @@
 """Tests for the ingress proxy job, which is an ordinary job that Cube creates automatically."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from msgspec.structs import replace

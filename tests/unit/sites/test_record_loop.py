@@ -1,12 +1,9 @@
 """Tests for the sites' DNS records: the real loop, scheduler and state machine, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import random
 from collections.abc import Callable, Coroutine
-from typing import ParamSpec
 
 import pytest
 
@@ -37,14 +34,13 @@ from tests.fakes.dns_cluster import (
 )
 from tests.support.virtual_time import run_virtual
 
-P = ParamSpec("P")
 OTHER = "203.0.113.7"
 V6 = "2001:db8::1"
 ALIAS = Record(RecordType.CNAME, "cdn.example.org")
 DOWN = DnsFailure(DnsError.UNREACHABLE)
 
 
-def virtual(test: Callable[P, Coroutine[None, None, None]]) -> Callable[P, None]:
+def virtual[**P](test: Callable[P, Coroutine[None, None, None]]) -> Callable[P, None]:
     @functools.wraps(test)
     def run(*args: P.args, **kwargs: P.kwargs) -> None:
         run_virtual(test(*args, **kwargs))

@@ -1,7 +1,5 @@
 """Tests for site certificates, both cluster-generated and user-supplied."""
 
-from __future__ import annotations
-
 import ssl
 
 import pytest

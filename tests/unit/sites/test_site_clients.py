@@ -1,7 +1,5 @@
 """Tests for keeping containers out of the ranges that sites trust or allow."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from ipaddress import ip_address, ip_network
 

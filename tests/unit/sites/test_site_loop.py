@@ -1,7 +1,5 @@
 """Tests for the loop that configures a node's proxy when sites change or the proxy restarts."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Tests that the leader resolves the names of sites, and that every report says where they lead."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests that logins and allow lists fail closed, from the job file to the proxy's sites."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

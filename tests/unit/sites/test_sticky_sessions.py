@@ -1,7 +1,5 @@
 """Tests for the tasks among which the proxies divide the visitors of a sticky site."""
 
-from __future__ import annotations
-
 from cube.model import commands as c
 from cube.model.ids import NodeId
 from cube.model.network.addressing import Mesh, MeshKind

@@ -1,7 +1,5 @@
 """Tests that a node gives each logged request to the right job once, and within its budget."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

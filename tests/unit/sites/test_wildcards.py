@@ -1,7 +1,5 @@
 """Tests for sites with wildcard names: who may have them, and which requests they get."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Tests for validating plans when they are applied, and for applying their valid parts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -3,8 +3,6 @@
 Every command and job file key must be classified according to its effect on isolation.
 """
 
-from __future__ import annotations
-
 from typing import Any, get_args
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """Tests that a project runs the image that it built, whatever happens to the image's tag."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.data.deploys.image_choice import ignored_builds, pins, revived_builds

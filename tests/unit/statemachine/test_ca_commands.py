@@ -1,7 +1,5 @@
 """Tests for the commands that rotate the CA and cluster key, and for each phase's preconditions."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the commands that store site certificates, their orders and their secrets."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

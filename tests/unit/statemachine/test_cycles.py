@@ -1,7 +1,5 @@
 """Tests for rejecting a job that would create a depends_on cycle across jobs."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.model.job import JobSpec

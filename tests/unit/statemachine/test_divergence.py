@@ -1,7 +1,5 @@
 """Tests for detecting nodes whose state digest differs from that of most voters."""
 
-from __future__ import annotations
-
 import hypothesis.strategies as st
 import msgspec
 import pytest

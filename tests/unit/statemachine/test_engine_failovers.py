@@ -1,7 +1,5 @@
 """Tests for failovers from a node that is up, but has lost its engine."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.model import commands as c

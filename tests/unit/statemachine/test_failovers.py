@@ -1,7 +1,5 @@
 """Tests for the steps of a failover, and for what the scheduler does afterwards."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

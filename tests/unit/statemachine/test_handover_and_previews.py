@@ -1,7 +1,5 @@
 """Tests for handing a running job over to an application, and for the rules of previews."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 

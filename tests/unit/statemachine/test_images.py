@@ -1,7 +1,5 @@
 """Tests for pinning a job version's image to the first digest that a node reports."""
 
-from __future__ import annotations
-
 from cube.model import commands as c
 from cube.model.cluster import Job
 from cube.model.ids import JobId

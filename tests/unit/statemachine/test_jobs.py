@@ -1,7 +1,5 @@
 """Tests for the outcomes of user commands on jobs and tasks."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.model import commands as c

@@ -1,7 +1,5 @@
 """Tests for join tokens in the cluster state, including their usage limits and expiry."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

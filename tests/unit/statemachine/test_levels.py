@@ -1,7 +1,5 @@
 """Tests for the feature level, which allows a feature only once every node supports it."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests for updating and restarting tasks when their node registers with a new address."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

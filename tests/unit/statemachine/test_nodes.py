@@ -1,7 +1,5 @@
 """Tests for node names, status changes and removal."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.model import commands as c

@@ -1,7 +1,5 @@
 """Tests that each job version records where its spec came from and how it was later edited."""
 
-from __future__ import annotations
-
 from cube.model import commands as c
 from cube.model.cluster import JobVersion
 from cube.model.deployment import DeploymentStatus, DeploymentStep

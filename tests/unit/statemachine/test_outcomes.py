@@ -1,7 +1,5 @@
 """Tests for cached command outcomes, and for the data that `apply` records about each log entry."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.model import commands as c

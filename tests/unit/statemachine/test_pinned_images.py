@@ -4,8 +4,6 @@ The version uses the digest that its tag pointed to in the cluster's registry wh
 submitted.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

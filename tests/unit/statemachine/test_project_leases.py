@@ -1,7 +1,5 @@
 """Tests of which tasks get a lease from their job's `max_loss`, and when the leader relies on it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

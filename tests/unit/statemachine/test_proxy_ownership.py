@@ -1,7 +1,5 @@
 """Tests that a deployer cannot change the proxy job or add sites under another job's hostname."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.jobfile.read import parse_toml

@@ -1,7 +1,5 @@
 """Tests for the ownership of published ports. A job owns its published ports on every node."""
 
-from __future__ import annotations
-
 from cube.model import commands as c
 from cube.model.job import JobSpec, PortSpec, Protocol
 from cube.model.lifecycle import TaskState

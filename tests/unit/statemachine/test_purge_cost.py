@@ -1,7 +1,5 @@
 """Tests that a purge, which runs on every node's Raft thread, does not stall the cluster."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 from cube.data.deploys import belongings

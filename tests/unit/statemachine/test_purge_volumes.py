@@ -1,7 +1,5 @@
 """Tests for how a purge prepares the deletion of a job's volumes."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.data.deploys.belongings import belongings

@@ -1,7 +1,5 @@
 """Tests for task reports from nodes: valid state transitions, and reports about lost tasks."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.model import commands as c

@@ -1,7 +1,5 @@
 """Tests for pushing, retaining and removing images stored in the cluster."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests that different releases produce the same snapshots and digests for their common fields."""
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

@@ -3,8 +3,6 @@
 Every replica must compute the same total.
 """
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for how rounds and other changes of a volume set or its nodes affect its standby."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests for stored secrets and configs: versions, use by jobs and the rollouts they trigger."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the sets of task ids that are indexed by job and by node."""
 
-from __future__ import annotations
-
 import immutables
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests for correcting the cluster time, and the state's timestamps, after a clock jump."""
 
-from __future__ import annotations
-
 import re
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests for the commands that manage the CA, tokens and gossip keys in the cluster state."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

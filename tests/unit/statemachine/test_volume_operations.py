@@ -1,7 +1,5 @@
 """Tests for how volume moves, backups and restores affect the state and the scheduler."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for the certificates that the cluster CA issues and the signing requests that it rejects."""
 
-from __future__ import annotations
-
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization

@@ -1,7 +1,5 @@
 """Tests for the CA and tokens that the first node of a cluster creates."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for the CA rotation loops: distributing the new key and recovering from its loss."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests for the checks of reachability that precede the use of a join token."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for joining with a token: which nodes are admitted, and where the secret is sent."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

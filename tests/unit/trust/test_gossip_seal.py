@@ -1,7 +1,5 @@
 """Tests for gossip encryption, which rejects forged and replayed packets."""
 
-from __future__ import annotations
-
 import random
 import tracemalloc
 

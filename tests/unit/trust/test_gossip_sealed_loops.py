@@ -1,7 +1,5 @@
 """Tests for gossip loops with real encryption: restarts, key rotation and replayed packets."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncIterator
 

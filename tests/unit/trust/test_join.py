@@ -1,7 +1,5 @@
 """Tests for bootstrapping and joining a cluster. A second cluster must never be created."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

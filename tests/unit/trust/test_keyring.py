@@ -1,7 +1,5 @@
 """Tests for a node's keys, which are first read from disk and then updated from the cluster state."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

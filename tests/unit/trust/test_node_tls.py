@@ -1,7 +1,5 @@
 """Tests for TLS handshakes over real sockets: authentication, identity and renewal."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ssl

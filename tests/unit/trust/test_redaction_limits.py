@@ -1,7 +1,5 @@
 """Tests that redaction reveals no other secrets and takes a bounded share of the agent's time."""
 
-from __future__ import annotations
-
 from cube.model import commands as c
 from cube.model.ids import TaskId
 from cube.model.job import SecretRef

@@ -1,7 +1,5 @@
 """Tests for renewing node certificates halfway through their lifetime and retrying failed renewals."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests for the fingerprints and the redaction of the secrets that no job can use."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.model.ids import TaskId

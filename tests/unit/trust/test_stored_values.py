@@ -1,7 +1,5 @@
 """Tests for encrypting secrets when they are stored and decrypting them on the task's node."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests that a theft reported during a rotation leads to keys that the thief cannot know."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests for the signing keys that are derived from token secrets."""
 
-from __future__ import annotations
-
 from cube.model.security.trust import TOKEN_KEY_BYTES
 from cube.trust.adapters.tickets import Ed25519Tickets, token_key
 

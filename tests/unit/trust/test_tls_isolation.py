@@ -3,8 +3,6 @@
 Only a Python with a recent OpenSSL has the fault, such as the single file's or the newest one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import ssl

@@ -7,8 +7,6 @@ every Cube agent sends one of these. http.client and urllib3 check for both inco
 and a truncated TLS stream.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

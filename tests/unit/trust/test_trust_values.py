@@ -1,7 +1,5 @@
 """Tests for the text formats of tokens and of the node identities in certificates."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests for the values of variables that are hidden in messages about a task."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Tests that a volume does not inherit the backups that another application made under its name."""
 
-from __future__ import annotations
-
 import datetime
 import json
 from unittest.mock import AsyncMock, MagicMock

@@ -1,7 +1,5 @@
 """Tests for scheduling and running backups, and for the repository's weekly check."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from unittest.mock import AsyncMock, MagicMock

@@ -3,8 +3,6 @@
 The status appears in `cube status`, `cube why` and the metrics.
 """
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

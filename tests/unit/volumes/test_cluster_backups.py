@@ -1,7 +1,5 @@
 """Tests for backing up the cluster to the repository and choosing the snapshots to restore."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 

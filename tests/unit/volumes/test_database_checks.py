@@ -1,7 +1,5 @@
 """Tests of the check for MariaDB and MySQL, with reports in the format of mariadb-check 10.11."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for a volume that has lost its data. test_spools.py covers those that their tasks empty."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.api.errors import Problem

@@ -1,7 +1,5 @@
 """Virtual-time tests for the loops that assign standbys, fail over, and delete discarded copies."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import cast

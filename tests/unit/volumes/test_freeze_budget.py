@@ -1,7 +1,5 @@
 """Tests of how a project's rounds are spaced and reported, and of a set that grows."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for freezing a container whose processes are slow to stop, or whose engine is gone."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Tests that a protected set leaves a full disk for its standby, once, and loses nothing."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from unittest.mock import AsyncMock, Mock

@@ -1,7 +1,5 @@
 """Tests for mistakes in `cube volume import`: a wrong name, a pipe, and a running database."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io

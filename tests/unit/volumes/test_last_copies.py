@@ -1,7 +1,5 @@
 """Tests for how long a host's shutdown waits for last copies, and for the failover afterwards."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import AsyncMock, Mock
 

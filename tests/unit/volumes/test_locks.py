@@ -1,7 +1,5 @@
 """Tests of when a node gets a lease for restic, and which locks it removes."""
 
-from __future__ import annotations
-
 import datetime
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Virtual-time tests for the loops that run and monitor volume moves and clean up afterwards."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any, cast

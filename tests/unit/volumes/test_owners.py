@@ -1,7 +1,5 @@
 """Tests that a node copies a volume only if the volume's job is allowed to mount it."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

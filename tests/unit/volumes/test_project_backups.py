@@ -1,7 +1,5 @@
 """Tests of a whole project's backups and restores. The tests play the part of the nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests that the replicas of a compose service share their volumes on one host."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

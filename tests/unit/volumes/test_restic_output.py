@@ -1,7 +1,5 @@
 """Tests for reading restic's output."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

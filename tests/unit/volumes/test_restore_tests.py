@@ -1,7 +1,5 @@
 """Tests of restore tests: the copy's isolation, the verdict, the schedule and the clean-up."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

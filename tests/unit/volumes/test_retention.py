@@ -1,7 +1,5 @@
 """Tests for deciding which backups have expired."""
 
-from __future__ import annotations
-
 import datetime
 import json
 from collections.abc import Sequence

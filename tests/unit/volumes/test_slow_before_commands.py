@@ -1,7 +1,5 @@
 """Tests that a slow `before` command does not block drains or other applications' backups."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.model import commands as c

@@ -1,7 +1,5 @@
 """Tests that a service which empties its own volume starts again, as under Docker Compose."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that one application's standbys neither stall an agent nor crowd out other applications."""
 
-from __future__ import annotations
-
 import asyncio
 import cProfile
 from collections.abc import Callable

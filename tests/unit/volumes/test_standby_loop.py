@@ -1,7 +1,5 @@
 """Virtual-time tests of the loop that runs a standby's rounds."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from unittest.mock import AsyncMock, patch

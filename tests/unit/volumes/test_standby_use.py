@@ -1,7 +1,5 @@
 """Tests that moves and backups use a volume's standby, and manage without it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """Tests that new cluster keys are never backed up to a repository that an attacker can read."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests that no process with a credential reads a directory that a task can write to."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections import Counter

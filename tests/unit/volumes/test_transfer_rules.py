@@ -1,7 +1,5 @@
 """Tests for authorising volume transfers on the source node and interpreting rsync's results."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.model.cluster import ClusterState

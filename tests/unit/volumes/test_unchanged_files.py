@@ -1,7 +1,5 @@
 """Tests that a project's files tie a task to its node only once the task has changed them."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Collection
 from pathlib import Path

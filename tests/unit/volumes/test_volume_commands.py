@@ -3,8 +3,6 @@
 The tests play the part of the nodes that do the copying.
 """
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import json

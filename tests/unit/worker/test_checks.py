@@ -1,7 +1,5 @@
 """Tests for health check messages, which show both the request and the response."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, cast
 

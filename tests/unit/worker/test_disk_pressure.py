@@ -1,7 +1,5 @@
 """Tests that a node with a nearly full disk rejects new tasks and reports why until space is freed."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests that the tasks of a drill are either internal, or do not start."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -4,8 +4,6 @@ The first few sessions are recorded individually and the rest are only counted. 
 blocks the user.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Tests for which attempts the worker archives, and for the archive's files."""
 
-from __future__ import annotations
-
 import asyncio
 import stat
 from pathlib import Path

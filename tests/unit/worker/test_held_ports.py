@@ -1,7 +1,5 @@
 """Tests for reserving the host ports that the kernel forwards to tasks."""
 
-from __future__ import annotations
-
 import errno
 import socket
 

@@ -1,7 +1,5 @@
 """Tests that pre_stop hooks can neither starve other jobs nor delay a stop."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

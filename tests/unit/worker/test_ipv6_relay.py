@@ -1,7 +1,5 @@
 """Tests for the relay that serves the IPv6 clients of reserved ports, on real loopback sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

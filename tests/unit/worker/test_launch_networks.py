@@ -1,7 +1,5 @@
 """Tests for deriving a new container's network settings from the cluster state."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests for the wait of a task without health checks until it accepts connections."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Tests for the concurrency limits on exec sessions and on task stats requests."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

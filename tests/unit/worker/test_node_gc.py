@@ -1,7 +1,5 @@
 """Tests for `cube node gc`, which cleans up like automatic GC but ignores free disk space."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Sequence
 

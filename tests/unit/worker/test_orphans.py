@@ -1,7 +1,5 @@
 """Tests for stopping the tasks of removed nodes, after each removal and periodically."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Set

@@ -1,7 +1,5 @@
 """Tests for removing the output of tasks that were deleted while the agent was down."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, cast
 

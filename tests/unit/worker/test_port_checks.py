@@ -1,7 +1,5 @@
 """Tests for the `cube why` message that identifies the process or container using a task's port."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests for asking the kernel which process uses a port on this host."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that the cluster state shows whether a task's post_start hooks have finished."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -3,8 +3,6 @@
 The prober must contact only its target.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

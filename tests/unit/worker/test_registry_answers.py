@@ -1,7 +1,5 @@
 """Tests for the lookups that tell whether a node could pull an image."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

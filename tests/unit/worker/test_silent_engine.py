@@ -1,7 +1,5 @@
 """Tests for the output of `cube status` and `cube why` while Docker does not respond."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import msgspec

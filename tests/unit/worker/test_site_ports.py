@@ -1,7 +1,5 @@
 """Tests that a task does not serve while the proxy cannot connect to its site's port."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

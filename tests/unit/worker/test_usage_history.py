@@ -1,7 +1,5 @@
 """Tests for the bounded history of each task's recent resource usage."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

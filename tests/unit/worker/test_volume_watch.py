@@ -1,7 +1,5 @@
 """Tests for the loop that reports the anonymous volumes to which tasks have written."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for how the worker's event loop handles results, failures and overload."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Tests that an unavailable engine is logged once rather than every second."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

@@ -1,7 +1,5 @@
 """Handlers for /v1/status, this node's health checks, and the Raft and gossip routes for operators."""
 
-from __future__ import annotations
-
 import contextlib
 
 import msgspec

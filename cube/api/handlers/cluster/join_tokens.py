@@ -3,8 +3,6 @@
 A token's secret is shown only when the token is created.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -1,7 +1,5 @@
 """Handlers for /v1/cluster/ca, rotate-ca and rotate-keys, which show and rotate the CA and keys."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.api.bodies import read_empty_body, read_json

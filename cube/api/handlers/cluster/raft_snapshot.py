@@ -3,8 +3,6 @@
 Any node can serve the request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

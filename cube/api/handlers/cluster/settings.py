@@ -1,7 +1,5 @@
 """Handlers for /v1/cluster/settings, the settings that all nodes share."""
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import math

@@ -1,7 +1,5 @@
 """Lock out a thief who has the cluster's keys, on behalf of one request."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -1,7 +1,5 @@
 """Handlers for /v1/deployments, which show and control the rollout of job versions."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated
 

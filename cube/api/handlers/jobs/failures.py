@@ -3,8 +3,6 @@
 Each node keeps its own failed attempts, and the state does not record which nodes have any.
 """
 
-from __future__ import annotations
-
 from urllib.parse import quote
 
 from cube.api.call import Call, Reply

@@ -1,10 +1,8 @@
 """Handlers for /v1/jobs, which turn request bodies into commands and render jobs from the state."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Annotated, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import msgspec
 
@@ -75,7 +73,6 @@ PROJECT = "application/vnd.cube.compose+json"
 _YAML = ("application/yaml", "application/x-yaml", "text/yaml", "text/x-yaml", PROJECT)
 NAMED_MAX = 10  # maximum number of variables named in a message
 _Digest = Annotated[str, msgspec.Meta(pattern=r"\A(sha256:[0-9a-f]{64})?\Z")]
-_T = TypeVar("_T")
 
 
 class ProjectBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -428,7 +425,7 @@ def _parse(tree: object, spelling: Spelling) -> JobSpec:
         raise job_problem(error, spelling=spelling) from None
 
 
-def _take(tree: object, key: str, kind: type[_T]) -> _T:
+def _take[T](tree: object, key: str, kind: type[T]) -> T:
     """Remove a record that `cube run` adds to a converted compose file, and return it."""
     try:
         return msgspec.convert(tree.pop(key, {}) if isinstance(tree, dict) else {}, kind)

@@ -1,7 +1,5 @@
 """Check the secrets that hold the users of sites' logins."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from cube.api.call import Call

@@ -5,8 +5,6 @@ therefore read-only POSTs. They accept `min_index` and the other read parameters
 request them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 
@@ -14,7 +12,7 @@ import msgspec
 
 from cube.api import query, render
 from cube.api.bodies import Duration, read_json
-from cube.api.call import Call, Reply, View
+from cube.api.call import Call, Reply
 from cube.api.errors import Problem, invalid, refused
 from cube.api.handlers.forecast import risks_of, surroundings
 from cube.api.handlers.jobs import platforms, tags
@@ -413,7 +411,7 @@ def _node_plan(
     )
 
 
-async def _dry_run_reply(
+async def _dry_run_reply[View](
     call: Call,
     state: ClusterState,
     body: commands.SubmitJob | commands.SetDrain,

@@ -6,8 +6,6 @@ scheduler must choose correctly at once. If a registry does not answer, the node
 pull the image.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ The purge request only prepares the volumes, because they can be deleted only af
 stopped. Clients then delete them one by one through /v1/nodes/{node}/volumes/{name}.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

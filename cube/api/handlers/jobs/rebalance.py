@@ -1,7 +1,5 @@
 """Handlers for /v1/rebalance, which preview and start a rebalance of running tasks."""
 
-from __future__ import annotations
-
 import asyncio
 
 from cube.api.bodies import read_empty_body

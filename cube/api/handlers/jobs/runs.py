@@ -1,7 +1,5 @@
 """Handlers that list the runs of a job and trigger a run manually."""
 
-from __future__ import annotations
-
 from cube.api import query, render
 from cube.api.bodies import read_empty_body
 from cube.api.call import Call, Reply

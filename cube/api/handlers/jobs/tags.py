@@ -7,8 +7,6 @@ only with the job's own secret. This prevents a plan request from sending creden
 registry. As with pulls, an application's job needs a grant to use the host's credentials.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 

@@ -1,7 +1,5 @@
 """The handler for /v1/jobs/{job}/traffic, which adds up the statistics of all nodes' proxies."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from urllib.parse import quote
 

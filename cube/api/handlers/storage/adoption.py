@@ -5,8 +5,6 @@ request names each such volume in `adopt`, so that it never starts empty beside 
 A preview always starts empty, so no node is asked about it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re
@@ -159,7 +157,7 @@ async def _list(call: Call, node: Node, project: str, names: Collection[str]) ->
     find = partial(call.api.volumes.compose_volumes, project, names)
     try:
         found = await call.run_in_slot(call.api.tools.listings, find, SEARCH_TIMEOUT_S)
-    except (VolumeFailed, TimeoutError):
+    except VolumeFailed, TimeoutError:
         detail = f"the container engine of {node.name} did not list its volumes"
         raise Problem("driver_failed", detail, hint=f"cube node show {node.name}") from None
     return ComposeVolumes(node=node.name, items=tuple(found))

@@ -3,8 +3,6 @@
 An import is an operation like a restore. The client starts it, and then uploads the archive.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -1,7 +1,5 @@
 """Handlers that plan, start and acknowledge failovers to a volume's standby."""
 
-from __future__ import annotations
-
 from cube.api.bodies import read_empty_body
 from cube.api.call import Call, Reply
 from cube.api.errors import Problem

@@ -1,7 +1,5 @@
 """Resolve references to volumes and their backups."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from cube.api.errors import Problem, did_you_mean

@@ -4,8 +4,6 @@ A request only starts an operation. The target node does the work, and clients f
 /v1/volume-operations/{operation} on any node.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import hashlib

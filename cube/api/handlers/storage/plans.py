@@ -1,7 +1,5 @@
 """Validate a volume move or restore and predict its effect, before any task is stopped."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Sequence
 

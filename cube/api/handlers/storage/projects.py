@@ -1,7 +1,5 @@
 """Plan the backup and the restore of a whole project, and show its history."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator, Sequence
 

@@ -3,8 +3,6 @@
 The names of files are data, so only operators see them, and they never enter the log.
 """
 
-from __future__ import annotations
-
 import aiohttp
 
 from cube.api import forwarding

@@ -1,7 +1,5 @@
 """List the backups in the repository, through another node if this one cannot run restic."""
 
-from __future__ import annotations
-
 import re
 from functools import partial
 

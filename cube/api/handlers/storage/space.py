@@ -1,7 +1,5 @@
 """The handler for /v1/nodes/{node}/volume-space, which reports volume sizes and free space."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 

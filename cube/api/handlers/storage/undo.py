@@ -1,7 +1,5 @@
 """Handlers that make the data that a restore, import or failover set aside current again."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from cube.api.bodies import read_empty_body

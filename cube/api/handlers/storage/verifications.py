@@ -1,7 +1,5 @@
 """Handlers that start and show the test of a project's backup."""
 
-from __future__ import annotations
-
 from http import HTTPStatus
 
 from cube.api.bodies import read_empty_body

@@ -1,7 +1,5 @@
 """Render a task's health checks with their latest results. Only the task's node has these results."""
 
-from __future__ import annotations
-
 import asyncio
 
 import aiohttp
@@ -125,5 +123,5 @@ async def _fetch_checks(call: Call, task: Task, node: Node) -> tuple[CheckView, 
                 return None
             body = await forwarding.read_short(upstream)
         return msgspec.json.decode(body, type=_RemoteChecks).checks
-    except (Problem, aiohttp.ClientError, TimeoutError, msgspec.MsgspecError):
+    except Problem, aiohttp.ClientError, TimeoutError, msgspec.MsgspecError:
         return None

@@ -6,8 +6,6 @@ of growing a buffer. TCP keepalive detects dead hosts. WebSocket pings are not u
 client blocked on a pager would appear dead.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -1,7 +1,5 @@
 """The handler that starts a one-off command. See cube.model.one_offs."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

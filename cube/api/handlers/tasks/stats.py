@@ -1,7 +1,5 @@
 """Handlers that report the resource usage of running tasks. Requests are forwarded to the task's node."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

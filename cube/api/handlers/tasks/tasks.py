@@ -5,8 +5,6 @@ across changes. Tasks of a deleted job remain listed until their nodes report th
 gone. Filtering by `pending` scans every job, while filtering by a rare state uses an index.
 """
 
-from __future__ import annotations
-
 import bisect
 from collections.abc import AsyncIterator, Iterable, Iterator
 from typing import Annotated

@@ -4,8 +4,6 @@ See cube.model.tunnels for the protocol. Each direction reads only after its las
 accepted, so a slow reader slows the writer down instead of filling the agent's memory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -182,7 +180,7 @@ async def _run(
             if problem is not None:
                 await _send_problem(client, problem)
             await client.close()
-    except (TimeoutError, ConnectionError):
+    except TimeoutError, ConnectionError:
         if call.request.transport is not None:  # the client may have stopped reading
             call.request.transport.abort()
 

@@ -1,7 +1,5 @@
 """Generate the password of the backup repository, and guard it against accidental loss."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Mapping
 

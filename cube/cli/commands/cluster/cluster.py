@@ -1,7 +1,5 @@
 """The `cube cluster` commands for settings, keys, recovery and restore."""
 
-from __future__ import annotations
-
 import difflib
 import json
 import os

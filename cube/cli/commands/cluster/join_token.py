@@ -1,7 +1,5 @@
 """The `cube cluster join-token` commands, which manage the tokens that let hosts join."""
 
-from __future__ import annotations
-
 import click
 
 from cube.cli.context import Settings, command, group

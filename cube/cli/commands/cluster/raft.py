@@ -1,7 +1,5 @@
 """The `cube raft` commands for Raft membership, leadership and snapshots."""
 
-from __future__ import annotations
-
 import click
 
 from cube.cli.commands.cluster.raft_snapshot import snapshot

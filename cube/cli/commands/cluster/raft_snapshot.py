@@ -1,7 +1,5 @@
 """The `cube raft snapshot` commands, which save the cluster's state to a file and restore it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

@@ -1,7 +1,5 @@
 """The `cube cluster recover` command, which rebuilds a cluster from one node after quorum is lost."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The parts of `cube cluster restore --repository` that differ from restoring a file."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

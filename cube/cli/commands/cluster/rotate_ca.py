@@ -1,7 +1,5 @@
 """The `cube cluster rotate-ca` command. `cube node rm --compromised` follows the same rotation."""
 
-from __future__ import annotations
-
 import time
 
 import click
@@ -160,7 +158,7 @@ class RotationWatch:
             try:
                 self._status = self._client.ca()
                 last_response = time.monotonic()
-            except (NoAgent, ApiProblem):
+            except NoAgent, ApiProblem:
                 if time.monotonic() - last_response > UNRESPONSIVE_TIMEOUT_S:
                     raise
             if self._status.phase and self._status.id != self._id:

@@ -3,8 +3,6 @@
 Nothing is remembered between runs. Each run looks at the hosts, and does only what is missing.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import os

@@ -1,7 +1,5 @@
 """Wait until a cluster is healthy again, or as healthy as it was before a change."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 

@@ -1,7 +1,5 @@
 """The `cube host` commands, which manage the cluster's hosts over SSH."""
 
-from __future__ import annotations
-
 import ipaddress
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Decide whether hosts can be added, which addresses they use, and what to tell the user."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence

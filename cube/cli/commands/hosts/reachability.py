@@ -3,8 +3,6 @@
 systemd-socket-activate listens and bash sends, because every supported host has both.
 """
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 import shlex

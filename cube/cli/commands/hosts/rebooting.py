@@ -1,7 +1,5 @@
 """Drain, reboot and undrain each node, for `cube host reboot`."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator, Mapping, Sequence

@@ -3,8 +3,6 @@
 The result is a *copy* of the original, with a context of its own, until the user lets it take over.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import os

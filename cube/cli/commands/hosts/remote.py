@@ -1,11 +1,8 @@
 """Run shell scripts as root on hosts, with the system's ssh."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
 
 from cube.cli.errors import ssh_hint
 from cube.cli.exits import FAILED, FORBIDDEN, TIMED_OUT, CommandError
@@ -24,9 +21,6 @@ cd /; umask 022; echo {ssh.BEGIN}
 """
 # A script outlives an interrupted command. It then finishes its work, and the next one waits for it.
 EXCLUSIVELY = "trap '' HUP PIPE; exec 9>/run/cube-host.lock; flock 9\n"
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 
 def as_root(script: str) -> str:
@@ -82,7 +76,9 @@ def last_lines(text: str) -> str:
     return "\n".join([line for line in text.splitlines() if line.strip()][-LINES_SHOWN_MAX:])
 
 
-def for_each(items: Sequence[T], work: Callable[[T], R], at_once: int = PARALLEL_MAX) -> list[R]:
+def for_each[T, R](
+    items: Sequence[T], work: Callable[[T], R], at_once: int = PARALLEL_MAX
+) -> list[R]:
     """Return the result of `work` for each item. If any fail, raise one error for all of them."""
 
     def outcome(item: T) -> R | CommandError:

@@ -3,8 +3,6 @@
 The password and credentials travel as the scripts' input, because hosts log the scripts themselves.
 """
 
-from __future__ import annotations
-
 import functools
 import gzip
 import io
@@ -108,7 +106,7 @@ def _zipped_restic(program: software.Program) -> bytes:
         with tarfile.open(fileobj=archive) as files:
             restic = files.extractfile(RESTIC)
             return gzip.compress(restic.read() if restic else b"", compresslevel=1)
-    except (tarfile.TarError, KeyError, EOFError):
+    except tarfile.TarError, KeyError, EOFError:
         raise CommandError(USAGE, "--program is not a Cube executable", "", "omit it") from None
 
 

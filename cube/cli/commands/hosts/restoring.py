@@ -3,8 +3,6 @@
 Failures are returned instead of raised, so that one project cannot keep the others down.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection, Iterable, Iterator
 from datetime import UTC, datetime

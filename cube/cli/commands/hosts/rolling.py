@@ -1,7 +1,5 @@
 """Take a cluster's hosts one at a time, for `cube host upgrade` and `cube host reboot`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 

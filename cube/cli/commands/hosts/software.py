@@ -1,7 +1,5 @@
 """Install Docker, the packages that Cube needs, and Cube's executable on a host."""
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import re

@@ -1,7 +1,5 @@
 """Find out what a host is and what it has, without changing it."""
 
-from __future__ import annotations
-
 import json
 import tomllib
 from collections import defaultdict

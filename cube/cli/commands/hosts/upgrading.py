@@ -1,7 +1,5 @@
 """Replace the executable of each node and restart its agent, for `cube host upgrade`."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Look after a job's data during a change: its protection, upgrades and standbys."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import time

@@ -1,7 +1,5 @@
 """The `cube deployment`, `cube rollback` and `cube restart` commands."""
 
-from __future__ import annotations
-
 import time
 
 import click

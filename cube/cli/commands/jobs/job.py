@@ -1,7 +1,5 @@
 """The `cube job` commands, plus `cube scale`, `stop`, `start` and `rm`."""
 
-from __future__ import annotations
-
 import json
 import re
 import time
@@ -378,7 +376,7 @@ def _cluster_warnings(settings: Settings, files: JobFiles) -> list[str]:
                 return plan_files(client, files).notes
         except ApiProblem as problem:
             return [f"warning: the cluster would refuse it: {clean(problem.detail)}"]
-        except (ClientError, CommandError):
+        except ClientError, CommandError:
             pass
     return ["note: not checked against a cluster, which may find more"]
 

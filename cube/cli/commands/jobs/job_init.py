@@ -1,7 +1,5 @@
 """The `cube job init` command, which prints a minimal job file or a full template with every key."""
 
-from __future__ import annotations
-
 import click
 
 from cube.cli.context import Settings, command

@@ -1,7 +1,5 @@
 """Commands that list the runs of a schedule and trigger a run manually."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import datetime
 

@@ -1,7 +1,5 @@
 """The `cube plan` command, which previews the effect of a job file, a drain or a node loss."""
 
-from __future__ import annotations
-
 import difflib
 import json
 import os

@@ -1,7 +1,5 @@
 """Rewrite the changes in a plan so that they read like the compose file that caused them."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence

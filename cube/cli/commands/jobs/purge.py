@@ -1,7 +1,5 @@
 """List what a removed job leaves behind, and remove it for `cube rm --purge`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Sequence
 

@@ -1,7 +1,5 @@
 """The `cube rebalance` command, which moves tasks to more suitable nodes."""
 
-from __future__ import annotations
-
 import click
 
 from cube.cli.context import Settings, command

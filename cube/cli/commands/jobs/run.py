@@ -1,7 +1,5 @@
 """The `cube run` command, which submits a job and waits until it is healthy."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

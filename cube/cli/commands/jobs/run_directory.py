@@ -4,8 +4,6 @@ The current directory is used if the whole cluster is on this machine and the ta
 directory.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import stat

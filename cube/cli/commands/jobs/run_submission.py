@@ -4,8 +4,6 @@ Only the CLI asks for confirmation; the API applies requests as they are sent. T
 are sent in `If-Match`, so the confirmation applies only to the state that the user saw.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Mapping, Sequence

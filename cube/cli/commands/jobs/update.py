@@ -1,7 +1,5 @@
 """The `cube update` command, which changes a running job's settings without using a job file."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import time

@@ -4,8 +4,6 @@ The agent reports the progress (cube.api.handlers.drains). These commands show i
 tasks that cannot be placed on any other node.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterable, Sequence

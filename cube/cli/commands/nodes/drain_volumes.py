@@ -1,7 +1,5 @@
 """Show the volume moves of a drain, before it starts and while it runs."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The `cube node gc` command, which lists or removes unused images and task output."""
 
-from __future__ import annotations
-
 import click
 
 from cube.cli.context import Settings, command

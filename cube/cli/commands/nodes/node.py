@@ -1,7 +1,5 @@
 """The `cube node` commands, which list, inspect, label and remove nodes."""
 
-from __future__ import annotations
-
 import contextlib
 
 import click

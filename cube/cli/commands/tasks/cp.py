@@ -9,8 +9,6 @@ audit code. This design has two drawbacks. The engine has root access inside the
 paths that the engine cannot see (/proc, tmpfs) still require `tar` in the image.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import posixpath

@@ -1,7 +1,5 @@
 """The `cube exec` command, which runs a command in a running task."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The `cube logs` command, which prints and follows the output of tasks."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections import deque

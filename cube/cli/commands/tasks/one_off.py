@@ -1,7 +1,5 @@
 """The `cube task run` command, which runs a one-off command in a new task."""
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 

@@ -1,7 +1,5 @@
 """The `cube port-forward` command, which makes a task's ports available on this machine."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json

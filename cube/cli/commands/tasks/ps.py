@@ -1,7 +1,5 @@
 """The `cube ps` command, and the table of tasks that other commands print too."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import click

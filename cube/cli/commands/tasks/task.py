@@ -1,7 +1,5 @@
 """The `cube task` commands, which manage individual tasks."""
 
-from __future__ import annotations
-
 import click
 
 from cube.cli.commands.tasks.one_off import task_run

@@ -3,8 +3,6 @@
 As with `docker compose run`, its definition comes from the compose file, and is not deployed.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 

@@ -4,8 +4,6 @@ Each sample takes one request per node. Rates are computed from two samples of t
 attempt.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

@@ -1,7 +1,5 @@
 """The `cube why` command, which explains why a job or task is not running."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

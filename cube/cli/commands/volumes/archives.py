@@ -1,7 +1,5 @@
 """The `cube volume import` and `cube volume export` commands."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os
@@ -158,7 +156,7 @@ def _check_destination(name: str, path: str, *, yes: bool) -> None:
         )
 
 
-def with_progress(pieces: Iterator[Piece], total_bytes: int) -> Generator[bytes, None, None]:
+def with_progress(pieces: Iterator[Piece], total_bytes: int) -> Generator[bytes]:
     """Yield the pieces' data, and draw a progress bar if there is a terminal."""
     has_terminal = sys.stderr.isatty()
     due_s = 0.0

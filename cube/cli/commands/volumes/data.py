@@ -1,7 +1,5 @@
 """The `cube volume` commands that move, back up and restore the data in volumes."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import math

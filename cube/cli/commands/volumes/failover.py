@@ -1,7 +1,5 @@
 """The `cube volume` commands that switch to a standby, and acknowledge the loss."""
 
-from __future__ import annotations
-
 import contextlib
 
 import click

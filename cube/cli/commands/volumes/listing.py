@@ -1,7 +1,5 @@
 """The `cube volume ls` command, which shows each volume's node, size, standby and last backup."""
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import threading

@@ -1,7 +1,5 @@
 """Wait for a move, backup or restore, and then for its tasks to run again."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator, Sequence

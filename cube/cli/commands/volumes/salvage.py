@@ -1,7 +1,5 @@
 """The `cube volume salvage` command."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator, Mapping, Sequence

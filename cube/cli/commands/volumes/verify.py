@@ -1,7 +1,5 @@
 """The `cube volume verify` command, which tests a project's backup."""
 
-from __future__ import annotations
-
 import time
 
 import click

@@ -3,8 +3,6 @@
 A volume is deleted only when a user requests it.
 """
 
-from __future__ import annotations
-
 import contextlib
 
 import click

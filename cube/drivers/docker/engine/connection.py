@@ -5,8 +5,6 @@ together with the response headers. These connections run on the event loop, and
 applies backpressure to the engine. Short requests use the SDK (see engine.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -5,8 +5,6 @@ disk. The sources used here are readable without root: the daemons' command line
 configuration. See containerd-config.toml(5).
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import tomllib
@@ -33,7 +31,7 @@ def containerd_root(engine_socket: str, address: str, proc: Path = Path("/proc")
             config = tomllib.loads(text)
         except FileNotFoundError:
             config = {}
-        except (OSError, ValueError):
+        except OSError, ValueError:
             continue
         listens_at = _option(argv, "--address", "-a") or config.get("grpc", {}).get("address")
         if (listens_at or DEFAULT_ADDRESS) == address:

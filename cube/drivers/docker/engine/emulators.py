@@ -3,8 +3,6 @@
 Source: Documentation/admin-guide/binfmt-misc.rst in the kernel, and elf(5).
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from pathlib import Path

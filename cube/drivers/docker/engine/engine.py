@@ -5,8 +5,6 @@ does not respond, the socket timeout ends the call, so no thread stays stuck. Af
 each call first pings the engine to check that it is back. Concurrent callers share one ping.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -16,7 +14,6 @@ import threading
 from collections.abc import AsyncIterator, Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import TypeVar
 
 import docker
 import docker.errors
@@ -40,7 +37,6 @@ from cube.model.launch import IMAGE_ROOT_FACT, ROOT_FACT
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 STREAMS_MAX = 64  # maximum number of concurrent execs and pulls; each uses its own connection
 STREAM_WAIT_S = 10.0  # how long to wait for a free stream slot
@@ -99,7 +95,7 @@ class Engine:
         """Call `on_over` on the event loop whenever a hung container responds again."""
         self.hangs.on_over = partial(_soon, self._loop, on_over)
 
-    async def call(self, function: Callable[[Client], T], timeout_ms: int = 0) -> T:
+    async def call[T](self, function: Callable[[Client], T], timeout_ms: int = 0) -> T:
         """Run `function` on a pool thread and return its result. All errors become DriverFailed.
 
         `timeout_ms` covers all requests that `function` makes, and 0 selects the configured call
@@ -241,7 +237,7 @@ class Engine:
 
     # -- run on worker threads ---------------------------------------------------------------------
 
-    def _run(self, function: Callable[[Client], T]) -> T:
+    def _run[T](self, function: Callable[[Client], T]) -> T:
         client: Client | None = None
         try:
             client = self.client()

@@ -3,8 +3,6 @@
 The phrases come from engines 20.10, 26 and 29, with both kinds of image store.
 """
 
-from __future__ import annotations
-
 import json
 import re
 

@@ -1,7 +1,5 @@
 """Parse the engine's output streams: HTTP chunks, and the stdout and stderr frames inside them."""
 
-from __future__ import annotations
-
 import struct
 
 HEADER = struct.Struct(">BxxxL")

@@ -7,8 +7,6 @@ times out while the list responds. Further requests about it fail at once, so th
 threads. One request stays open, and its response ends the hang.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import re

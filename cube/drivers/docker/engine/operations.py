@@ -1,7 +1,5 @@
 """Map Docker Engine requests to operation names for use in latency metrics."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """A node's Docker Engine settings, taken from [drivers.docker] and [logs]."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@ When connect() fails on a Unix socket, the SDK leaves the socket to the garbage 
 long engine outage, each ping would leak a file descriptor until the collector runs.
 """
 
-from __future__ import annotations
-
 import socket
 from typing import Any
 

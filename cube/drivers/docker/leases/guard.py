@@ -11,8 +11,6 @@ or is gone, because a request to start the container may still be waiting in the
 A guard imports only the standard library, to stay small.
 """
 
-from __future__ import annotations
-
 import _thread
 import os
 import signal

@@ -1,7 +1,5 @@
 """Keep one guard process (see guard.py) running for each container that needs a lease."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

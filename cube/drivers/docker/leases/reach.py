@@ -4,8 +4,6 @@ The kernel needs no working engine, but only a privileged process may use it.
 Guards import this module, so it uses only the standard library (see guard.py).
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket
@@ -87,7 +85,7 @@ class EngineClient:
         """Return the container's status, one of those above, or "" if the engine does not tell."""
         try:
             response = self._request("GET", "/json")
-        except (FileNotFoundError, ConnectionRefusedError):
+        except FileNotFoundError, ConnectionRefusedError:
             return NO_ENGINE
         except OSError:
             return ""

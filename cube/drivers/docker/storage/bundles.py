@@ -6,8 +6,6 @@ accounts. The volume is not the cluster's, so it is never listed, moved or backe
 once no container uses it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib
@@ -18,7 +16,6 @@ import shutil
 import tarfile
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from functools import partial
-from typing import TypeVar
 
 import docker.errors
 import msgspec
@@ -49,7 +46,6 @@ UNPACK_TIMEOUT_MS = 1_800_000
 PIECE_TIMEOUT_S = 120.0
 FREE_BYTES_MIN = 256 << 20  # what unpacking must leave free on the engine's disk
 ENTRY_BYTES = 4096  # the disk space that an entry takes besides its contents
-T = TypeVar("T")
 
 
 def has_bundles(launch: Launch) -> bool:
@@ -163,7 +159,7 @@ class Bundles:
 
         return await self._call(engine, listings, copy)
 
-    async def _call(
+    async def _call[T](
         self,
         engine: Engine,
         listings: Mapping[str, Listing],
@@ -182,7 +178,7 @@ class Bundles:
                 future = asyncio.run_coroutine_threadsafe(next_piece(source), loop)
                 try:
                     piece = future.result(PIECE_TIMEOUT_S)
-                except (TimeoutError, concurrent.futures.CancelledError):
+                except TimeoutError, concurrent.futures.CancelledError:
                     future.cancel()
                     break
                 if piece is None:

@@ -1,7 +1,5 @@
 """Find the volumes that Docker Compose has left on this host. The functions block."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -4,8 +4,6 @@ An agent that can read the engine's directory looks at names and times there, an
 Any other agent asks the engine, and sees only the first few files. The functions block.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os
@@ -64,7 +62,7 @@ def data_directories(top: str) -> tuple[DataDirectory, ...]:
             for name in "postmaster.opts", "global/pg_control":
                 read_start(top, f"{path}/{name}", 0)
             found.append(DataDirectory(path, int(read_start(top, f"{path}/PG_VERSION", 3))))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             with contextlib.suppress(OSError), scan(top, path) as entries:
                 first = itertools.islice(entries, SEARCHED_ENTRIES_MAX)
                 names = sorted(one.name for one in first if one.is_dir(follow_symlinks=False))

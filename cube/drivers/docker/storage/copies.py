@@ -1,7 +1,5 @@
 """Copy a task's writable files into their volumes before it starts. See cube.data.specs.project_files."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import io

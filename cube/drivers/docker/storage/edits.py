@@ -4,8 +4,6 @@ Tasks control these directories, so no link is followed and only regular files a
 read again only if their metadata has changed. The functions block.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import math

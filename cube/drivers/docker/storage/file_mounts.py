@@ -1,7 +1,5 @@
 """Provide a container's secrets and configs as individually mounted files in host memory."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

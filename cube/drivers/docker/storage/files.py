@@ -9,8 +9,6 @@ command is the fallback there too. It runs as the task's user, so the files in a
 user may be unable to read, are read through a scratch container.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import io
@@ -243,7 +241,7 @@ def stat_path(client: Client, container_id: str, path: str) -> tuple[int, str]:
     try:
         stat = json.loads(base64.b64decode(response.headers.get(STAT_HEADER, "")))
         return int(stat["mode"]), str(stat.get("linkTarget") or "")
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return 0, ""
 
 

@@ -3,8 +3,6 @@
 The functions block, and raise DriverFailed with a permanent error.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from functools import partial
 

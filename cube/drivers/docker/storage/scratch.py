@@ -4,8 +4,6 @@ The engine reads and writes a container's files without running it, and resolves
 container. The agent therefore never opens a path that a task controls.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import tarfile
@@ -122,5 +120,5 @@ def read_entry(client: Client, container_id: str, path: str, bytes_max: int) -> 
             is_readable = header.isreg() and header.size <= bytes_max
             file = tar.extractfile(header) if is_readable else None
             return Entry(header, None if file is None else file.read())
-    except (tarfile.TarError, EOFError):
+    except tarfile.TarError, EOFError:
         return UNREADABLE

@@ -1,7 +1,5 @@
 """Stream tar archives to and from the engine, without holding them in memory."""
 
-from __future__ import annotations
-
 import io
 import tarfile
 import time

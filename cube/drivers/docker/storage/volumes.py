@@ -1,7 +1,5 @@
 """List, claim and remove the named volumes that this cluster created."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping
 

@@ -5,8 +5,6 @@ down. Queries keep the client's source address, since the answers depend on it. 
 rewritten so that they appear to come from this node. This module does no I/O.
 """
 
-from __future__ import annotations
-
 from cube.model.network.addressing import gateway
 from cube.network.adapters.linux.names import Names
 from cube.network.core.values import NodeNetwork

@@ -6,8 +6,6 @@ number 0, which all nodes of a host share, covers Cube's containers on the engin
 The kernel notes the MAC address of each container that it refuses, so nothing needs to be polled.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

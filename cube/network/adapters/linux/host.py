@@ -3,8 +3,6 @@
 These functions block, so call them in a thread.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

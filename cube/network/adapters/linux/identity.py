@@ -9,8 +9,6 @@ only be installed after the container has started, and it needs Linux 5.16.
 Further rules in the container send queries for the engine's resolver to the node's resolver.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hmac
 import logging
@@ -97,7 +95,7 @@ class TaskIdentities:
                 namespace = os.open("ns/net", os.O_RDONLY, dir_fd=process)
                 stack.callback(os.close, namespace)
                 install(f"/proc/{os.getpid()}/fd/{namespace}", address)
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             return False  # the container has ended
         except (OSError, Unavailable) as error:
             if warning not in self._warned:

@@ -1,7 +1,5 @@
 """Parse the output of `ip -json` into a snapshot of a node's links, routes and rules."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any

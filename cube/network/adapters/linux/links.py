@@ -1,7 +1,5 @@
 """Generate the `ip -batch` and `bridge -batch` commands for a node's interfaces and routes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 

@@ -3,8 +3,6 @@
 Every name and mark includes the node's number, so that several nodes of a cluster can share a host.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 # Cube's packet and connection marks have the top two bits set. The node's number starts at bit 20,

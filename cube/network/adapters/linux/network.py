@@ -4,8 +4,6 @@ It turns a plan into interfaces, routes, a tunnel and a table of rules. All of t
 kernel, so traffic keeps flowing when the agent stops, and the next agent takes them over.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -4,8 +4,6 @@ It consists of UDP sockets in their own network namespace. Only these sockets ke
 its interface alive, so nothing is left behind when the agent exits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ctypes

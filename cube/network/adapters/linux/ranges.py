@@ -1,7 +1,5 @@
 """Find the addresses that this host already uses, so that the cluster can avoid them."""
 
-from __future__ import annotations
-
 import ipaddress
 import json
 import re

@@ -7,8 +7,6 @@ dead end. The rules mark the connection when they see that packet, and answer th
 reset. Unlike closing sockets, this needs no kernel option and also reaches external clients.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

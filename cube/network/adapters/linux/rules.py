@@ -5,8 +5,6 @@ begins with the cheapest test that rules most packets out: an address, a protoco
 state costs less than an interface's name, which costs less than a lookup in a set or a route.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Generate the nftables sets and maps that hold a node's endpoints and access rules."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Run the host's network tools, such as nft, ip and wg. These calls block, so use a thread."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

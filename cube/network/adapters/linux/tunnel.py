@@ -4,8 +4,6 @@ wireguard-go outlives the agent, and the next agent finds it again. These functi
 them in a thread.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

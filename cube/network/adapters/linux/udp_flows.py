@@ -4,8 +4,6 @@ The kernel translates only a flow's first packet and remembers the result for as
 keep coming. A client that never pauses would otherwise miss every change to a host port or a kept address.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterator
 from ipaddress import IPv4Address, IPv4Network

@@ -3,8 +3,6 @@
 Typical causes are a firewall reload or a network service's cleanup.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """Generate the WireGuard configuration for `wg syncconf`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from cube.model.network.addressing import node_network

@@ -4,8 +4,6 @@ The ACME library needs 24 MB of memory and is used about once every two months, 
 imports it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

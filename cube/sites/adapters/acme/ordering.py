@@ -6,8 +6,6 @@ would need to resume the order is stored in the cluster before it is sent to the
 authority.
 """
 
-from __future__ import annotations
-
 import datetime
 import os
 import re

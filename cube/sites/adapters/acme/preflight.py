@@ -3,8 +3,6 @@
 This implements `NameChecker` from cube.sites.core.acme_interface.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress
@@ -45,7 +43,7 @@ class HttpNameChecker:
                 own = await self._own_addresses()
         except TimeoutError:
             return NameCheckResult(False, f"no DNS server responded for {name}")
-        except (OSError, UnicodeError):
+        except OSError, UnicodeError:
             return NameCheckResult(False, f"{name} has no address; point its DNS record to a node")
         checks = [
             self._check_address(name, address, address in own, token, answer)
@@ -84,7 +82,7 @@ class HttpNameChecker:
             return NameCheckResult(False, f"{label} is not responding on port {self._port}", False)
         except aiohttp.TooManyRedirects:
             return NameCheckResult(False, f"{label} redirects in a loop")
-        except (aiohttp.ClientError, OSError, ValueError):
+        except aiohttp.ClientError, OSError, ValueError:
             return NameCheckResult(False, f"{label} is not responding on port {self._port}", False)
         if response.status == 200 and text.strip() == answer.encode():
             return NameCheckResult(True)

@@ -4,8 +4,6 @@ A certificate authority may ask any of them, and counts a missing record as a fa
 directly, because a resolver would cache the record's absence. Only `ordering` imports this module.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -71,7 +69,7 @@ def _has_record(server: Server, name: str, value: str) -> bool | None:
     query = dns.message.make_query(name, "TXT", flags=0)
     try:
         reply, _ = dns.query.udp_with_fallback(query, server.address, QUERY_TIMEOUT_S, server.port)
-    except (dns.exception.DNSException, OSError, EOFError):
+    except dns.exception.DNSException, OSError, EOFError:
         return None
     if not reply.flags & dns.flags.AA:
         return None

@@ -4,8 +4,6 @@ The process first receives a Request. When it sends KeepAccount, KeepOrder or An
 stores the data in the cluster and then replies with an empty line.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.sites.core.acme_interface import CertificateOrder, Issued, Revocation

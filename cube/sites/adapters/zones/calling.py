@@ -4,8 +4,6 @@ It reads the settings, the credentials and the changes from one line of JSON. It
 the listing of each name, and then an empty line. An empty change only reads the name.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 from collections.abc import Iterator, Sequence

@@ -4,8 +4,6 @@ The modules are used without lexicon's Client, which would guess the zone with t
 suffix list, and would read options from the environment.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import difflib

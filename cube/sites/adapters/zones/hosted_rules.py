@@ -4,8 +4,6 @@ dns-lexicon's generic calls know nothing of record sets, Cloudflare's proxy or t
 the three providers that have a class here, it only authenticates and sends the requests.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """An implementation of DnsProvider that runs each call in a child process (see `calling`)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from asyncio.subprocess import DEVNULL

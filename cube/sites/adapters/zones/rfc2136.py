@@ -3,8 +3,6 @@
 dns-lexicon's own module for this is not used, because it reports success for a rejected update.
 """
 
-from __future__ import annotations
-
 import functools
 import socket
 from urllib.parse import urlsplit
@@ -46,11 +44,11 @@ class DynamicZone:
         self._zone = zone
         try:
             self._key, host, port = _parse(options)
-        except (KeyError, ValueError, NotImplementedError, dns.exception.DNSException):
+        except KeyError, ValueError, NotImplementedError, dns.exception.DNSException:
             raise ZoneError(DnsError.BAD_SECRET, ", ".join(OPTIONS)) from None
         try:
             self._socket = socket.create_connection((host, port), REQUEST_TIMEOUT_S)
-        except (OSError, UnicodeError):
+        except OSError, UnicodeError:
             raise ZoneError(DnsError.UNREACHABLE) from None
         self._socket.setblocking(False)
         self._send(dns.update.UpdateMessage(zone))  # changes nothing, but needs the permission
@@ -108,7 +106,7 @@ class DynamicZone:
             raise ZoneError(DnsError.DENIED, why) from None
         except dns.exception.Timeout:
             raise ZoneError(DnsError.TIMEOUT) from None
-        except (OSError, EOFError, dns.exception.DNSException):
+        except OSError, EOFError, dns.exception.DNSException:
             raise ZoneError(DnsError.UNREACHABLE) from None
         if (code := reply.rcode()) not in (dns.rcode.NOERROR, dns.rcode.NXDOMAIN):
             raise ZoneError(_ERRORS.get(code, DnsError.REJECTED), dns.rcode.to_text(code))

@@ -1,7 +1,5 @@
 """The interface between the DNS process and its two kinds of provider."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """Tests for the API from the book "Build an Orchestrator in Go", and for node-to-node routes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

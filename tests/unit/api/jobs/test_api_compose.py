@@ -1,7 +1,5 @@
 """Tests for submitting Compose files to the job routes, including warnings and errors."""
 
-from __future__ import annotations
-
 import json
 from importlib.resources import files
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for /v1/deployments and for the job routes that start a deployment."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cube.model import commands as c

@@ -1,7 +1,5 @@
 """Tests for dry runs over HTTP, which run the real scheduler on a copy of the state."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

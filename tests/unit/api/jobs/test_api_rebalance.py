@@ -1,7 +1,5 @@
 """Tests for previewing and starting a rebalance through /v1/rebalance and the CLI."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cube.model import commands as c

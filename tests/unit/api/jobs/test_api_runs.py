@@ -1,7 +1,5 @@
 """Tests for how the API shows cron jobs, their runs and the tasks of those runs."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cube.model import commands as c

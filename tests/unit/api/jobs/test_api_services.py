@@ -1,7 +1,5 @@
 """Tests for how the API shows services and their sites."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cube.api.handlers.services import site_views

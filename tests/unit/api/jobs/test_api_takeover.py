@@ -1,7 +1,5 @@
 """Tests for taking over the volumes that Docker Compose has left, through the API and `cube run`."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for API access with a token that is scoped to one application."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

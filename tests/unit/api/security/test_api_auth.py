@@ -1,7 +1,5 @@
 """Tests for API authentication and authorisation, and for defences against browser-based attacks."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator
 

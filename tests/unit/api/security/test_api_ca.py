@@ -1,7 +1,5 @@
 """Tests for the API routes that show and rotate the cluster's CA and revoke tokens."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any
 

@@ -3,8 +3,6 @@
 The dashboard uses the caller's identity to show only the permitted actions.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

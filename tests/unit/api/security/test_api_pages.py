@@ -4,8 +4,6 @@ A dashboard served by one node may fail over to other nodes. Pages from any othe
 rejected.
 """
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Tests for the short-lived, single-use codes that `cube ui` uses to sign in to the dashboard."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that one request locks out a thief, and that the command line only shows its result."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

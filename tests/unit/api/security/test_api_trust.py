@@ -1,7 +1,5 @@
 """Tests for the routes that manage API tokens, join tokens and gossip keys."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any
 

@@ -4,8 +4,6 @@ A marker is planted in every confidential field of a job. A real worker then fai
 in several ways, and the real API serves the result.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

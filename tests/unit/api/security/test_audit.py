@@ -1,7 +1,5 @@
 """Tests that every API write is audited with its actor, address, action and outcome."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator
 from typing import Any

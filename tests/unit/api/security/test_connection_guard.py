@@ -1,7 +1,5 @@
 """Tests that the connection guard passes data with many lines to the HTTP parser in small pieces."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """Tests for choosing which connection to close when a connection limit is reached."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.api.limits.connection_limits import (

@@ -1,7 +1,5 @@
 """Tests that a job with a huge count does not make the API list all of its empty slots."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

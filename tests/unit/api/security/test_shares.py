@@ -1,7 +1,5 @@
 """Tests for the per-token limits on a node's concurrent requests and streams."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """Tests for a job's slot counts and the overall status derived from them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

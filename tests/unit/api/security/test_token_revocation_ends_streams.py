@@ -3,8 +3,6 @@
 These include log streams, event streams, snapshot downloads and blocking queries.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

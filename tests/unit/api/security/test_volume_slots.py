@@ -1,7 +1,5 @@
 """Tests that a viewer's slow volume requests do not delay an operator's."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

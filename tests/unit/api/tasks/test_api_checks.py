@@ -1,7 +1,5 @@
 """Tests for reading a task's health checks and their latest results through any node."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from aiohttp import web

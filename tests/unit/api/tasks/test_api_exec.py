@@ -1,7 +1,5 @@
 """Tests for local, forwarded and rejected exec sessions over a WebSocket."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

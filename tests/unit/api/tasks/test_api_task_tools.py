@@ -1,7 +1,5 @@
 """Tests for task signals, restarts and resource usage, through the API and the command line."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests for port forwarding, from the real client through two nodes' APIs to a real socket."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

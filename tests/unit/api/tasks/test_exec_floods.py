@@ -1,7 +1,5 @@
 """Tests that a flood of messages in an exec session does not block the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """Tests for streaming a job's merged task logs: ordering, new tasks, failing nodes and termination."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator
@@ -129,7 +127,7 @@ async def test_log_history_longer_than_the_tail_limit_is_streamed_in_order(follo
 async def test_merging_log_history_buffers_only_one_batch_per_source() -> None:
     read = taken = 0
 
-    async def source(_: LogQuery) -> AsyncGenerator[Batch, None]:
+    async def source(_: LogQuery) -> AsyncGenerator[Batch]:
         nonlocal read
         for number in range(100):
             read += 1
@@ -309,7 +307,7 @@ async def test_slow_reader_applies_backpressure_to_log_sources() -> None:
     """Separate tests cover the limit on how far the server reads ahead of the client."""
     read = 0
 
-    async def source(_: LogQuery) -> AsyncGenerator[Batch, None]:
+    async def source(_: LogQuery) -> AsyncGenerator[Batch]:
         nonlocal read
         yield None
         while True:

@@ -1,7 +1,5 @@
 """Tests for listing a job's failed attempts and reading their output through any node."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that log lines travel in bounded batches, and that batching never delays or loses one."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Sequence
@@ -48,7 +46,7 @@ async def test_lines_with_distinct_times_are_merged_in_few_bounded_batches(
 async def test_batch_ends_when_the_source_waits_and_closing_it_closes_the_source() -> None:
     is_closed = False
 
-    async def source() -> AsyncGenerator[LogChunk, None]:
+    async def source() -> AsyncGenerator[LogChunk]:
         nonlocal is_closed
         try:
             yield LINE
@@ -63,7 +61,7 @@ async def test_batch_ends_when_the_source_waits_and_closing_it_closes_the_source
 
 
 async def test_error_of_the_source_is_raised_after_the_chunks_before_it() -> None:
-    async def source() -> AsyncGenerator[LogChunk, None]:
+    async def source() -> AsyncGenerator[LogChunk]:
         yield LINE
         raise DriverFailed("engine_down", "lost the output", transient=True)
 
@@ -77,7 +75,7 @@ async def test_error_of_the_source_is_raised_after_the_chunks_before_it() -> Non
 async def test_stalled_caller_stops_the_source(size_bytes: int, waits: bool, ahead: int) -> None:
     read = 0
 
-    async def source() -> AsyncGenerator[LogChunk, None]:
+    async def source() -> AsyncGenerator[LogChunk]:
         nonlocal read
         while True:
             read += 1

@@ -1,7 +1,5 @@
 """Tests for splitting log chunks into lines, keeping the newest lines and resuming a log stream."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the API uses bounded memory when it serves the logs of a hostile task."""
 
-from __future__ import annotations
-
 import asyncio
 import tracemalloc
 from collections.abc import AsyncGenerator, AsyncIterator
@@ -74,7 +72,7 @@ def test_log_tail_with_wide_characters_stays_within_the_memory_limit() -> None:
 async def test_followed_log_source_with_long_lines_pauses_until_each_batch_is_consumed() -> None:
     read = 0
 
-    async def source(_: LogQuery) -> AsyncGenerator[Batch, None]:
+    async def source(_: LogQuery) -> AsyncGenerator[Batch]:
         nonlocal read
         while True:
             read += 1

@@ -1,7 +1,5 @@
 """Tests for prefixing the lines of a task's output with timestamps."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.api.logs.task_logs import Stamps

@@ -3,8 +3,6 @@
 Browsers cannot set headers on WebSocket requests.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 from base64 import urlsafe_b64encode

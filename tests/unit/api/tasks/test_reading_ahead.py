@@ -1,7 +1,5 @@
 """Tests that available log output is batched into one write and that read-ahead is bounded."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

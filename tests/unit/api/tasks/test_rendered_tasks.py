@@ -1,7 +1,5 @@
 """Tests for the cache of encoded tasks."""
 
-from __future__ import annotations
-
 import sys
 
 import immutables

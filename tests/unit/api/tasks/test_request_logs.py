@@ -1,7 +1,5 @@
 """Tests for the requests and statistics of a job's sites, in the API and in `cube logs`."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import AsyncIterator

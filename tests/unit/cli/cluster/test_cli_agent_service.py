@@ -1,7 +1,5 @@
 """Tests for how `cube agent install` builds the systemd unit, configuration and join token."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

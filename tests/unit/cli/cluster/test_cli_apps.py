@@ -1,7 +1,5 @@
 """Tests for the CLI with an application-scoped token while another application's job is running."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

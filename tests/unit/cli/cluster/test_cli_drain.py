@@ -1,7 +1,5 @@
 """Tests that `cube node drain` reports whether each task has moved to another node."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Tests that `cube agent install` runs files as root only if no other user can replace them."""
 
-from __future__ import annotations
-
 import os
 import struct
 from pathlib import Path

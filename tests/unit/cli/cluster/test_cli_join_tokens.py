@@ -1,7 +1,5 @@
 """Tests for `cube cluster join-token` and for keeping tokens hidden from other local users."""
 
-from __future__ import annotations
-
 import json
 import os
 import pty

@@ -1,7 +1,5 @@
 """Tests for the output, confirmation prompt and safety checks of `cube cluster recover`."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

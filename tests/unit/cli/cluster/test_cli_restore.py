@@ -1,7 +1,5 @@
 """Tests for `cube raft snapshot inspect` and `cube raft snapshot restore`."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests that `cube raft snapshot save` writes either a complete file or no file."""
 
-from __future__ import annotations
-
 import contextlib
 import http.server
 import os

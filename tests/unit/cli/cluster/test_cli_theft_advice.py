@@ -3,8 +3,6 @@
 The advice must distinguish certificates managed by Cube from certificates uploaded by users.
 """
 
-from __future__ import annotations
-
 from cube.cli.commands.theft_advice import next_steps
 from cube.model.views.theft import ExposedView
 

@@ -1,7 +1,5 @@
 """Tests for listing and removing API tokens, and for what an application's token may back up."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 

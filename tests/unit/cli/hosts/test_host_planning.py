@@ -1,7 +1,5 @@
 """Tests for the checks and decisions that precede `cube host add`."""
 
-from __future__ import annotations
-
 from ipaddress import IPv4Network
 
 import pytest

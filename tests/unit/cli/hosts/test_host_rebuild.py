@@ -1,7 +1,5 @@
 """Tests for the decisions of `cube host rebuild`. The README's story runs the whole command."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from pathlib import Path

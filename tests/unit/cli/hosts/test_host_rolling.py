@@ -1,11 +1,8 @@
 """Tests for what `cube host upgrade` and `cube host reboot` announce, and what they wait for."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 import pytest
@@ -24,14 +21,12 @@ from tests.fakes.served import Served, served
 from tests.support.builders import TERM, World, job, job_spec, node_facts
 from tests.support.command_line import cube
 
-T = TypeVar("T")
-
 
 def three_nodes() -> World:
     return World(*(node_facts(f"n{number}", number) for number in (1, 2, 3)))
 
 
-async def ask(api: Served, question: Callable[[Client], T]) -> T:
+async def ask[T](api: Served, question: Callable[[Client], T]) -> T:
     with Client([f"http://{api.address}"]) as client:
         return await asyncio.to_thread(question, client)
 

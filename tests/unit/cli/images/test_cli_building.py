@@ -3,8 +3,6 @@
 tests/e2e/images/test_image_push.py covers builds with a real engine.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import subprocess

@@ -3,8 +3,6 @@
 The expected values follow Docker's references for Dockerfiles and for .dockerignore.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,8 +3,6 @@
 The tests cover archives written by container engines and by skopeo, as well as malformed archives.
 """
 
-from __future__ import annotations
-
 import gzip
 import json
 import os

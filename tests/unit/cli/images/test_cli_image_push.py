@@ -4,8 +4,6 @@ The proxy adds the user's token to each request. tests/e2e/images/test_image_pus
 real engine.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests for `cube image` and for how commands show that an image is stored in the cluster."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for how commands choose platforms and report an image that does not suit the nodes."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that `cube run`, `cube plan` and `cube job validate` say each thing once, in Compose's terms."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

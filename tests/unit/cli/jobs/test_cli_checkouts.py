@@ -1,7 +1,5 @@
 """Tests for what `cube run` asks and keeps when a checkout lacks what the last deploy had."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

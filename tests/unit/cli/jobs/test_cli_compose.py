@@ -1,7 +1,5 @@
 """Tests for loading, submitting and converting compose files with the CLI."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

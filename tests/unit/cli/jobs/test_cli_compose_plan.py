@@ -1,7 +1,5 @@
 """Tests for what `cube plan` prints about a compose file, and for typical mistakes in `x-cube`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

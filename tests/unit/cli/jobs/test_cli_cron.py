@@ -1,7 +1,5 @@
 """Tests for how the CLI displays cron jobs and their runs."""
 
-from __future__ import annotations
-
 import datetime
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for the question that precedes a change to a database's user or password."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 If a task fails, the command also shows the task's output.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of the hints that commands give for a version that has failed."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -4,8 +4,6 @@ Each command prints progress lines and then a final line with the outcome, in a 
 commands share.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

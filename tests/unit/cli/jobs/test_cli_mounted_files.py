@@ -1,7 +1,5 @@
 """Tests for reading a compose file's mounted files from a real file system."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for `cube plan`, using the real API and dry-run code on a cluster without Raft."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

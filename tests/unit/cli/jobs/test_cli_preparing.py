@@ -1,7 +1,5 @@
 """Tests that `cube run` gets its questions from the agent, in few requests."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

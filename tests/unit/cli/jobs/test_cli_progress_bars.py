@@ -1,7 +1,5 @@
 """Tests for task progress bars, which are redrawn in place and erased before the result is printed."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pty

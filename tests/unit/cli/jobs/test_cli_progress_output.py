@@ -1,7 +1,5 @@
 """Tests for progress output while a job starts, and for printing to unusual output streams."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pty

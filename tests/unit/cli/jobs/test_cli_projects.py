@@ -3,8 +3,6 @@
 The expected names match the output of `docker compose config`, version 5.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

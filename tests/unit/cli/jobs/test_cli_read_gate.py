@@ -1,7 +1,5 @@
 """Tests that a compose project can read only files inside its own directory."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

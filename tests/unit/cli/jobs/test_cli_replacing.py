@@ -1,7 +1,5 @@
 """Tests that `cube run` never replaces a job by accident and that `cube update` edits one setting."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from pathlib import Path

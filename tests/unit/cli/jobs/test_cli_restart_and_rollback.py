@@ -1,7 +1,5 @@
 """Tests that a restart and a rollback work the same through the API and the command line."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

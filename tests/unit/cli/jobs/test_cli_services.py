@@ -1,7 +1,5 @@
 """Tests for how the CLI shows service addresses and resolves service names."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Tests that `cube run -- CMD` uses the current directory only if the task can access it."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

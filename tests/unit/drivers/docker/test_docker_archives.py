@@ -1,7 +1,5 @@
 """Tests for resolving paths and file owners inside containers, without a Docker Engine."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.drivers.docker.storage.files import (

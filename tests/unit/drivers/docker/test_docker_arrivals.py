@@ -1,7 +1,5 @@
 """Tests of which images an unfinished download may cost."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.drivers.docker.arrivals import OWN_TAGS, is_tagged_by_user

@@ -1,7 +1,5 @@
 """Tests for finding and reading a container's cgroup on cgroup v1 and v2 hosts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

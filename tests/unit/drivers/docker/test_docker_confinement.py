@@ -1,7 +1,5 @@
 """Tests that no container starts with a host name that a starting container does not mask."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import Mock
 

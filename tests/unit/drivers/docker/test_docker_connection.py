@@ -1,11 +1,9 @@
 """Tests for parsing the Docker Engine's HTTP responses, without a running engine."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from types import SimpleNamespace
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import pytest
 
@@ -20,13 +18,12 @@ from cube.drivers.docker.engine.connection import (
 from cube.drivers.docker.engine.engine import is_timeout
 from cube.drivers.docker.engine.frames import HEADER
 
-T = TypeVar("T")
 HEAD = b"HTTP/1.1 200 OK\r\n"
 CHUNKED = HEAD + b"Transfer-Encoding: chunked\r\n\r\n"
 UPGRADE = {"Connection": "Upgrade", "Upgrade": "tcp"}
 
 
-def run_with_response(
+def run_with_response[T](
     response: bytes, then: Callable[[Connection], Awaitable[T]], **headers: str
 ) -> T:
     """Call the `then` callback with a connection and return its result.

@@ -1,7 +1,5 @@
 """Tests for finding the root of the containerd that an engine uses."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for reading the kernel's binfmt_misc rules."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

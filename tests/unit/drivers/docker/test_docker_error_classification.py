@@ -3,8 +3,6 @@
 An error is treated as permanent unless it is known to be transient.
 """
 
-from __future__ import annotations
-
 import docker.errors
 import pytest
 import requests

@@ -1,7 +1,5 @@
 """Tests for races when killing an exec command in a container, without a Docker Engine."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Tests for using the Docker Engine's events to determine why a container stopped."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

@@ -1,7 +1,5 @@
 """Tests for how a lease guard recognises its container's processes."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

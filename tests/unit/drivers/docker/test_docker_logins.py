@@ -1,7 +1,5 @@
 """Tests for looking up the host's registry logins without blocking the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

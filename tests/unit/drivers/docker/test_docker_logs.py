@@ -1,7 +1,5 @@
 """Tests for reading container logs from the Docker Engine in batches."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import struct

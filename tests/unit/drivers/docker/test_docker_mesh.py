@@ -1,7 +1,5 @@
 """Tests for creating the Docker network that the cluster's tasks attach to."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from cube.drivers.docker.engine.operations import operation_of

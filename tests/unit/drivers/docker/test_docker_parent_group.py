@@ -1,7 +1,5 @@
 """Tests for the parent cgroup of containers, using a temporary directory as the cgroup root."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

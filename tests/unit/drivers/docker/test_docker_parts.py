@@ -1,7 +1,5 @@
 """Tests for the parts of the Docker driver that do not need a running engine."""
 
-from __future__ import annotations
-
 import ipaddress
 from pathlib import Path
 from typing import Any, cast

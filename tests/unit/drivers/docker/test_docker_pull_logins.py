@@ -1,7 +1,5 @@
 """Tests for choosing which registry credentials to send when requesting an image."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Callable

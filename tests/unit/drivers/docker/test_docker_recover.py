@@ -1,7 +1,5 @@
 """Tests for how a restarted agent recovers its containers, using a fake Docker Engine."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

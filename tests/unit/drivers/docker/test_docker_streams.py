@@ -1,7 +1,5 @@
 """Tests for Docker output frames."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the memory limit shared by all requests that tail container logs."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator
 from typing import Any, cast
@@ -34,7 +32,7 @@ async def test_stalled_readers_of_large_container_logs_share_one_memory_limit(
             for count in range(300):
                 wanted = output.LogRequest(("stdout",), tail=1_000_000)
                 chunks = output.read_output(engine, mock.Mock(), TaskId("task"), wanted)
-                stack.push_async_callback(cast("AsyncGenerator[Any, None]", chunks).aclose)
+                stack.push_async_callback(cast("AsyncGenerator[Any]", chunks).aclose)
                 try:
                     await anext(chunks)
                 except DriverFailed:

@@ -1,7 +1,5 @@
 """Tests for parsing the Docker Engine's container statistics, where any field may be missing."""
 
-from __future__ import annotations
-
 from cube.drivers.docker.usage import stats_of
 from cube.model.launch import TaskStats
 

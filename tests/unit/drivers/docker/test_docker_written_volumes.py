@@ -1,7 +1,5 @@
 """Tests that a volume which is about to be deleted with its container is not reported as written."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for writing cgroup limits, using a temporary directory as the cgroup root."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

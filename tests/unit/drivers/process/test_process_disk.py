@@ -1,7 +1,5 @@
 """Tests for measuring the disk usage of task directories and enforcing disk limits."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from pathlib import Path

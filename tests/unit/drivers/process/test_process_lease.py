@@ -1,7 +1,5 @@
 """Tests for the lease file and its timer, with clocks that the tests set."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for the memory and file descriptors held by a stalled reader of process task logs."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import tracemalloc

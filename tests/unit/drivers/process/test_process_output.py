@@ -1,7 +1,5 @@
 """Tests for writing, rotating and reading the files that hold a task's output."""
 
-from __future__ import annotations
-
 import errno
 import os
 import tempfile

@@ -1,7 +1,5 @@
 """Tests for which connections are cut off when their endpoint is removed."""
 
-from __future__ import annotations
-
 import subprocess
 
 import pytest

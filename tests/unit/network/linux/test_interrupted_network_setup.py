@@ -1,7 +1,5 @@
 """Tests for an agent that dies while creating or removing its network."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 The behaviour of the resulting network is tested in tests/network.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import socket

@@ -1,7 +1,5 @@
 """Tests for tasks without reservations, whose assumed resources guide placement but take no room."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

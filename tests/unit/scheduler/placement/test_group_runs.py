@@ -1,7 +1,5 @@
 """Tests of a compose service that has a schedule, from its file to the reports about its runs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of what `x-cube: {max_loss: 1m}` covers, where it puts the data, and what it refuses."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.compose.project import Composed, parse_compose

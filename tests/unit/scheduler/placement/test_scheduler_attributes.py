@@ -1,7 +1,5 @@
 """Tests for node attributes and for constraint operators on numbers, versions and text."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.model.attributes import attribute, matches

@@ -1,7 +1,5 @@
 """Tests for avoiding nodes where a group keeps failing, unless no other node is suitable."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.model import commands as c

@@ -1,7 +1,5 @@
 """Tests for placement order, port and zone assignment, and the reaping of finished tasks."""
 
-from __future__ import annotations
-
 from cube.model import commands as c
 from cube.model.cluster import ClusterSettings
 from cube.model.job import (

@@ -4,8 +4,6 @@ Each port is allocated once per host. Dynamic ports start at an offset derived f
 random seed.
 """
 
-from __future__ import annotations
-
 from cube.model.cluster import ClusterState, Node
 from cube.model.job import PortSpec, Protocol
 from cube.scheduler.filters import Context, dynamic_ports

@@ -1,7 +1,5 @@
 """Tests for preempting low-priority tasks when no node has room for a higher-priority task."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cube.model import commands as c

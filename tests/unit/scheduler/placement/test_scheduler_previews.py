@@ -1,7 +1,5 @@
 """Tests that previews give way to production, and get none of its protection."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

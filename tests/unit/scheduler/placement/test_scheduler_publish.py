@@ -1,7 +1,5 @@
 """Tests for published ports without a mesh, where a task binds the host port itself."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -3,8 +3,6 @@
 Each move starts the new task before stopping the old task.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

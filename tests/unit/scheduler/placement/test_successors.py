@@ -1,7 +1,5 @@
 """Tests that a serving task is stopped only if its replacement can start, and of low disks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

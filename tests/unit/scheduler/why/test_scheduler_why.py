@@ -1,7 +1,5 @@
 """Tests for the output of `cube why`, including the explanation of each placement filter."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

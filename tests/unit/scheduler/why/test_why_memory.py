@@ -1,7 +1,5 @@
 """Tests for how `cube why`, `cube ps` and `cube status` report OOM kills in running tasks."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.api.render_tasks import task_view

@@ -1,7 +1,5 @@
 """Tests for `cube why` on jobs whose tasks are running but unreachable."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.cluster import port_key

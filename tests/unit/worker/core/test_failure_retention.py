@@ -1,7 +1,5 @@
 """Tests for the choice of the failed attempts that a node keeps."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

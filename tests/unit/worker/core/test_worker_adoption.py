@@ -1,7 +1,5 @@
 """Tests for what happens to tasks when the agent restarts or the control plane is unavailable."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

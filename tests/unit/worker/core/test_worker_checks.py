@@ -1,7 +1,5 @@
 """Tests for how health checks determine a task's health and trigger restarts."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.model.job import (

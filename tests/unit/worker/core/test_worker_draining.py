@@ -1,7 +1,5 @@
 """Tests for the wait between a planned stop and the task's stop signal."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests for keeping tasks stopped during the final copy pass of a volume move."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

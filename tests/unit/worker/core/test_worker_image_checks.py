@@ -1,7 +1,5 @@
 """Tests for an image's own HEALTHCHECK, and for image digests that are no longer available."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests for task exits with an external cause, and for the messages derived from exit codes."""
 
-from __future__ import annotations
-
 import pytest
 
 from cube.model.ids import TaskId

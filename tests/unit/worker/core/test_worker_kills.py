@@ -1,7 +1,5 @@
 """Tests for reporting OOM kills in running tasks: promptly, in batches and for a limited time."""
 
-from __future__ import annotations
-
 import itertools
 
 from cube.model.lifecycle import Health, TaskState

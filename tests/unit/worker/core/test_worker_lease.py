@@ -3,8 +3,6 @@
 Such a task stops when no leader has acknowledged its node for the `lost_after` period.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from cube.model import commands as c

@@ -3,8 +3,6 @@
 They use the real state machine, worker and loop, with the fake driver and virtual time.
 """
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests for passing ulimits and disk limits to drivers, and for reporting why tasks exited."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cube.model.ids import TaskId

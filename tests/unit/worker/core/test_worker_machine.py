@@ -1,7 +1,5 @@
 """Tests for the exact instructions that the worker state machine returns for its inputs."""
 
-from __future__ import annotations
-
 import itertools
 
 import msgspec

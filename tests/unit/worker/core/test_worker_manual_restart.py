@@ -1,7 +1,5 @@
 """Tests for in-place task restarts that a user requests."""
 
-from __future__ import annotations
-
 from cube.model import commands as c
 from cube.model.job import RestartCondition, RestartPolicy
 from cube.model.lifecycle import RESTART_ASKED, Desired, TaskState

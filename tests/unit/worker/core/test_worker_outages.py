@@ -1,7 +1,5 @@
 """Tests for a node that gives up its tasks, with the real worker, state machine and scheduler."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for tasks that share the network namespace of another task's container."""
 
-from __future__ import annotations
-
 from cube.model import commands as c
 from cube.model.ids import TaskId
 from cube.model.job import DockerOptions, DriverName

@@ -1,7 +1,5 @@
 """Tests for building task start requests, deciding on restarts and tracking health checks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

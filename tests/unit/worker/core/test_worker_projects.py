@@ -1,7 +1,5 @@
 """Tests of how a worker treats the tasks of a job with its own `max_loss`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 
