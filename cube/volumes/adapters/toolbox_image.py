@@ -52,8 +52,11 @@ RESOLVER_LIBRARIES = ("libnss_files.so.2", "libnss_dns.so.2", "libresolv.so.2")
 ACCOUNTS = {"etc/passwd": b"root:x:0:0::/tmp:/bin/sh\n", "etc/group": b"root:x:0:\n"}
 LDD_TIMEOUT_S = 30
 DIGEST_CHARS = 16
+# The filter disables lazy imports (PEP 810), whose modules would be missing from the list.
 _LIST_MODULES = f"""
-import encodings.ascii, json, runpy, struct, sys, {MIRROR_MODULE}
+import sys
+sys.set_lazy_imports_filter(lambda *_: False)
+import encodings.ascii, json, runpy, struct, {MIRROR_MODULE}
 specs = [getattr(module, "__spec__", None) for module in sys.modules.values()]
 print(json.dumps([(s.parent, s.origin, s.cached) for s in specs if s and s.has_location]))
 """
