@@ -269,8 +269,8 @@ async def test_task_keeps_running_when_upgrade_deletes_source_files_of_its_super
     """
     old = tmp_path / "old-release"
     shutil.copytree(Path(PACKAGE_ROOT) / "cube/drivers/process", old / "cube/drivers/process")
-    for package in ("cube", "cube/drivers"):
-        (old / package / "__init__.py").touch()
+    for name in ("cube/__init__.py", "cube/newer_glibc.py", "cube/drivers/__init__.py"):
+        shutil.copy(Path(PACKAGE_ROOT) / name, old / name)
     monkeypatch.setattr("cube.drivers.process.spawning.PACKAGE_ROOT", str(old))
     wait = "while [ ! -e go ]; do sleep 0.01; done; echo late; exit 7"
     first = daemon_launch(rig, rig.launch(new_task_id()), wait)
