@@ -47,6 +47,20 @@ def client_context(ca_file: str | Path | None) -> ssl.SSLContext:
     return context
 
 
+def disable_strict_verification() -> None:
+    """Make this process's libraries accept the same certificates as `new_context` does.
+
+    requests and Apprise create their own contexts, with VERIFY_X509_STRICT. Chains, dates and host
+    names are still checked without it.
+    """
+    flags = vars(ssl.SSLContext)["verify_flags"]
+
+    def set_flags(context: ssl.SSLContext, value: int) -> None:
+        flags.fset(context, value & ~ssl.VERIFY_X509_STRICT)
+
+    ssl.SSLContext.verify_flags = flags.setter(set_flags)
+
+
 def unauthenticated_context() -> ssl.SSLContext:
     """Return a client context that accepts any certificate.
 

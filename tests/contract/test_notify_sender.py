@@ -14,7 +14,7 @@ from cube.notify.adapters.sender import TIMEOUT_S, ProcessSender
 from cube.ports.notify import Message
 from cube.sites.adapters.site_certificates import X509SiteCertificates
 from tests.support.ports import free_ports
-from tests.support.servers.receivers import mail_server, mail_url, webhook
+from tests.support.servers.receivers import mail_server, mail_url, webhook, webhook_with_private_ca
 
 MESSAGE = Message("[shop] n2 is down", "n2 is down\n  try: cube node show n2", "failure")
 
@@ -30,6 +30,15 @@ async def test_webhook_receives_the_message_and_its_refusal_is_reported() -> Non
         assert inbox.messages == [(MESSAGE.title, MESSAGE.body)]
         inbox.refusal = 403
         assert await sender.send("ops", MESSAGE) == SendFailure(SendError.REJECTED, 403)
+
+
+async def test_webhook_may_have_a_home_made_ca_but_must_match_its_certificate(
+    tmp_path: Path,
+) -> None:
+    with webhook_with_private_ca(tmp_path) as inbox:
+        assert await sender_to(f"jsons://127.0.0.1:{inbox.port}").send("ops", MESSAGE) is None
+        misnamed = sender_to(f"jsons://localhost:{inbox.port}")
+        assert await misnamed.send("ops", MESSAGE) == SendFailure(SendError.TLS)
 
 
 async def test_mail_server_receives_the_message_and_its_refusal_is_reported() -> None:

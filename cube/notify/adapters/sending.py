@@ -20,6 +20,7 @@ import msgspec
 from cube.model.notifications import SendError, SendFailure
 from cube.model.parsing.addresses import PORT_MAX
 from cube.ports.notify import Message
+from cube.tls import disable_strict_verification
 
 LIFETIME_S = 60  # ends the process if its agent dies before it can enforce a timeout
 # services that act on the node itself, or that need a key file
@@ -109,6 +110,7 @@ def _send(url: str, message: Message | None) -> SendFailure | None:
 
 def main() -> None:
     signal.alarm(LIFETIME_S)
+    disable_strict_verification()
     url, message = msgspec.json.decode(sys.stdin.buffer.read(), type=tuple[str, Message | None])
     with contextlib.redirect_stdout(sys.stderr):
         result = _send(url, message)

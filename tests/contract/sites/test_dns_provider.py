@@ -27,6 +27,7 @@ from tests.support.servers import hosted_dns
 from tests.support.servers.bind import ZONE, Bind
 from tests.support.servers.hosted_dns import IMITATIONS, Imitation
 from tests.support.servers.powerdns import TOKEN, PowerDns
+from tests.support.servers.receivers import webhook_with_private_ca
 from tests.support.virtual_time import VirtualClock
 
 SHOP, WWW, WILD = f"shop.{ZONE}", f"www.{ZONE}", f"*.{ZONE}"
@@ -256,6 +257,13 @@ async def test_wrong_settings_for_hosted_provider_are_explained_without_the_cred
     settings = replace(HOSTED, provider=provider)
     assert await failure_of(using(powerdns.credentials + line), settings) == expected
     assert capfd.readouterr() == ("", "")
+
+
+async def test_hosted_provider_may_have_a_home_made_ca(tmp_path: Path) -> None:
+    with webhook_with_private_ca(tmp_path) as server:
+        server.refusal = 401
+        provider = using(f"pdns_server=https://127.0.0.1:{server.port}\nauth_token={TOKEN}")
+        assert await failure_of(provider, HOSTED) == DnsFailure(DnsError.DENIED, "HTTP 401")
 
 
 async def test_hosted_name_has_an_address_after_every_step_of_a_change(powerdns: PowerDns) -> None:

@@ -48,7 +48,7 @@ class Pebble:
     ) -> None:
         self._log = directory / "pebble.log"
         port, management, dns, names = free_ports(4)
-        self.ca_pem = _write_server_certificate(directory, host)
+        self.ca_pem = write_server_certificate(directory, host)
         self.url = f"https://{host}:{port}/dir"
         self._management = f"https://{host}:{management}"
         config = {
@@ -114,7 +114,8 @@ class Pebble:
                 time.sleep(0.05)
 
     def _get(self, url: str) -> str:
-        context = ssl.create_default_context(cadata=self.ca_pem)
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.load_verify_locations(cadata=self.ca_pem)
         with urllib.request.urlopen(url, timeout=5, context=context) as answer:
             text: str = answer.read().decode()
             return text
@@ -171,8 +172,11 @@ class Site:
         self._server.server_close()
 
 
-def _write_server_certificate(directory: Path, host: str) -> str:
-    """Write server.pem and server.key, and return the certificate of the CA that signed them."""
+def write_server_certificate(directory: Path, host: str) -> str:
+    """Write server.pem and server.key, and return the certificate of the CA that signed them.
+
+    Like many that are made by hand, the CA lacks the key usage that RFC 5280 requires.
+    """
     ca_key, key = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
     ca_name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "a private authority")])
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, host)])

@@ -4,17 +4,21 @@ import contextlib
 import email
 import email.policy
 import json
+import os
 import ssl
 import threading
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 from typing import Any
+from unittest import mock
 
 from aiosmtpd.controller import Controller
 
 from tests.support.ports import free_ports
+from tests.support.servers.pebble import write_server_certificate
 
 
 @dataclass
@@ -50,6 +54,7 @@ def webhook(
             self.end_headers()
 
         def do_GET(self) -> None:
+            self.rfile.read(int(self.headers.get("Content-Length", 0)))
             inbox.pings.append(self.path)
             self.send_response(inbox.refusal or 200)
             self.end_headers()
@@ -65,6 +70,17 @@ def webhook(
             yield inbox
         finally:
             server.shutdown()
+
+
+@contextlib.contextmanager
+def webhook_with_private_ca(directory: Path) -> Iterator[Inbox]:
+    """Serve HTTPS with a home-made CA, which child processes that use requests trust meanwhile."""
+    authority = directory / "ca.pem"
+    authority.write_text(write_server_certificate(directory, "127.0.0.1"))
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(directory / "server.pem", directory / "server.key")
+    with mock.patch.dict(os.environ, REQUESTS_CA_BUNDLE=str(authority)), webhook(tls=tls) as inbox:
+        yield inbox
 
 
 @contextlib.contextmanager

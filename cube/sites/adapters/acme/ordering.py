@@ -41,6 +41,7 @@ from cube.sites.core.acme_interface import (
     Revocation,
     challenge_name,
 )
+from cube.tls import disable_strict_verification
 from cube.trust.adapters.authority import make_key
 
 REQUEST_TIMEOUT_S = 30
@@ -68,6 +69,7 @@ def main() -> None:
     An alarm signal limits the run time, even if the agent that started this process is killed.
     """
     signal.alarm(int(ORDER_TIMEOUT_S))
+    disable_strict_verification()
     order = msgspec.json.Decoder(Request).decode(sys.stdin.buffer.readline())
     _send(_handle_request(order))
 

@@ -13,6 +13,7 @@ import msgspec
 from cube.model.dns import RFC2136, DnsError, DnsSettings, parse_options
 from cube.sites.adapters.zones.zone import Zone, ZoneError
 from cube.sites.core.dns_interface import CALL_TIMEOUT_S, Change, Listing
+from cube.tls import disable_strict_verification
 
 
 def _open(settings: DnsSettings, options: dict[str, str]) -> Zone:
@@ -57,6 +58,7 @@ def _listings(
 def main() -> None:
     # Stop even if the agent is frozen or killed, because another leader may have taken over.
     signal.alarm(int(CALL_TIMEOUT_S) + 1)
+    disable_strict_verification()
     line = sys.stdin.buffer.readline()
     request = msgspec.json.decode(line, type=tuple[DnsSettings, bytes, list[Change]])
     agent, sys.stdout = sys.stdout.buffer, sys.stderr  # some providers print
