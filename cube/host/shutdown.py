@@ -35,6 +35,6 @@ async def is_host_shutting_down(
         with contextlib.suppress(ProcessLookupError):
             # Kill the whole process group, because child processes also hold the output pipe open.
             os.killpg(process.pid, signal.SIGKILL)
-        await process.wait()
+        await process.communicate()  # unlike wait(), this also waits for the pipe to close
         return False
     return answer.strip() == b"stopping"

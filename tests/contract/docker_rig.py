@@ -32,6 +32,10 @@ PROBE_S = 30
 TRAP_SIGTERM = "trap 'exit 0' TERM; "
 WAIT_FOREVER = "while :; do sleep 1000 & wait $!; done"
 
+# A forked child drops atexit's references. Without this one, it would stop its parent's engine.
+_UNTIL_EXIT = contextlib.ExitStack()
+atexit.register(_UNTIL_EXIT.close)
+
 
 def shell(launch: Launch, script: str) -> Launch:
     return msgspec.structs.replace(launch, command=("sh", "-c", script))
@@ -52,9 +56,7 @@ def engine_for_tests() -> str:
     if host := os.environ.get(ENGINE_ENV):
         add_image(host)
         return host
-    stack = contextlib.ExitStack()
-    atexit.register(stack.close)
-    return stack.enter_context(private_engine("--net", "bridge")).host
+    return _UNTIL_EXIT.enter_context(private_engine("--net", "bridge")).host
 
 
 class DockerRig:

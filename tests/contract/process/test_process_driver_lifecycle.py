@@ -221,7 +221,7 @@ async def run_and_kill_an_agent(rig: ProcessRig, launch: Launch) -> int:
         server.suspend()
     finally:
         agent.kill()
-        await agent.wait()
+        await agent.communicate()
 
     async def has_server_exited() -> bool:
         return not is_process(server.pid, started)
