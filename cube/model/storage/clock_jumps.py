@@ -52,3 +52,12 @@ class ClockJumps(msgspec.Struct, frozen=True):
             if setback.at_ms - setback.by_ms < backup_at_ms <= setback.at_ms:
                 backup_at_ms -= setback.by_ms
         return backup_at_ms
+
+    def reported_ms(self, backup_at_ms: int, latest_ms: int) -> int:
+        """Return a backup's time, corrected for a setback that came while it was being reported.
+
+        `latest_ms` is the latest time that the backup can have without such a setback.
+        """
+        if backup_at_ms <= latest_ms:
+            return backup_at_ms
+        return self.corrected_ms(backup_at_ms, after_setback_ms=0)

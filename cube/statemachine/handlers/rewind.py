@@ -50,7 +50,8 @@ def _instant_ms(
             return copy.at_ms if copy else 0
         case StartRestore():
             at_ms = request.until_ms or (backup.at_ms if backup else 0)
-            return state.storage.clock_jumps.earliest_ms(at_ms)
+            jumps = state.storage.clock_jumps
+            return jumps.earliest_ms(jumps.reported_ms(at_ms, operation.started_at_ms))
         case StartImport() if state.level >= LEVEL_0_7:
             return 0
         case StartUndo():

@@ -174,7 +174,7 @@ def corrected(state: ClusterState, entry: c.Entry, body: c.CorrectTime) -> Clust
         tasks=tasks,
         tasks_by_job=ids.finish(),
         volumes=immutables.Map((key, shift.map(inner)) for key, inner in state.volumes.items()),
-        storage=shift.of(_with_setback(state, ahead_ms)),
+        storage=shift.of(_with_setback(state, entry.at_ms, max(ahead_ms, body.setback_ms))),
         stored=shift.map(state.stored),
         certificates=shift.map(state.certificates),
         acme_challenges=shift.map(state.acme_challenges),
@@ -200,12 +200,12 @@ def _with_skip(state: ClusterState, body: c.CorrectTime) -> ClusterState:
     return msgspec.structs.replace(state, storage=storage)
 
 
-def _with_setback(state: ClusterState, ahead_ms: int) -> Storage:
+def _with_setback(state: ClusterState, to_ms: int, by_ms: int) -> Storage:
     """Record a jump back, which the times in the backup repository do not follow."""
     storage = state.storage
     if not state.settings.volumes.repository or state.level < LEVEL_0_7:
         return storage
-    setbacks = (*storage.clock_jumps.setbacks, ClockJump(state.now_ms, ahead_ms))
+    setbacks = (*storage.clock_jumps.setbacks, ClockJump(to_ms + by_ms, by_ms))
     jumps = msgspec.structs.replace(storage.clock_jumps, setbacks=setbacks[-SETBACKS_MAX:])
     return msgspec.structs.replace(storage, clock_jumps=jumps)
 

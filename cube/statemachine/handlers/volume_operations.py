@@ -729,6 +729,9 @@ def _record_backup(
     failure: VolumeFailure | None = None,
 ) -> None:
     node_id = request.source if request.kind is OperationKind.BACKUP else request.target
+    if backup is not None:
+        at_ms = draft.storage.clock_jumps.reported_ms(backup.at_ms, draft.now_ms)
+        backup = msgspec.structs.replace(backup, at_ms=at_ms)
     for name in request.names:
         data = draft.storage.data_of(node_id, name)
         data = msgspec.structs.replace(

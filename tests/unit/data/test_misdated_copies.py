@@ -7,6 +7,7 @@ from cube.data.protection.project_leases import needs_lease
 from cube.model import commands as c
 from cube.model.job import OnPartition
 from cube.model.levels import OLDEST_LEVEL
+from cube.model.outcome import Done
 from cube.model.storage.clock_jumps import SETBACKS_MAX, ClockJumps
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
@@ -14,11 +15,12 @@ from cube.model.storage.operations import (
     OperationStep,
     VolumeSettings,
 )
+from cube.model.storage.requests import StartRestore
 from cube.scheduler.failovers import next_step
 from tests.support.builders import Machine
 from tests.support.failovers import LEASE_MS, StandbyCluster, database
 from tests.support.scheduler.project_verdicts import MARIADB
-from tests.support.volume_operations import start
+from tests.support.volume_operations import data_on, start
 from tests.support.volumes import project_backups
 from tests.support.volumes.rewinds import SERVICES, Shop
 
@@ -145,6 +147,50 @@ def test_backup_is_known_to_lack_a_migration_that_a_setback_has_moved_before_it(
     jump(shop, -HOUR_MS)
     restore(shop, backup_at_ms)
     assert shop.live_groups() == {"db", "mail", "migrate"}
+
+
+@pytest.mark.parametrize("setback_ms", [70_000, HOUR_MS])
+@pytest.mark.parametrize("is_replay", [False, True], ids=["backup", "point in time"])
+def test_restore_repeats_a_later_migration_if_the_clocks_are_set_back_meanwhile(
+    is_replay: bool, setback_ms: int
+) -> None:
+    shop = Shop(MARIADB)
+    shop.do(c.ChangeSettings(volumes=VolumeSettings(repository="/backups")))
+    jump(shop, HOUR_MS)
+    backup = BackupRecord(snapshot="snapshot", at_ms=shop.now_ms)
+    migrate(shop)
+    node = shop.node(shop.primary)
+    request = StartRestore(
+        id="first1",
+        names=("shop_tables",),
+        source=node,
+        target=node,
+        snapshot=backup.snapshot,
+        until_ms=backup.at_ms if is_replay else 0,
+    )
+    assert shop.do(request) == Done()
+    jump(shop, -setback_ms)
+    shop.now_ms += 2 * setback_ms
+    shop.do(AdvanceVolumeOperation(request.id, OperationStep.DONE, backup=backup))
+    assert shop.live_groups() == {"db", "mail", "migrate"}
+
+
+@pytest.mark.parametrize("kind", ["backup", "restore"])
+@pytest.mark.parametrize("is_read_first", [False, True])
+def test_backup_that_is_reported_after_a_setback_has_its_true_age(
+    kind: str, is_read_first: bool
+) -> None:
+    cluster = StandbyCluster()
+    cluster.do(c.ChangeSettings(volumes=VolumeSettings(repository="/backups")))
+    jump(cluster, HOUR_MS)
+    assert start(cluster, kind, "a", "a") == Done()
+    cluster.now_ms += 5_000  # the log has no entry as late as the backup
+    before_ms = cluster.now_ms
+    jump(cluster, -HOUR_MS)
+    backup = BackupRecord(snapshot="snapshot", at_ms=before_ms if is_read_first else cluster.now_ms)
+    cluster.now_ms += 20_000
+    cluster.do(AdvanceVolumeOperation("first1", OperationStep.DONE, backup=backup))
+    assert data_on(cluster, "a").backup == replace(backup, at_ms=cluster.now_ms - 20_000)
 
 
 def test_migration_is_not_repeated_for_a_backup_from_after_a_jump() -> None:
