@@ -232,10 +232,14 @@ class Ledger:
     def on_destroyed(self, host: Host, data: Data) -> None:
         """Check a copy that Cube is deleting or overwriting."""
         name = data.lineage
-        self._causes.pop(id(data), None)
+        _, cause = self._causes.pop(id(data), (data, ""))
         if name not in self.current or not data.is_whole:
             return
-        only_here = set(records_of(data)) & self._given_up.union(self.current[name].records)
+        wanted = set(self.current[name].records)
+        # A restored copy that was never written to holds only what its backup holds.
+        if cause != RESTORE:
+            wanted |= self._given_up
+        only_here = wanted.intersection(records_of(data))
         for _, other in self._copies(name):
             if other is not data:
                 only_here.difference_update(records_of(other))

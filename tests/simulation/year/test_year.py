@@ -70,6 +70,11 @@ def test_ledger_accepts_a_confirmed_restore_whose_first_write_follows_a_reboot()
     assert code == 0, report
 
 
+def test_ledger_lets_a_failed_restore_delete_what_it_read_from_a_backup() -> None:
+    code, _, report = simulate("--year", "--months", 1, "--seed", 44119)
+    assert code == 0, report
+
+
 def test_setback_of_an_idle_clusters_clocks_makes_no_copy_look_newer() -> None:
     code, _, report = simulate("--year", "--months", 1, "--seed", 42745)
     assert code == 0, report
