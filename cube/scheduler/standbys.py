@@ -194,16 +194,17 @@ def _is_good(
         # Some of a node's attributes are unknown while its engine is down.
         is_unknown = bool(target.engine_down_at_ms)
         return is_unknown or not lasting_obstacles(state, volume_set, target, now_ms)
+    jumps = state.storage.clock_jumps
     if (stream := standby.stream) is not None:
         is_away = target.status is not NodeStatus.READY or target.drain_deadline_ms is not None
         is_failing = standby.failures >= MISSED_ROUNDS_MAX and not stream.refusal
         if is_away or is_failing:  # a host that is being rebooted is back before a new copy is made
             since_ms = target.status_at_ms if standby.in_sync else stream.since_ms
             since_ms = max(since_ms, standby.assigned_at_ms)
-            is_recent = now_ms - since_ms < STREAM_REPLACE_AFTER_MS
+            is_recent = jumps.elapsed_ms(since_ms, now_ms) < STREAM_REPLACE_AFTER_MS
             return is_recent or (standby.in_sync and target.status is NodeStatus.READY)
     elif target.status is not NodeStatus.READY:
-        absent_ms = now_ms - target.status_at_ms
+        absent_ms = jumps.elapsed_ms(target.status_at_ms, now_ms)
         if absent_ms >= _absence_ms_max(state, volume_set, standby):
             return False
     source = state.nodes.get(volume_set.node_id)
@@ -211,7 +212,7 @@ def _is_good(
     if failure and failure.code not in _SOURCE_FAULTS and standby.failures >= MISSED_ROUNDS_MAX:
         interval_ms = protection_of(state, volume_set).interval_ms
         due_ms = 0 if standby.copy is None else standby.copy.complete_until_ms(now_ms) + interval_ms
-        if now_ms - max(due_ms, standby.assigned_at_ms) >= REPLACE_AFTER_MS:
+        if jumps.elapsed_ms(max(due_ms, standby.assigned_at_ms), now_ms) >= REPLACE_AFTER_MS:
             return False
     return not lasting_obstacles(state, volume_set, target, now_ms)
 
@@ -240,7 +241,8 @@ def _has_hiccup(state: ClusterState, volume_set: VolumeSet, target: Node, now_ms
         times_ms.append(target.engine_down_at_ms)
     if target.status is NodeStatus.SUSPECT:
         times_ms.append(target.status_at_ms)
-    return any(now_ms - at_ms < HICCUP_MS for at_ms in times_ms)
+    jumps = state.storage.clock_jumps
+    return any(jumps.elapsed_ms(at_ms, now_ms) < HICCUP_MS for at_ms in times_ms)
 
 
 def lasting_obstacles(

@@ -12,13 +12,16 @@ from cube.model.storage.clock_jumps import SETBACKS_MAX, ClockJumps
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
     BackupRecord,
+    FailureCode,
     OperationStep,
     VolumeSettings,
 )
 from cube.model.storage.requests import StartRestore
+from cube.model.storage.standbys import MISSED_ROUNDS_MAX
 from cube.scheduler.failovers import next_step
+from cube.scheduler.standbys import standby_target
 from tests.support.builders import Machine
-from tests.support.failovers import LEASE_MS, StandbyCluster, database
+from tests.support.failovers import LEASE_MS, StandbyCluster, database, postgres
 from tests.support.scheduler.project_verdicts import MARIADB
 from tests.support.volume_operations import data_on, start
 from tests.support.volumes import project_backups
@@ -86,6 +89,29 @@ def test_outage_counts_towards_the_age_of_a_copy() -> None:
     cluster.now_ms += HOUR_MS
     cluster.do(c.CorrectTime(cluster.term, -HOUR_MS))
     assert not fails_over(cluster)
+
+
+@pytest.mark.parametrize(("waited_ms", "target"), [(10_000, "b"), (HOUR_MS // 2, "c")])
+@pytest.mark.parametrize("fault", ["rounds fail", "node is down", "replica's node is down"])
+def test_only_the_true_length_of_a_fault_decides_whether_a_standby_is_replaced(
+    fault: str, waited_ms: int, target: str
+) -> None:
+    if fault == "replica's node is down":
+        cluster = StandbyCluster(postgres(), target="")
+        assert cluster.assign_standby("b") == Done()
+    else:
+        cluster = StandbyCluster()
+    cluster.down("d")
+    if fault == "rounds fail":
+        for _ in range(MISSED_ROUNDS_MAX):
+            cluster.round(FailureCode.TRANSFER)
+    else:
+        cluster.down("b")
+    jump(cluster, HOUR_MS)
+    cluster.now_ms += waited_ms
+    chosen = standby_target(cluster.state, cluster.volume_set(), cluster.now_ms)
+    assert chosen is not None
+    assert chosen.name == target
 
 
 def test_project_keeps_its_leases_when_the_clocks_jump_ahead() -> None:
