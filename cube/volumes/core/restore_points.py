@@ -10,6 +10,8 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from cube.data.recovery.project_backups import project_records, project_sets
 from cube.data.recovery.volume_options import archives_wal, has_options
 from cube.data.specs.plan import is_joined
@@ -60,6 +62,17 @@ class Point(NamedTuple):
     earliest_ms: int  # the time of the point's oldest copy of a project volume
     is_together: bool  # whether the volumes are from one instant or one project backup
     is_foreign: bool  # see BackupView
+
+
+def with_corrected_times(
+    state: ClusterState, snapshots: Sequence[VolumeSnapshot]
+) -> list[VolumeSnapshot]:
+    """Return the repository's backups, oldest first, with their times corrected for setbacks."""
+    jumps = state.storage.clock_jumps
+    dated = (
+        replace(one, at_ms=jumps.corrected_ms(one.at_ms, one.after_setback_ms)) for one in snapshots
+    )
+    return sorted(dated, key=lambda snapshot: snapshot.at_ms)
 
 
 def sources_of(

@@ -28,7 +28,14 @@ from cube.ports.cluster import MemberStats
 from cube.ports.volumes import VolumeSnapshot
 from cube.scheduler.filters import is_suitable_for
 from cube.statemachine.handlers.verifications import can_isolate, refusal
-from cube.volumes.core.restore_points import Pick, Source, best_point, restore_points, sources_of
+from cube.volumes.core.restore_points import (
+    Pick,
+    Source,
+    best_point,
+    restore_points,
+    sources_of,
+    with_corrected_times,
+)
 
 HOUR_MS = 3_600_000
 INTERVAL_MS = 7 * 24 * HOUR_MS
@@ -132,7 +139,7 @@ def plan_restore(
     state: ClusterState, job: Job, test: RestoreTest, snapshots: Sequence[VolumeSnapshot]
 ) -> Restore:
     """Choose the backup that `cube volume restore` would. Raise VolumeFailed if it is incomplete."""
-    sources = list(sources_of(state, job.name, snapshots))
+    sources = list(sources_of(state, job.name, with_corrected_times(state, snapshots)))
     if not (points := [point for point in restore_points(state, sources) if not point.is_foreign]):
         recorded = (one.data.name for one in sources if one.data.backup and not one.snapshots)
         if vanished := next(recorded, ""):

@@ -18,8 +18,10 @@ from cube.model.storage.operations import (
 )
 from cube.model.storage.requests import StartRestore
 from cube.model.storage.standbys import MISSED_ROUNDS_MAX
+from cube.model.storage.verifications import RestoreTest
 from cube.scheduler.failovers import next_step
 from cube.scheduler.standbys import standby_target
+from cube.volumes.core.verification import plan_restore
 from tests.support.builders import Machine
 from tests.support.failovers import LEASE_MS, StandbyCluster, database, postgres
 from tests.support.scheduler.project_verdicts import MARIADB
@@ -240,3 +242,20 @@ async def test_restore_prefers_the_newest_backup_to_one_from_a_fast_clock(later_
     cluster.now_ms += later_ms
     await cluster.begin(f"restore {files} --as copy --node b -y")
     assert cluster.parts()[files].snapshot == "b" * 64
+
+
+def test_verification_ignores_the_gap_after_an_older_backup_from_a_fast_clock() -> None:
+    cluster = project_backups.Shop()
+    jump(cluster, HOUR_MS)
+    misdated = cluster.backup("a", project_backups.DB, 3_600 + 100)
+    jump(cluster, -HOUR_MS)
+    [setback] = cluster.state.storage.clock_jumps.setbacks
+    backups = [
+        cluster.backup("b", project_backups.DB, 110, 150, after_setback_ms=setback.at_ms),
+        cluster.backup("f", project_backups.FILES, 120, after_setback_ms=setback.at_ms),
+        replace(misdated, wal=replace(misdated.wal, is_cut=True)),
+    ]
+    job = cluster.state.job_named("shop")
+    assert job is not None
+    test = RestoreTest(id="abcdef12", node_id=cluster.node("b"), started_at_ms=cluster.now_ms)
+    assert plan_restore(cluster.state, job, test, backups).at_ms == backups[1].at_ms

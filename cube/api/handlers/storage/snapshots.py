@@ -15,6 +15,7 @@ from cube.model.job import DriverName
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage.operations import FailureCode, VolumeFailure
 from cube.ports.volumes import VolumeSnapshot
+from cube.volumes.core.restore_points import with_corrected_times
 
 SNAPSHOTS_TIMEOUT_S = 20  # shorter than a client's timeout, so that the user learns the cause
 
@@ -38,12 +39,7 @@ async def read_snapshots(call: Call, name: str, prefix: str = "") -> list[Volume
     )
     if listing.failure is not None:
         raise VolumeFailed(listing.failure.code, listing.failure.detail)
-    jumps = call.state.storage.clock_jumps
-    dated = (
-        msgspec.structs.replace(one, at_ms=jumps.corrected_ms(one.at_ms, one.after_setback_ms))
-        for one in listing.snapshots
-    )
-    return sorted(dated, key=lambda snapshot: snapshot.at_ms)
+    return with_corrected_times(call.state, listing.snapshots)
 
 
 async def list_snapshots(call: Call) -> Reply[SnapshotListing]:
