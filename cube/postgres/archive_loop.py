@@ -26,6 +26,7 @@ from cube.postgres.core.archive import (
     is_clock_behind,
     needs_base,
     next_piece,
+    window_end_ms,
 )
 from cube.volumes.context import NodeContext
 from cube.volumes.core.moves import backup_owner
@@ -193,8 +194,7 @@ class _Archiver:
             try:
                 if clock.monotonic_ms() >= tidy_at_ms:
                     tidy_at_ms = clock.monotonic_ms() + TIDY_MS
-                    expired = expired_pieces(await self._read(), clock.now_ms())
-                    await within(FORGET_TIMEOUT_S, self._store.forget(expired))
+                    await self._tidy()
                 if self._is_on and not self._is_prepared:  # a restore may have reset its settings
                     self._is_prepared = await self._store.prepare()
                 is_first = self._is_on and self._uploaded is None
@@ -232,6 +232,12 @@ class _Archiver:
                 self._backup = backup
                 _log.debug("wal_archived volume=%s files=%d", self._name, len(files))
             return position
+
+    async def _tidy(self) -> None:
+        archive = await self._read()
+        now_ms = self._loop.node.clock.now_ms()
+        end_ms = window_end_ms(archive, now_ms) if self._is_on else now_ms
+        await within(FORGET_TIMEOUT_S, self._store.forget(expired_pieces(archive, end_ms)))
 
     async def _read(self) -> Archive:
         async with self._uploading:

@@ -15,7 +15,7 @@ from cube.ports.volumes import VolumeDisk, VolumeSnapshot
 from cube.volumes.context import NodeContext
 from cube.volumes.core import backup_schedule as schedule
 from cube.volumes.core.moves import space_needed_bytes
-from cube.volumes.core.retention import expired_backups
+from cube.volumes.core.retention import expired_backups, settled_backups
 
 POLL_S = 5.0
 # A check starts after it has been due for this long, so that it does not lock the repository right
@@ -104,7 +104,8 @@ class BackupScheduleLoop:
             else:
                 stage = CheckStage.PRUNE
             backups = [other for other in backups if failed.isdisjoint(other.snapshot.series)]
-            await repository.forget(expired_backups(self._node.state, backups))
+            settled = settled_backups(backups, state.now_ms)
+            await repository.forget(expired_backups(self._node.state, settled))
             await repository.prune()
         except VolumeFailed as error:
             failure = failure or error.failure

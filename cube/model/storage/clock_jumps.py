@@ -3,6 +3,8 @@
 import msgspec
 
 SETBACKS_MAX = 16
+# Not every jump is noticed. Clocks that are ahead for less than this expire no backup early.
+FAST_CLOCK_GRACE_MS = 86_400_000
 
 
 class ClockJump(msgspec.Struct, frozen=True):

@@ -22,6 +22,7 @@ from typing import Annotated, NamedTuple
 
 import msgspec
 
+from cube.model.storage.clock_jumps import FAST_CLOCK_GRACE_MS
 from cube.ports.volumes import VolumeSnapshot, WalSpan
 
 WINDOW_MS = 7 * 86_400_000
@@ -255,6 +256,13 @@ def has_gap(archive: Archive, chain: str, now_ms: int) -> bool:
         return False
     pieces = _pieces_of(archive, chain)
     return not pieces or pieces[-1] not in _continuing(archive, bases[-1])
+
+
+def window_end_ms(archive: Archive, now_ms: int) -> int:
+    """Return the time to expire a growing archive by, which follows a jump of the clocks late."""
+    parts: list[Base | Piece] = [*archive.bases, *archive.pieces]
+    ends_ms = (part.at_ms + FAST_CLOCK_GRACE_MS for part in parts)
+    return max((end_ms for end_ms in ends_ms if end_ms <= now_ms), default=now_ms)
 
 
 def expired_pieces(archive: Archive, now_ms: int) -> list[str]:

@@ -15,6 +15,7 @@ from cube.data.volumes.sets import sets_on
 from cube.model.cluster import ClusterState
 from cube.model.job import VolumeOptions
 from cube.model.lifecycle import NodeStatus
+from cube.model.storage.clock_jumps import FAST_CLOCK_GRACE_MS
 from cube.ports.volume_backups import Retention, StoredBackup
 from cube.volumes.core.backup_schedule import series_of
 from cube.volumes.core.owners import changed_owners
@@ -28,12 +29,20 @@ def retention_of(options: VolumeOptions) -> Retention:
     return Retention(options.keep_daily, options.keep_weekly, options.keep_monthly)
 
 
+def settled_backups(backups: Sequence[StoredBackup], now_ms: int) -> list[StoredBackup]:
+    """Return the backups that are old enough for retention to consider.
+
+    Ages are relative to the newest of them, so one from a fast clock would expire all the others.
+    """
+    return [one for one in backups if one.snapshot.at_ms <= now_ms - FAST_CLOCK_GRACE_MS]
+
+
 def expired_backups(state: ClusterState, backups: Sequence[StoredBackup]) -> list[str]:
     """Return the ids of the backups that may be deleted. `backups` is sorted oldest first.
 
     A volume set's backups never expire while its node is not ready or no job mounts it, because
     they may then be the only data. Neither do backups that were made for another application.
-    The parts of a project's backup expire together.
+    A volume's last backup is kept whatever its date. The parts of a project's backup expire together.
     """
     by_series: dict[frozenset[tuple[str, str]], list[StoredBackup]] = defaultdict(list)
     for backup in backups:
@@ -57,6 +66,8 @@ def expired_backups(state: ClusterState, backups: Sequence[StoredBackup]) -> lis
             needed = {backup.snapshot.id for backup in whole}
             needed.difference_update(expired([*whole, group[-1]], retention))
             ids += [id_ for id_ in expired(group, retention) if id_ not in needed]
+    last = {data.backup.snapshot for data in state.storage.data.values() if data.backup}
+    ids = [id_ for id_ in ids if id_ not in last]
     batches = {backup.snapshot.id: backup.snapshot.batch for backup in backups}
     kept = {batches[id_] for id_ in batches.keys() - ids} - {""}
     return [id_ for id_ in ids if batches[id_] not in kept]

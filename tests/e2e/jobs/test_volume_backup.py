@@ -87,6 +87,7 @@ def test_backup_trial_and_prune_run_by_themselves_and_report_a_damaged_repositor
         tag = f"--tag=volume:trial_data@{node['id']}"
         s3.restic("backup", tag, "--time=2020-01-01 00:00:00", __file__)
         [expired] = json.loads(s3.restic("snapshots", "--json"))
+        s3.restic("backup", tag, "--time=2021-01-01 00:00:00", __file__)
         for name, value in (("password", PASSWORD), ("credentials", CREDENTIALS)):
             (tmp_path / name).write_text(value)
             cluster.cube("secret", "set", f"backup/{name}", str(tmp_path / name))
@@ -96,8 +97,9 @@ def test_backup_trial_and_prune_run_by_themselves_and_report_a_damaged_repositor
             return kind in cluster.nodes[0].read("/v1/events?follow=false&tail=100").decode()
 
         wait_for("a check has passed", lambda: has_event("repository_check_done"), SCHEDULE_WAIT_S)
-        [kept] = json.loads(s3.restic("snapshots", "--json", "--no-lock", tag))
-        assert kept["id"] != expired["id"]
+        kept = json.loads(s3.restic("snapshots", "--json", "--no-lock", tag))
+        assert len(kept) == 2  # today's backup is too new to expire that of 2021
+        assert expired["id"] not in {snapshot["id"] for snapshot in kept}
         assert "weekly" not in cluster.cube("status").stdout
 
         for pack in (s3.root / "backups/data").glob("*/*"):

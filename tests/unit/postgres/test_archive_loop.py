@@ -34,11 +34,18 @@ from tests.support.volumes.streams import Streaming
 SEGMENT = 16 << 20
 
 
+class JumpingClock(VirtualClock):
+    jump_ms = 0
+
+    def now_ms(self) -> int:
+        return super().now_ms() + self.jump_ms
+
+
 class Store:
     """A server that keeps only its last segments, and a repository."""
 
     def __init__(self, timeline: str) -> None:
-        self.clock, self.chain = VirtualClock(), f"{timeline}.7"
+        self.clock, self.chain = JumpingClock(), f"{timeline}.7"
         self.segment, self.commits = 1, 0
         self.kept_segments = 1
         self.clock_error_ms = 0  # the server's, compared with cluster time
@@ -228,6 +235,22 @@ async def test_pieces_that_later_ones_repeat_are_forgotten_every_hour() -> None:
         assert len(store.pieces) > 50
         await asyncio.sleep(60)
         assert len(store.pieces) == 2
+
+
+@virtual
+async def test_wal_is_kept_for_a_day_after_the_clocks_have_jumped_ahead() -> None:
+    async with archiving() as store:
+        store.kept_segments = 6
+        for _ in range(3):
+            await asyncio.sleep(600)
+            store.segment += 5  # completes a piece
+        await asyncio.sleep(600)
+        before_ms = store.clock.now_ms() - 1_800_000
+        store.clock.jump_ms = 30 * 86_400_000
+        await asyncio.sleep(23 * 3600)
+        assert replay_to(await store.read(), before_ms)
+        await asyncio.sleep(3 * 3600)
+        assert not replay_to(await store.read(), before_ms)
 
 
 @virtual

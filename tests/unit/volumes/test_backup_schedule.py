@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+from collections.abc import Sequence
 from unittest.mock import AsyncMock, MagicMock
 
 import pytest
@@ -35,6 +36,7 @@ from cube.volumes import backup_runners
 from cube.volumes.backup_schedule_loop import BackupScheduleLoop
 from cube.volumes.core import backup_schedule as schedule
 from cube.volumes.core.backup_schedule import MINUTE_MS
+from cube.volumes.core.retention import DAY_MS
 from tests.fakes.scheduler_cluster import Cluster
 from tests.support.virtual_time import run_virtual
 from tests.support.volume_operations import node_context
@@ -248,6 +250,40 @@ async def test_files_that_fail_a_trial_restore_do_not_keep_other_backups_from_ex
     assert (result.stage, result.volume) == (CheckStage.RESTORE, "data")
     assert result.failure is not None
     repository.forget.assert_awaited_once_with(["other"])
+
+
+async def expired_days(cluster: Cluster, days: Sequence[int], today: int) -> list[int]:
+    """Run a check on that day, with a backup from each of `days`, and return those that expire."""
+    stored = [
+        StoredBackup(replace(STORED.snapshot, id=str(day), at_ms=day * DAY_MS), {}) for day in days
+    ]
+    repository = AsyncMock(**{"backups.return_value": stored})
+    await check(replace(cluster.state, now_ms=today * DAY_MS), repository)
+    return sorted(map(int, repository.forget.await_args.args[0]))
+
+
+@pytest.mark.parametrize(
+    ("later", "today", "expired"),
+    [
+        pytest.param([], 12, [1, 2, 3], id="the clocks are right"),
+        pytest.param([400], 400, [1, 2, 3], id="the clocks are a year ahead"),
+        pytest.param([400], 12, [1, 2, 3], id="the clocks were a year ahead"),
+        pytest.param([400, 401], 401, [*range(12)], id="a year has really passed"),
+    ],
+)
+async def test_backup_from_a_fast_clock_expires_no_others(
+    later: list[int], today: int, expired: list[int]
+) -> None:
+    # Day 0 begins a month, and day 4 a week.
+    assert await expired_days(running(spec("data")), [*range(12), *later], today) == expired
+
+
+async def test_last_backup_does_not_expire_if_a_slow_clock_has_dated_it() -> None:
+    cluster = running(spec("data"))
+    record = BackupRecord(snapshot="1", at_ms=DAY_MS)
+    id_ = start(cluster, OperationKind.BACKUP)
+    cluster.do(AdvanceVolumeOperation(id_, OperationStep.DONE, backup=record))
+    assert await expired_days(cluster, [0, 1, 400], today=402) == [0]
 
 
 @pytest.mark.parametrize(
