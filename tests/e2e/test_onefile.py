@@ -3,10 +3,12 @@
 import contextlib
 import gzip
 import hashlib
+import json
 import os
 import re
 import shutil
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -33,6 +35,11 @@ LOAD_COMMANDS = (
     "[importlib.import_module(one.name) "
     'for one in pkgutil.walk_packages(cube.cli.__path__, "cube.cli.")]'
 )
+PRINT_API = (
+    "from cube.api.openapi.document import document; from cube.api.routes import ROUTES; "
+    "import json; print(json.dumps(document(ROUTES), sort_keys=True))"
+)
+PRINT_ANNOTATIONS = "from cube.model.units import format_duration as f; print(f.__annotations__)"
 DNS_OPTIONS = {
     "rfc2136": "server=127.0.0.1:9 key_name=cube key_secret=c2VjcmV0",
     "powerdns": "pdns_server=http://127.0.0.1:9 auth_token=secret",
@@ -78,6 +85,16 @@ def host(built: Path, tmp_path: Path, request: pytest.FixtureRequest) -> Iterato
     shutil.copy(built, root.root / "bin" / "cube")
     yield root
     root.end()
+
+
+def test_hosts_drop_annotations_except_those_that_describe_the_api(host: CleanRoot) -> None:
+    host.run("cube version")
+    python = "/opt/cube/*/bin/cube-python -IS -c"
+    assert host.run(f"{python} '{PRINT_ANNOTATIONS}'") == "{}\n"
+    on_host = json.loads(host.run(f"{python} '{PRINT_API}'"))
+    in_source = json.loads(subprocess.check_output([sys.executable, "-c", PRINT_API]))
+    del on_host["info"]["version"], in_source["info"]["version"]
+    assert on_host == in_source
 
 
 @pytest.mark.docker

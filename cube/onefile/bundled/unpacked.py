@@ -6,14 +6,17 @@ The file's shell header runs this with the Python that it has just unpacked:
     -m unpacked tidy BASE NAME          deletes other versions in BASE that no process runs from
 """
 
+import ast
 import contextlib
 import ctypes
 import gc
+import importlib.util
+import marshal
 import os
-import py_compile
 import re
 import shutil
 import sys
+from pathlib import Path
 
 # Prefix of temporary directories. The full name is `.new-VERSION.PID`, where PID is the process
 # that is unpacking or deleting the directory.
@@ -21,6 +24,7 @@ NEW = ".new-"
 # matches the directory names returned by building.assemble()
 VERSION = r"[0-9][0-9A-Za-z.+_-]*-[0-9a-f]{12}"
 COMPILERS_MAX = 4  # processes
+UNCHECKED_HASH = (1).to_bytes(4, "little")  # the flags of a .pyc file; see PEP 552
 ARM_RESTIC_GLIBC = (2, 34)  # restic for ARM is Debian's, which is not a static program
 
 
@@ -47,12 +51,7 @@ def settle(base: str, name: str, new: str) -> None:
 
 def _compile(library: str) -> None:
     """Compile all modules now, because the users who import them may be unable to write here."""
-    sources = [
-        f"{directory}/{name}"
-        for directory, _, names in os.walk(library)
-        for name in names
-        if name.endswith(".py")
-    ]
+    sources = list(Path(library).rglob("*.py"))
     count = min(len(os.sched_getaffinity(0)), COMPILERS_MAX)
     # Fork by hand, because multiprocessing needs /dev/shm.
     children = []
@@ -63,14 +62,40 @@ def _compile(library: str) -> None:
         gc.disable()
         try:
             for source in sources[share::count]:
-                unchecked = py_compile.PycInvalidationMode.UNCHECKED_HASH
-                py_compile.compile(source, doraise=True, invalidation_mode=unchecked)
+                _compile_module(source, source.relative_to(library).parts[1:-1])
         except OSError as error:
             sys.exit(error.strerror)
         sys.exit(0)
     statuses = [os.waitpid(child, 0)[1] for child in children]
     if any(statuses):
         sys.exit("cannot compile Cube")
+
+
+def _compile_module(path: Path, package: tuple[str, ...]) -> None:
+    source = path.read_bytes()
+    tree = None
+    if package[:1] == ("cube",):
+        tree = ast.parse(source)
+        # The OpenAPI document is made from the handlers' return types.
+        _drop_annotations(tree.body, keeps_returns=package[:2] == ("cube", "api"))
+    code = compile(tree or source, path, "exec")
+    header = importlib.util.MAGIC_NUMBER + UNCHECKED_HASH + importlib.util.source_hash(source)
+    target = Path(importlib.util.cache_from_source(path))
+    target.parent.mkdir(exist_ok=True)
+    target.write_bytes(header + marshal.dumps(code))
+
+
+def _drop_annotations(body: list[ast.stmt], *, keeps_returns: bool) -> None:
+    """Remove the annotations of functions and methods, which would take 7 MB in every agent."""
+    for statement in body:
+        if isinstance(statement, ast.ClassDef):
+            _drop_annotations(statement.body, keeps_returns=keeps_returns)
+        elif isinstance(statement, ast.FunctionDef | ast.AsyncFunctionDef):
+            if not keeps_returns:
+                statement.returns = None
+            for child in ast.iter_child_nodes(statement.args):
+                if isinstance(child, ast.arg):
+                    child.annotation = None
 
 
 def _drop_unusable_restic(path: str) -> None:
