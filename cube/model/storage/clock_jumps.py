@@ -3,7 +3,7 @@
 import msgspec
 
 SETBACKS_MAX = 16
-# Not every jump is noticed. Clocks that are ahead for less than this expire no backup early.
+# How long the clocks can be ahead before backups start to expire early. Not every jump is noticed.
 FAST_CLOCK_GRACE_MS = 86_400_000
 
 

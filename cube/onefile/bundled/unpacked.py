@@ -86,7 +86,7 @@ def _compile_module(path: Path, package: tuple[str, ...]) -> None:
 
 
 def _drop_annotations(body: list[ast.stmt], *, keeps_returns: bool) -> None:
-    """Remove the annotations of functions and methods, which would take 7 MB in every agent."""
+    """Remove the annotations of functions and methods. Keeping them costs every agent 7 MB."""
     for statement in body:
         if isinstance(statement, ast.ClassDef):
             _drop_annotations(statement.body, keeps_returns=keeps_returns)

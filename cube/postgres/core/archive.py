@@ -259,7 +259,7 @@ def has_gap(archive: Archive, chain: str, now_ms: int) -> bool:
 
 
 def window_end_ms(archive: Archive, now_ms: int) -> int:
-    """Return the time to expire a growing archive by, which follows a jump of the clocks late."""
+    """Return the end of the restore window, which trails a forward jump of the clocks by a day."""
     parts: list[Base | Piece] = [*archive.bases, *archive.pieces]
     ends_ms = (part.at_ms + FAST_CLOCK_GRACE_MS for part in parts)
     return max((end_ms for end_ms in ends_ms if end_ms <= now_ms), default=now_ms)
