@@ -32,7 +32,7 @@ from tests.support.waiting import until
 ID = "stand1"
 COPY, LOG = f"{ID}-a", f"{ID}-a-log"
 MIB = 1 << 20
-BUSY = "cd /data; touch busy; while :; do echo x 1<>hot; done"
+BUSY = "cd /data; exec 3<>hot; echo x >&3; touch busy; while :; do echo x 1<>hot; done"
 
 
 class Pair:
@@ -237,6 +237,8 @@ async def test_round_freezes_only_for_a_file_that_keeps_changing(real: RealPair)
 
     writer = real.start_writer(BUSY)
     await until((real.source / "busy").exists)
+    # Until Cube has found that the file is open, a brief stall of its writer avoids the freeze.
+    await real.round()
     result = await real.round()
     assert result.freeze_ms > 0
     assert 0 < result.sent_bytes < MIB // 10

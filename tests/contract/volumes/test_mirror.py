@@ -173,6 +173,27 @@ def test_capture_without_a_freeze_shows_its_instant_or_fails(
     assert results == {False, True}
 
 
+def test_frozen_capture_fails_if_another_process_writes_while_a_file_is_staged(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _, passes = local_copy(tmp_path)
+    passes.catch_up()
+    table = tmp_path / "volumes/db/table"
+    table.write_text("old")
+    copy_contents = files.copy_contents
+
+    def copy_and_write(original: int, target: int, spare_bytes: int) -> None:
+        copy_contents(original, target, spare_bytes)
+        table.write_text("new")
+
+    with monkeypatch.context() as context:
+        context.setattr(files, "copy_contents", copy_and_write)
+        assert not passes.capture_frozen()
+    assert passes.capture_frozen()
+    passes.send_capture()
+    assert (tmp_path / "staging/db/table").read_text() == "new"
+
+
 def test_renaming_a_directory_while_it_is_copied_preserves_modification_times(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -21,6 +21,7 @@ from cube.model.errors import VolumeFailed
 from cube.model.ids import TaskId
 from cube.model.storage.operations import FailureCode, VolumeFailure
 from cube.volumes.adapters import staging
+from cube.volumes.mirror import sender
 from tests.contract.volumes.backup_rig import (
     PATIENCE_MS,
     BackupRig,
@@ -155,23 +156,20 @@ async def test_copy_has_a_change_from_a_discarded_round_that_kept_the_modificati
         assert (node.path(copy.volumes["db"]) / "table").read_text() == "new"
 
 
-async def test_copy_is_discarded_when_unfrozen_process_writes(
+async def test_copy_is_discarded_when_too_much_changes_during_the_freeze(
     node: BackupRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(staging, "ROUNDS_MAX", 1)
     volume = await node.new_volume()
-    file = node.path(volume) / "table"
-    file.write_bytes(os.urandom(100 << 20))  # many writes happen while this is copied
-    writer = await asyncio.create_subprocess_exec(
-        "sh", "-c", 'while :; do echo 1<>"$0"; done', file
-    )
-    try:
-        with pytest.raises(VolumeFailed, match="unsteady"):
-            async with node.staging.copy({"db": volume}, TASKS, PATIENCE_MS):
-                pass
-    finally:
-        writer.kill()
-        await writer.wait()
+
+    async def create_files() -> None:
+        for number in range(sender.CAPTURED_MAX + 10):
+            (node.path(volume) / str(number)).touch()
+
+    force_freezes(monkeypatch, create_files)
+    with pytest.raises(VolumeFailed, match="unsteady"):
+        async with node.staging.copy({"db": volume}, TASKS, PATIENCE_MS):
+            pass
     assert await node.disk.names() == [volume]
 
 
