@@ -237,7 +237,7 @@ async def test_round_freezes_only_for_a_file_that_keeps_changing(real: RealPair)
 
     writer = real.start_writer(BUSY)
     await until((real.source / "busy").exists)
-    # Until Cube has found that the file is open, a brief stall of its writer avoids the freeze.
+    # Let Cube find that the file is open. After that, it freezes even if the writer stalls briefly.
     await real.round()
     result = await real.round()
     assert result.freeze_ms > 0
