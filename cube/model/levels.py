@@ -25,7 +25,7 @@ from cube.model.storage.standbys import RecordStandbyRound
 from cube.model.storage.streams import ReleaseCommits
 from cube.model.units import listed
 
-LEVEL = 8  # the highest feature level that this release supports
+LEVEL = 9  # the highest feature level that this release supports
 # The oldest release that can be upgraded to this one, and its level.
 OLDEST_RELEASE = "0.6.0"
 OLDEST_LEVEL = 7
@@ -81,6 +81,7 @@ SINCE: dict[str, int] = {
 # Files that earlier releases accept set these fields, so a lower level drops them instead of refusing.
 _DROPPED = {"VolumeOptions.is_backup_explicit", "VolumeOptions.is_pause_max_explicit"}
 LEVEL_0_7 = 8  # the state machine applies the rules that are new in Cube 0.7 from this level on
+LEVEL_0_8 = 9  # and those that are new in Cube 0.8 from this one
 
 NO_UPGRADE = f"the cluster was created before Cube {OLDEST_RELEASE}, and cannot be upgraded"
 MOVE_DATA_HINT = """\
