@@ -20,6 +20,7 @@ that follows the contract of cube.ports.log.
 - postgres_servers, postgres_oracle, postgres_scenario: the run with a streaming standby
 - outage_jobs, outage_faults, outage_scenario: the run that judges forecasts and alarms from outside
 - year: a year of one realistic project, driven through the command line
+- releases: sequences of ordinary deploys, judged from a visitor's side
 - campaign: many seeds at once, for scripts/campaigns/simulate
 - planted: old bugs, reintroduced to check that the simulation finds them
 """
