@@ -148,7 +148,7 @@ def _other[T](rng: random.Random, values: tuple[T, ...], current: T) -> T:
 def _edits(story: Story, rng: random.Random, count: int) -> dict[str, Any]:
     """Return harmless changes to the file."""
     release = story.now.release
-    choices = [
+    choices: list[dict[str, Any]] = [
         {"time_zone": _other(rng, TIME_ZONES, release.time_zone)},
         {"log_level": _other(rng, LOG_LEVELS, release.log_level)},
         {"replicas": _other(rng, (1, 2, 3), release.replicas)},
