@@ -16,6 +16,7 @@ REFERENCE = re.compile(
 REFERENCE_CHARS_MAX = 512
 # A manifest digest, which identifies an image uniquely regardless of its registry.
 _DIGEST = re.compile(r"[a-z0-9]+(?:[+._-][a-z0-9]+)*:[0-9a-f]{32,128}")
+COPIES = "cube.invalid/copy/"  # a reserved domain (RFC 2606), so no pull can create such a name
 
 
 def is_digest(text: str) -> bool:
@@ -31,6 +32,16 @@ def digest_in(image: str) -> str:
 def pinned(image: str, digest: str) -> str:
     """Return the reference pinned to `digest`, keeping the tag for readability."""
     return f"{image}@{digest}" if digest and "@" not in image else image
+
+
+def copy_name(digest: str) -> str:
+    """Return the tag of an image that was copied from another node, which may lose its digest."""
+    return COPIES + digest
+
+
+def digest_named(name: str) -> str:
+    """Return the digest for which an engine's name of an image stands, or "" if there is none."""
+    return digest_in(name) or (name.removeprefix(COPIES) if name.startswith(COPIES) else "")
 
 
 DEFAULT_REGISTRY = "docker.io"
