@@ -61,6 +61,7 @@ from cube.volumes.shutdown import OrderlyShutdown
 from cube.volumes.standby_images import fetch_image
 from cube.volumes.standby_loop import StandbyLoop
 from cube.volumes.verify_loop import VerifyLoop
+from cube.worker.idle_tasks import IdleTasks
 from cube.worker.image_prefetch import prefetch_image
 from cube.worker.port_checks import PortTests
 
@@ -320,6 +321,8 @@ class NodeVolumes:
         by_name["database archives"] = self._run_archives
         self.shutdown = OrderlyShutdown(context, node.volume_watch, node.wait_until_held)
         by_name |= {"volume watch": node.volume_watch.run, "end of shutdown": self.shutdown.run}
+        idle = IdleTasks(node.id, context.states, outside.drivers, context.proposer, context.clock)
+        by_name["idle tasks"] = idle.run
         keep_running = node.supervisor.keep_running
         return {
             "volume tools": self._remove_leftovers(),

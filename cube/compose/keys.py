@@ -399,9 +399,7 @@ SECTIONS: dict[str, dict[str, Key]] = {
         "required": _honoured(
             "if false, the dependency is skipped when none of its profiles is active"
         ),
-        "restart": _warned(
-            "a container is not restarted when its dependency is replaced; use cube restart"
-        ),
+        "restart": _honoured("depends_on_restart"),
     },
     "devices": {
         "permissions": _honoured("docker.devices"),

@@ -308,6 +308,7 @@ def _depends_on(section: ComposeSection, group: GroupDraft, known: ProjectDefini
         dependencies.setdefault(name, None)
     names: list[str] = []
     started: list[str] = []
+    followed: list[str] = []
     for name, tree in dependencies.items():
         path = join(section.at("depends_on"), name)
         inner = ComposeSection(section.reading, path, "depends_on", tree)
@@ -317,6 +318,8 @@ def _depends_on(section: ComposeSection, group: GroupDraft, known: ProjectDefini
             names.append(known.groups[name])
             if inner.raw("condition") in (None, "service_started"):
                 started.append(known.groups[name])
+            if inner.flag("restart"):
+                followed.append(known.groups[name])
         elif name not in known.left_out:
             hint = spelling_hint(name, list(known.groups))
             section.reading.errors.add(path, "there is no such service", hint)
@@ -333,6 +336,8 @@ def _depends_on(section: ComposeSection, group: GroupDraft, known: ProjectDefini
         group.put("depends_on", list(dict.fromkeys(names)), section.at("depends_on"))
     if started:
         group.put("depends_on_started", list(dict.fromkeys(started)), section.at("depends_on"))
+    if followed:
+        group.put("depends_on_restart", list(dict.fromkeys(followed)), section.at("depends_on"))
     return set(dependencies)
 
 

@@ -8,6 +8,8 @@ checked in read.py, and the longer sections are parsed in parts.py.
 import re
 from typing import Any
 
+import msgspec
+
 from cube.jobfile.autoscale import check_autoscale, read_autoscale
 from cube.jobfile.command_keys import ARGV_ACCEPTED
 from cube.jobfile.cron import check_group_cron, read_cron
@@ -54,6 +56,7 @@ from cube.model.job import (
 from cube.model.parsing import signals
 from cube.model.parsing.tree_reader import Table, as_text, kind, shown, text_problem
 from cube.model.resources import ASSUMED, Resources
+from cube.model.storage.volumes import written_by
 from cube.model.units import DURATION_MS_MAX, exact_size, format_duration
 
 DOCKER_MEMORY_MIN = 6 << 20  # the engine rejects a limit below 6 MiB
@@ -133,6 +136,7 @@ def read_group(table: Table, job_type: JobType) -> GroupSpec:
         ),
         depends_on=lambda: read_names(table, "depends_on"),
         depends_on_started=lambda: read_names(table, "depends_on_started"),
+        depends_on_restart=lambda: read_names(table, "depends_on_restart"),
         on_partition=lambda: GROUP.read(table, "on_partition", _on_partition(at_most_one)),
         lost_after=lambda: _lost_after(table),
         mounts=lambda: read_mounts(table, driver),
@@ -150,11 +154,22 @@ def read_group(table: Table, job_type: JobType) -> GroupSpec:
         middlewares=lambda: tuple(map(read_middleware, GROUP.read(table, "middlewares"))),
     )
     group = with_own_sites(table, GroupSpec(**fields, **limits, env_services=env_services))
+    if _may_start_first(group, job_type) and not table.table("update").has("order"):
+        update = msgspec.structs.replace(group.update, prefers_start_first=True)
+        group = msgspec.structs.replace(group, update=update)
     _check_conflicts(table, group, job_type)
     check_autoscale(table, group, job_type)
     check_group_cron(table, group, job_type)
     table.close(SYNONYMS)
     return group
+
+
+def _may_start_first(group: GroupSpec, job_type: JobType) -> bool:
+    """Return True if the group is a site whose old and new task have nothing to fight over."""
+    is_site = bool(group.ingress) and job_type is JobType.SERVICE and not group.everywhere
+    docker = group.docker
+    holds_hardware = bool(docker.devices or docker.gpus) or docker.network_mode == "host"
+    return is_site and not (written_by(group) or group.is_exclusive or holds_hardware)
 
 
 def _user(table: Table, driver: DriverName) -> str:
@@ -178,11 +193,10 @@ def _check_conflicts(table: Table, group: GroupSpec, job_type: JobType) -> None:
         if limit.name in {other.name for other in group.docker.ulimits}:
             path = f"{table.at('docker')}.ulimits.{limit.name}"
             table.errors.add(path, "is also set in the group's ulimits")
-    for name in group.depends_on_started:
-        if name not in group.depends_on and table.ok("depends_on"):
-            table.error(
-                "depends_on_started", f"{name} is not in depends_on", "add it to depends_on"
-            )
+    for key in ("depends_on_started", "depends_on_restart"):
+        for name in getattr(group, key):
+            if name not in group.depends_on and table.ok("depends_on"):
+                table.error(key, f"{name} is not in depends_on", "add it to depends_on")
     is_everywhere = group.everywhere or job_type is JobType.SYSTEM
     subject = (
         "a system job" if job_type is JobType.SYSTEM else f"a group with {spelling.everywhere}"

@@ -494,6 +494,9 @@ UPDATE = Section(
     Key(
         "order",
         type=Choice(UpdateOrder),
+        default_note="`start-first` for a site without a writable volume, otherwise `stop-first`",
+        default_varies=True,
+        is_unset=lambda update: update.prefers_start_first,
         help="`stop-first` stops the old task before the new task starts. `start-first` stops it "
         "once the new task is healthy.",
     ),
@@ -514,7 +517,7 @@ UPDATE = Section(
         field="deadline_ms",
         type=Duration(1_000),
         help="The update fails if no new task becomes healthy within this time. It pauses instead "
-        "if a new task with a volume is still running.",
+        "while a new task is changing its volume.",
     ),
     Key(
         "canaries",

@@ -248,6 +248,14 @@ GROUP = Section(
         needs_note="`depends_on`",
     ),
     Key(
+        "depends_on_restart",
+        type=Texts(GROUPS_MAX, NAME, "name a group of this job"),
+        after="depends_on_started",
+        applies=lambda group: group.depends_on_restart,
+        help="The groups in `depends_on` whose replacement also replaces this group's tasks.",
+        example="[]",
+    ),
+    Key(
         "on_partition",
         type=Choice(OnPartition),
         help="What a node does with the task when it loses contact with the leader: `keep` it "

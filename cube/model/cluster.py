@@ -471,7 +471,15 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
         if newest is None or not (newest.is_open and newest.may_go_back):
             return False
         is_new = task.version > newest.from_version
+        is_new = is_new and not self.is_updated_in_place(task)
         return is_new and task.live and not (task.serving or task.has_lost_health)
+
+    def is_updated_in_place(self, task: Task) -> bool:
+        """Return True if the task's attempt was running before the stable version was changed."""
+        newest = self.deployment
+        if newest is None or not 0 < task.started_at_ms < newest.created_at_ms:
+            return False
+        return self.same_container(task.group, newest.from_version, task.version)
 
     def entry_of(self, version: int) -> JobVersion | None:
         for entry in reversed(self.versions):

@@ -42,7 +42,9 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """The rollout of one job version.
 
     - `from_version`: the last healthy version, which is restored on failure; 0 if none.
-    - `replaces`: True if any group needs new containers. Only such deployments are rolled back.
+    - `replaces`: True if any group needs new containers.
+    - `reconfigures`: True if a group was added, or changed in place in a way that can fail. Only a
+      deployment that replaces or reconfigures is rolled back.
     - `rolls_back`: the failed version that this deployment reverts; 0 if none.
     - `clock_at_ms`: the time from which the deadline counts, unless a task became healthy later.
     - `cause`: why the deployment started, if no user submitted its version.
@@ -63,6 +65,7 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     cause: Prose = ""
     resumes: bool = False
     is_confirmed: bool = False
+    reconfigures: bool = False
 
     @property
     def is_open(self) -> bool:
@@ -82,7 +85,7 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     @property
     def may_go_back(self) -> bool:
-        return self.replaces and self.from_version > 0
+        return (self.replaces or self.reconfigures) and self.from_version > 0
 
     @property
     def holds(self) -> bool:

@@ -315,6 +315,8 @@ class UpdatePolicy(msgspec.Struct, frozen=True):
     on_failure: OnUpdateFailure = OnUpdateFailure.ROLLBACK
     # The job file does not set min_healthy, so most tasks wait less (see cube.scheduler.watch).
     is_adaptive: bool = False
+    # The file does not set the order of a site without data, so it starts first where it has room.
+    prefers_start_first: bool = False
 
 
 class Constraint(msgspec.Struct, frozen=True):
@@ -492,6 +494,8 @@ class GroupSpec(msgspec.Struct, frozen=True):
     cron: CronSpec | None = None  # if set, `count` is 0, and the group runs as one-offs
     # The names in `ingress` if the group itself opens port 80 or 443. See cube.model.own_proxies.
     own_sites: tuple[str, ...] = ()
+    # the entries of `depends_on` whose replacement also replaces this group's tasks
+    depends_on_restart: tuple[str, ...] = ()
 
     @property
     def site_names(self) -> tuple[str, ...]:
@@ -664,19 +668,26 @@ class JobSpec(msgspec.Struct, frozen=True, weakref=True):
         )
 
 
-# Changes to these fields are applied to running tasks without creating new containers.
-IN_PLACE_FIELDS = frozenset(
+# Changes to these fields cannot keep a running task from serving.
+_HARMLESS_FIELDS = frozenset(
     {
         "count",
         "autoscale",
         "restart",
         "reschedule",
         "update",
+        "depends_on_restart",
+        "stop_timeout_ms",
+        "shutdown_delay_ms",
+        "shares_volumes",
+        "cron",
+    }
+)
+_SERVING_FIELDS = frozenset(
+    {
         "checks",
         "depends_on",
         "depends_on_started",
-        "stop_timeout_ms",
-        "shutdown_delay_ms",
         "time_limit_ms",
         "placement",
         "ingress",
@@ -689,10 +700,15 @@ IN_PLACE_FIELDS = frozenset(
         "endpoint_mode",
         "one_shot",
         "everywhere",
-        "shares_volumes",
-        "cron",
     }
 )
+# Changes to these fields are applied to running tasks without creating new containers.
+IN_PLACE_FIELDS = _HARMLESS_FIELDS | _SERVING_FIELDS
+
+
+def is_reconfigured(old: GroupSpec | None, new: GroupSpec) -> bool:
+    """Return True if a group was added, or changed in place in a way that can fail."""
+    return old is None or any(getattr(old, name) != getattr(new, name) for name in _SERVING_FIELDS)
 
 
 def _unshared(group: GroupSpec) -> GroupSpec:

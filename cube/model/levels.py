@@ -77,9 +77,19 @@ SINCE: dict[str, int] = {
     "VerifyResult": 8,
     "VolumeOptions.is_backup_explicit": 8,
     "VolumeOptions.is_pause_max_explicit": 8,
+    "Deployment.reconfigures": 9,
+    "GroupSpec.depends_on_restart": 9,
+    "ReportVolumes.idle": 9,
+    "Task.idle_attempt": 9,
+    "UpdatePolicy.prefers_start_first": 9,
 }
 # Files that earlier releases accept set these fields, so a lower level drops them instead of refusing.
-_DROPPED = {"VolumeOptions.is_backup_explicit", "VolumeOptions.is_pause_max_explicit"}
+_DROPPED = {
+    "GroupSpec.depends_on_restart",
+    "UpdatePolicy.prefers_start_first",
+    "VolumeOptions.is_backup_explicit",
+    "VolumeOptions.is_pause_max_explicit",
+}
 LEVEL_0_7 = 8  # the state machine applies the rules that are new in Cube 0.7 from this level on
 LEVEL_0_8 = 9  # and those that are new in Cube 0.8 from this one
 

@@ -16,6 +16,7 @@ _KEYS = {
     "checks": "healthcheck",
     "count": "deploy.replicas",
     "depends_on_started": "depends_on",
+    "depends_on_restart": "depends_on",
     "docker.memory_swap": "memswap_limit",
     "docker.new_privileges": "security_opt",
     "docker.pull": "pull_policy",

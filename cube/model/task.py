@@ -157,6 +157,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     has_project_lease: bool = False  # see cube.data.protection.project_leases
     lease_index: int = 0  # the log entry that gave the task its project lease, or 0
     saving: Saving | None = None
+    idle_attempt: int = 0  # see `is_idle`
 
     @property
     def name(self) -> str:
@@ -233,6 +234,14 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     def serving(self) -> bool:
         """Return True if the task is up, and the proxy can connect to it if it has a site."""
         return self.is_up and self.closed_port is None
+
+    @property
+    def is_idle(self) -> bool:
+        """Return True if the node has seen that this attempt is not changing its data.
+
+        Nodes look only at new tasks that are slow to become healthy (cube.worker.idle_tasks).
+        """
+        return self.idle_attempt == self.attempt
 
     @property
     def shown_health(self) -> Health:

@@ -77,6 +77,22 @@ class VolumeInspector(Protocol):
         ...
 
 
+@runtime_checkable
+class WriteInspector(Protocol):
+    """An optional extension of cube.ports.driver.Driver for drivers that can see a task's writes.
+
+    Every method has a timeout, returns None if it cannot tell, and raises only DriverFailed.
+    """
+
+    async def written_bytes(self, task_id: TaskId, attempt: int) -> int | None:
+        """Return how much the running attempt has written to any disk, not counting its output."""
+        ...
+
+    async def has_changed_data(self, task_id: TaskId, attempt: int, within_ms: int) -> bool | None:
+        """Return whether anybody has lately changed what the running attempt mounts writable."""
+        ...
+
+
 class CopyProgress(msgspec.Struct, frozen=True):
     """The progress of the current pass or restic run. `total_bytes` is 0 if it is unknown."""
 

@@ -23,9 +23,9 @@ def misdirected(group_pass: GroupPass) -> str:
         closed = task.closed_port
         if closed is None or not task.live or task.version != deployment.version:
             continue
-        may_recover = not _is_plain_mistake(group_pass, task) or mounts_data(
-            draft.state, group_pass.group, task
-        )
+        is_starting = not (task.is_idle or draft.job.is_updated_in_place(task))
+        may_set_up = is_starting and mounts_data(draft.state, group_pass.group, task)
+        may_recover = may_set_up or not _is_plain_mistake(group_pass, task)
         if may_recover and not closed.is_redirecting:
             continue
         due_ms = max(task.started_at_ms, task.health_at_ms, deployment.clock_at_ms) + MISDIRECTED_MS

@@ -1,4 +1,8 @@
-"""Evaluate `depends_on`, which delays a group's first start until its dependencies are ready."""
+"""Evaluate `depends_on`, which delays a group's new containers until its dependencies are ready.
+
+Within a job, a condition is about the newest version, so a task that is yet to be replaced does not
+meet it. As under Docker Compose, an unchanged dependency passes on the wait for a changed one.
+"""
 
 from collections.abc import Collection, Sequence
 
@@ -8,6 +12,7 @@ from cube.model.job import GroupSpec, JobSpec, JobType
 from cube.model.lifecycle import Health
 from cube.model.network.service_names import NoAddress, split
 from cube.model.parsing.tree_reader import NAME_HINTS_MAX, closest_name, join
+from cube.model.reasons import StopReason
 from cube.model.spelling import Spelling
 from cube.model.task import Task
 from cube.model.task_ids import JobTaskIds
@@ -19,23 +24,48 @@ from cube.scheduler.restart import completed_by_itself, has_run_once, up_to_date
 CACHED_JOBS_MAX = 16  # number of jobs whose tasks are cached by group
 
 
-def unmet(state: ClusterState, job: Job, group: GroupSpec) -> list[tuple[str, str]]:
-    """Return (dependency, current status) for each unmet dependency, in job file order."""
-    unmet_dependencies = []
-    for name in group.depends_on:
-        problem = _problem(state, job, group, name)
-        if problem is not None:
-            unmet_dependencies.append((name, problem))
-    return unmet_dependencies
+def unmet(
+    state: ClusterState, job: Job, group: GroupSpec, *, is_any_version: bool = False
+) -> list[tuple[str, str]]:
+    """Return (dependency, current status) for each unmet dependency, in job file order.
+
+    A service's older tasks count too if `is_any_version`, or while the deployment is on hold.
+    """
+    is_any_version |= job.deployment is not None and job.deployment.holds
+    problems = (
+        (name, _problem(state, job, group, name, is_any_version=is_any_version))
+        for name in group.depends_on
+    )
+    found = [(name, problem) for name, problem in problems if problem is not None]
+    return found if found or is_any_version else _unmet_indirectly(state, job, group)
 
 
-def awaits_migration(state: ClusterState, job: Job, group: GroupSpec) -> bool:
-    """Return True if a one-shot group of the job has yet to complete for this group."""
-    for name in group.depends_on:
-        other = job.spec.groups.get(_local_group_name(job.spec, name))
-        if other and other.one_shot and _problem(state, job, group, name):
-            return True
-    return False
+def _unmet_indirectly(state: ClusterState, job: Job, group: GroupSpec) -> list[tuple[str, str]]:
+    """Return the unmet conditions that the group's dependencies have on groups being deployed."""
+    deployment = job.deployment
+    if deployment is None or not deployment.is_open:
+        return []
+    groups = job.spec.groups
+    found: dict[str, str] = {}
+    dependents = [group]
+    seen: set[str] = set()
+    for dependent in dependents:  # the list grows meanwhile
+        for entry in dependent.depends_on:
+            name = _local_group_name(job.spec, entry)
+            if name not in groups:
+                continue
+            is_changed = not job.same_container(name, deployment.from_version, job.version)
+            if is_changed and (problem := _problem(state, job, dependent, entry)):
+                found.setdefault(entry, problem)
+            if name not in seen:
+                seen.add(name)
+                dependents.append(groups[name])
+    return list(found.items())
+
+
+def awaits_own_job(state: ClusterState, job: Job, group: GroupSpec) -> bool:
+    """Return True if the group has an unmet dependency within its job."""
+    return any(_local_group_name(job.spec, name) for name, _ in unmet(state, job, group))
 
 
 def ready_at_ms(state: ClusterState, job: Job, group: GroupSpec) -> int | None:
@@ -98,7 +128,9 @@ class _TasksByGroup:
 _tasks = _TasksByGroup()
 
 
-def _problem(state: ClusterState, job: Job, dependent: GroupSpec, name: str) -> str | None:
+def _problem(
+    state: ClusterState, job: Job, dependent: GroupSpec, name: str, *, is_any_version: bool = False
+) -> str | None:
     job_name, slash, group_name = name.rpartition("/")
     other = state.job_named(job_name) if slash and job_name != job.name else job
     if other is None or other.deleted:
@@ -109,8 +141,14 @@ def _problem(state: ClusterState, job: Job, dependent: GroupSpec, name: str) -> 
     if other.stopped:
         return f"job {other.name} is stopped"
     tasks = _tasks.of(state, other, group_name)
+    counted = tasks
+    if other is job and not is_any_version:
+        counted = [task for task in tasks if up_to_date(job, task)]
+    if not spec.one_shot:  # its earlier runs may make another unnecessary
+        tasks = counted
     if name in dependent.depends_on_started and other.spec.type is not JobType.CRON:
-        if not spec.count or any(_has_started(task, spec) for task in tasks):
+        is_done = spec.one_shot and bool(_completed(other, spec, tasks))
+        if not spec.count or is_done or any(_has_started(task, spec) for task in counted):
             return None
         return "not started yet" + _last_failure(other, tasks, job)
     if other.spec.is_everywhere(spec):
@@ -140,14 +178,14 @@ def _has_started(task: Task, group: GroupSpec) -> bool:
 
 
 def _completed(job: Job, group: GroupSpec, tasks: list[Task]) -> list[Task]:
-    """Return the completed tasks of the slots that need not run again for the newest version."""
-    completed = [task for task in tasks if completed_by_itself(task)]
+    """Return the ended tasks of the slots that need not run again for the newest version."""
     if not group.one_shot:
-        return [task for task in completed if up_to_date(job, task)]
+        return [task for task in tasks if completed_by_itself(task) and up_to_date(job, task)]
     by_slot: dict[int, list[Task]] = {}
-    for task in completed:
+    for task in tasks:
         by_slot.setdefault(task.slot, []).append(task)
-    return [task for task in completed if has_run_once(job, by_slot[task.slot])]
+    done = (own for own in by_slot.values() if has_run_once(job, own))
+    return [task for own in done for task in own if task.ended]
 
 
 def _last_failure(job: Job, tasks: list[Task], dependent: Job) -> str:
@@ -263,6 +301,15 @@ def _shortfall(label: str, actual: int, want: int) -> str | None:
     return None if actual >= want else f"{actual} of {want} {label}"
 
 
-def started_before(tasks: Sequence[Task]) -> bool:
-    """Return True if the group has started before, in which case `depends_on` no longer applies."""
-    return any(task.live or task.started_at_ms for task in tasks)
+def has_passed(job: Job, tasks: Sequence[Task], *, has_base: bool) -> bool:
+    """Return True if a group's empty slots only replace tasks, so that `depends_on` does not apply.
+
+    `has_base` is True if the slots get the stable version for as long as the newest must wait.
+    """
+    stopped = (task.fence for task in tasks if task.stop_reason is StopReason.JOB_STOPPED)
+    since = max(stopped, default=-1)
+    started = (task for task in tasks if task.fence > since and (task.live or task.started_at_ms))
+    newest = max(started, key=lambda task: task.fence, default=None)
+    if newest is None:
+        return False
+    return has_base or up_to_date(job, newest) or newest.stop_reason is StopReason.UPDATE

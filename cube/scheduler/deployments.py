@@ -24,7 +24,12 @@ from cube.scheduler.group_pass import GroupPass
 from cube.scheduler.handover import Writers
 from cube.scheduler.pulls import awaited_pulls
 from cube.scheduler.removed_groups import has_place
-from cube.scheduler.restart import REJECTING_NODES_MAX, completed_by_itself, up_to_date
+from cube.scheduler.restart import (
+    REJECTING_NODES_MAX,
+    completed_by_itself,
+    has_failed_once,
+    up_to_date,
+)
 from cube.scheduler.watch import mounts_data
 from cube.scheduler.work import WaitCause, WorkDraft
 
@@ -61,11 +66,12 @@ def evaluate_deployment(draft: WorkDraft, passes: Sequence[GroupPass], has_lefto
     )
     if is_settled and not any(job.is_gated(name) for name in job.spec.groups):
         if _are_databases_accepted(draft, deployment, passes):
-            _set_verdict(draft, deployment, DeploymentStatus.SUCCESSFUL)
+            excuses = _excuses(passes, deployment.version)
+            _set_verdict(draft, deployment, DeploymentStatus.SUCCESSFUL, excuses)
         return
     writers = _new_writers(draft, deployment, passes)
-    if deployment.resumes and writers and all(task.serving for task in writers):
-        _set_verdict(draft, deployment, DeploymentStatus.RUNNING)
+    if deployment.resumes and not _upgrading(job, writers):
+        _end_pause(draft, deployment, writers)
     elif deployment.status is not DeploymentStatus.RUNNING:
         for group_pass in passes:
             draft.wake(group_pass.progress.due_ms)
@@ -73,6 +79,27 @@ def evaluate_deployment(draft: WorkDraft, passes: Sequence[GroupPass], has_lefto
         _fail(draft, deployment, failure[0], [failure[1]])
     else:
         _watch_deadline(draft, deployment, passes, writers)
+
+
+def _excuses(passes: Sequence[GroupPass], version: int) -> str:
+    """Name the one-shot tasks that have failed, although their deployment has succeeded."""
+    slots = (slot for one in passes if one.group.one_shot for slot in one.slots.values())
+    newest = (slot.ended[-1] for slot in slots if slot.ended)
+    failed = (task for task in newest if task.version == version and has_failed_once(task))
+    return "; ".join(
+        f"{task.name} failed, so the files that it publishes may be another version's"
+        for task in failed
+    )
+
+
+def _end_pause(draft: WorkDraft, deployment: Deployment, writers: Sequence[Task]) -> None:
+    """Continue an update that was paused for an upgrade of data, or fail it if that led nowhere."""
+    if idle := next((task for task in writers if task.is_idle and not task.serving), None):
+        message = f"{idle.name} has stopped changing its data, but is not healthy"
+        why = f": {idle.shown_message}" if idle.shown_message else ""
+        _fail(draft, deployment, message + why, [draft.job.spec.groups[idle.group]])
+    else:
+        _set_verdict(draft, deployment, DeploymentStatus.RUNNING)
 
 
 def _new_writers(
@@ -93,13 +120,17 @@ def _new_writers(
 
 
 def _upgrading(job: Job, writers: Sequence[Task]) -> list[Task]:
-    """Return the writers that run but have never been healthy, as during an upgrade of their data."""
+    """Return the writers that run but have never been healthy, as during an upgrade of their data.
+
+    A task is protected until its node has seen that it is not changing its data.
+    """
     return [
         task
         for task in writers
         if task.state is TaskState.RUNNING
         and job.awaits_first_health(task)
         and not crash_loop_ms(task, 0)
+        and not task.is_idle
     ]
 
 
@@ -288,7 +319,8 @@ def _stays_unhealthy(group_pass: GroupPass) -> str:
     if any(check.on_failure is OnCheckFailure.RESTART for check in group_pass.group.checks):
         return ""
     for task in group_pass.tasks:
-        is_sick = task.health is Health.UNHEALTHY and task.has_lost_health
+        has_served = task.has_lost_health or group_pass.draft.job.is_updated_in_place(task)
+        is_sick = task.health is Health.UNHEALTHY and has_served
         if task.live and task.version == deployment.version and is_sick:
             since_ms = max(task.health_at_ms, deployment.clock_at_ms)
             due_ms = since_ms + group_pass.group.update.min_healthy_ms
@@ -312,6 +344,7 @@ def _tasks_on_trial(group_pass: GroupPass) -> list[Task]:
         task
         for task in group_pass.tasks
         if task.desired is Desired.RUN and task.version == deployment.version
+        if not group_pass.is_excused(task)
     ]
 
 

@@ -18,7 +18,15 @@ from cube.model.task import Task
 from cube.scheduler import cron, dependencies, pacing, peers, rollout, singleton
 from cube.scheduler.failures import last_resorts
 from cube.scheduler.misplaced import MisplacedTasks
-from cube.scheduler.restart import Next, SlotHistory, awaiting_address, slot_history, up_to_date
+from cube.scheduler.removed_groups import has_place
+from cube.scheduler.restart import (
+    Next,
+    SlotHistory,
+    awaiting_address,
+    is_optional,
+    slot_history,
+    up_to_date,
+)
 from cube.scheduler.rollout import Backlog, StepAction
 from cube.scheduler.slots import Slot, reap_surplus
 from cube.scheduler.watch import GroupWatch
@@ -210,6 +218,9 @@ class GroupPass:
         node = draft.state.nodes.get(task.node_id)
         is_current = up_to_date(draft.job, task)
         is_trusted = self._record_progress(task)
+        if is_current and self.group.one_shot and self._gives_up_on(task):
+            draft.stops.append((task.id, StopReason.UPDATE))
+            return
         if not (is_trusted if is_current else task.serving):
             backlog.unreliable.add(task.id)
         if rollout.is_draining(node):
@@ -242,6 +253,18 @@ class GroupPass:
             backlog.unreliable.discard(task.id)
             self._in_transit += 1
             self._moving += self.phase.base is not None
+
+    def is_excused(self, task: Task) -> bool:
+        """Return True if this is a one-shot task whose failure does not fail the deployment."""
+        return self.group.one_shot and is_optional(self.draft.job, self.slots[task.slot].ended)
+
+    def _gives_up_on(self, task: Task) -> bool:
+        """Return True if an excused task has failed, or hangs, as if it awaited its own schema."""
+        if not self.is_excused(task):
+            return False
+        due_ms = task.created_at_ms + self.group.update.deadline_ms // 2
+        self.draft.wake(due_ms)
+        return task.attempt > 1 or due_ms <= self.draft.now_ms
 
     def _obstacle(self, task: Task) -> Reason | None:
         """Return why the task's node is unsuitable for the task's own job version, or None."""
@@ -377,7 +400,11 @@ class GroupPass:
         is_moving = last is not None and last.stop_reason is StopReason.UPDATE
         if phase.is_held:
             return base
-        if phase.base.count and not is_moving and self._awaits_migration():
+        if self.group.one_shot and not phase.is_gated:
+            return newest  # may_start() makes it wait
+        if last is not None and last.stop_reason is StopReason.JOB_STOPPED and not phase.is_gated:
+            return newest
+        if phase.base.count and not is_moving and self._awaits_own_job():
             return base
         if phase.is_gated:
             is_canary = number in self.canaries
@@ -387,8 +414,8 @@ class GroupPass:
             return newest
         return base
 
-    def _awaits_migration(self) -> bool:
-        return dependencies.awaits_migration(self.draft.state, self.draft.job, self.group)
+    def _awaits_own_job(self) -> bool:
+        return dependencies.awaits_own_job(self.draft.state, self.draft.job, self.group)
 
     def template(self, version: int) -> GroupSpec:
         if version == self.draft.job.version or self.phase.base is None:
@@ -450,11 +477,21 @@ class GroupPass:
         if not outdated or self.phase.is_held:
             return False
         unmet = dependencies.missing_services(draft.state, draft.job, self.group)
-        unmet += dependencies.unmet(draft.state, draft.job, self.group)
+        unmet += dependencies.unmet(
+            draft.state, draft.job, self.group, is_any_version=self._is_awaited()
+        )
         if unmet:
             slots = tuple(sorted(task.slot for task in outdated))
             self._wait_for(unmet, slots)
         return bool(unmet)
+
+    def _is_awaited(self) -> bool:
+        """Return True if a dependency's update may be waiting for this group's."""
+        draft = self.draft
+        earlier = (draft.progress[name] for name in self.group.depends_on if name in draft.progress)
+        return any(progress.awaits_port for progress in earlier) or peers.has_casualty(
+            draft.state, draft.job, self.name, self.tasks
+        )
 
     def _wait_for(self, unmet: Sequence[tuple[str, str]], slots: tuple[int, ...]) -> None:
         detail = "; ".join(f"{name}: {problem}" for name, problem in unmet)
@@ -514,20 +551,23 @@ class GroupPass:
                 version = self.phase.base_version or version
             by_kind.setdefault((version, self._failed_on(task)), []).append(task)
         for (version, failed_on), similar_tasks in sorted(by_kind.items()):
-            self.draft.requests.append(
-                PlacementRequest(
-                    job=self.draft.job,
-                    group=self.name,
-                    spec=self.template(version),
-                    slots=tuple(task.slot for task in similar_tasks),
-                    version=version,
-                    replaces=tuple(task.id for task in similar_tasks),
-                    failing_nodes=failing,
-                    failed_on=failed_on,
-                    on_node=on_node,
-                    reason=reason,
-                )
+            request = PlacementRequest(
+                job=self.draft.job,
+                group=self.name,
+                spec=self.template(version),
+                slots=tuple(task.slot for task in similar_tasks),
+                version=version,
+                replaces=tuple(task.id for task in similar_tasks),
+                failing_nodes=failing,
+                failed_on=failed_on,
+                on_node=on_node,
+                reason=reason,
             )
+            may_stop_first = self.group.update.prefers_start_first and not self.phase.is_gated
+            if may_stop_first and not has_place(self.draft, request):
+                self.draft.stops.extend((task.id, reason) for task in similar_tasks)
+            else:
+                self.draft.requests.append(request)
 
     def _failed_on(self, task: Task) -> tuple[NodeId, ...]:
         """Return the node on which this task's replacement failed or was rejected, if any."""
@@ -543,7 +583,7 @@ class GroupPass:
         if not numbers:
             return False
         unmet = dependencies.missing_services(draft.state, draft.job, self.group)
-        if self.group.depends_on and not dependencies.started_before(self.tasks):
+        if self.group.depends_on and not self._has_passed_dependencies():
             unmet += dependencies.unmet(draft.state, draft.job, self.group)
         if unmet:
             self._wait_for(unmet, numbers)
@@ -569,6 +609,13 @@ class GroupPass:
         if draft.job.spec.type is JobType.BATCH or self.group.one_shot:
             self._pace()
         return bool(self.fresh or self.empty)
+
+    def _has_passed_dependencies(self) -> bool:
+        if self.group.one_shot:
+            return False
+        base = self.phase.base
+        has_base = base is not None and bool(base.count)
+        return dependencies.has_passed(self.draft.job, self.tasks, has_base=has_base)
 
     def _pace(self) -> None:
         """Hold back the empty slots that exceed the number of tasks that may run at once."""

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
+from cube.data.deploys.reruns import is_down, publishes_files
 from cube.data.recovery.migrations import is_later_migration
 from cube.model.backoff import doubling_ms
 from cube.model.cluster import ClusterState, Job, Node
@@ -121,7 +122,58 @@ def is_undone(task: Task) -> bool:
 
 
 def has_run_once(job: Job, tasks: Iterable[Task], version: int = 0) -> bool:
-    """Return True if the slot's one-shot task has completed for `version` (0 for the newest).
+    """Return True if the slot's one-shot task need not run for `version` (0 for the newest).
+
+    A rollback tries again if the files in a volume may be another release's, or if the records of
+    the earlier runs are gone. It goes on if that attempt fails, because the same program may be a
+    migration that refuses the newer schema.
+    """
+    tasks = sorted(tasks, key=lambda task: (task.fence, task.created_at_ms))
+    version = version or job.version
+    completed = [task for task in tasks if completed_by_itself(task)]
+    if not completed:
+        return any(_has_failed_in_rollback(job, task, version) for task in tasks)
+    if not _has_migrated(job, completed, version):
+        return False
+    return version != job.version or not _must_publish(job, tasks)
+
+
+def is_optional(job: Job, ended: Sequence[Task]) -> bool:
+    """Return True if the newest version goes on even if the slot's one-shot task fails."""
+    completed = [task for task in ended if completed_by_itself(task)]
+    if not completed:
+        return job.versions[-1].is_rollback
+    return _has_migrated(job, completed, job.version)
+
+
+def _has_failed_in_rollback(job: Job, task: Task, version: int) -> bool:
+    entry = job.entry_of(task.version)
+    is_rollback = entry is not None and entry.is_rollback
+    return is_rollback and has_failed_once(task) and up_to_date(job, task, version)
+
+
+def has_failed_once(task: Task) -> bool:
+    """Return True if a one-shot task has failed, is being restarted, or was cut short."""
+    if completed_by_itself(task):
+        return False
+    has_ended = task.state in (TaskState.FAILED, TaskState.REJECTED) and task.desired is Desired.RUN
+    return has_ended or task.attempt > 1 or task.stop_reason is StopReason.UPDATE
+
+
+def _must_publish(job: Job, tasks: Sequence[Task]) -> bool:
+    """Return True if the deployment has yet to try to replace the files of the slot's last task."""
+    last = next(task for task in reversed(tasks) if not is_undone(task))
+    if job.deployment is None or not job.deployment.is_open:
+        return False
+    if not publishes_files(job.spec, last.group):
+        return False
+    if completed_by_itself(last):
+        return not job.same_but_restarted(last.group, last.version, job.version)
+    return last.version != job.version or not has_failed_once(last)
+
+
+def _has_migrated(job: Job, completed: Sequence[Task], version: int) -> bool:
+    """Return True if the data suits `version`, given a slot's completed tasks, oldest first.
 
     Only the most recently completed task counts, so a rollback after a failed migration does not
     rerun the previous one. Neither does a rollback after a successful migration, because tools such
@@ -129,11 +181,9 @@ def has_run_once(job: Job, tasks: Iterable[Task], version: int = 0) -> bool:
     a later migration than the last, whose changes a restore may have undone. That one runs again.
     A task that was undone does not count, so the one before it stands for the restored data.
     """
-    completed = [task for task in tasks if completed_by_itself(task) and not is_undone(task)]
-    last = max(completed, key=lambda task: (task.fence, task.created_at_ms), default=None)
+    last = next((task for task in reversed(completed) if not is_undone(task)), None)
     if last is None:
         return False
-    version = version or job.version
     if up_to_date(job, last, version):
         return True
     # `cube restart` reruns a task that a rollback has not changed, but no older migration.
@@ -205,11 +255,12 @@ def slot_history(
                 return SlotHistory(Next.DONE, last=task)
         if last.stop_reason is StopReason.TASK_STOPPED and up_to_date(job, last, version):
             return SlotHistory(Next.OVER, last=last)
-    is_outdated = not up_to_date(job, last, version)
-    if group.one_shot and (is_outdated or is_undone(last)) and has_run_once(job, ended, version):
+    if group.one_shot and has_run_once(job, ended, version):
         return SlotHistory(Next.DONE, last=last)
-    if is_outdated:
+    if not up_to_date(job, last, version):
         return SlotHistory(Next.PLACE, last=last)  # earlier failures belong to a different version
+    if job.deployment and last.version < (version or job.version) and is_down(group, last):
+        return SlotHistory(Next.PLACE, last=last)  # each deploy makes an attempt of its own
     match last.state:
         case _ if last.stop_reason in DATA_REPLACED:
             return SlotHistory(Next.PLACE, last=last)  # earlier failures belong to other data

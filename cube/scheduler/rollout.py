@@ -19,7 +19,7 @@ from cube.data.specs.database_servers import server_of, updates_side_by_side
 from cube.model.cluster import Job, Node
 from cube.model.deployment import DeploymentStatus
 from cube.model.ids import NodeId, TaskId
-from cube.model.job import GroupSpec
+from cube.model.job import GroupSpec, is_reconfigured
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.reasons import StopReason
 from cube.model.task import Task
@@ -56,14 +56,15 @@ def phase_of(job: Job, name: str) -> RolloutPhase:
         return _UNRESTRICTED
     is_held = deployment.holds
     is_open = deployment.status is DeploymentStatus.RUNNING
-    if not deployment.may_go_back or job.same_container(
-        name, deployment.from_version, deployment.version
-    ):
+    if not deployment.may_go_back:
         return RolloutPhase(is_open=is_open, is_held=is_held)
     spec = job.spec_of(deployment.from_version)
     base = None if spec is None else spec.groups.get(name)
+    is_changed = deployment.reconfigures and is_reconfigured(base, job.spec.groups[name])
+    if job.same_container(name, deployment.from_version, deployment.version):
+        return RolloutPhase(is_open=is_open, is_held=is_held, is_changed=is_changed)
     is_renamed = spec is not None and bool(spec.groups.keys() - job.spec.groups.keys())
-    is_changed = base is not None or is_renamed
+    is_changed = is_changed or base is not None or is_renamed
     if base is not None and base.everywhere != job.spec.groups[name].everywhere:
         # the group switched between `count` and `everywhere`, so its old slot numbers do not apply
         base = None

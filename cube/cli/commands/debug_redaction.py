@@ -26,6 +26,7 @@ _SAFE_KEYS = frozenset(
         "stop_signal",
         "depends_on",
         "depends_on_started",
+        "depends_on_restart",
         "on_partition",
         "endpoint_mode",
         "protocol",

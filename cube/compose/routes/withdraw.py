@@ -132,4 +132,5 @@ def without_group_sites(group: GroupSpec, removed: Container[str]) -> GroupSpec:
         ingress_sticky_cookie="",
         middlewares=(),
         ports=ports,
+        update=replace(group.update, prefers_start_first=False),
     )

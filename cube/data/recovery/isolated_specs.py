@@ -80,6 +80,7 @@ def isolated(spec: JobSpec, copy: str, node_id: NodeId) -> JobSpec:
             placement=placement,
             depends_on=tuple(f"{copy}/{other}" for other in needed),
             depends_on_started=tuple(f"{copy}/{other}" for other in started if other in needed),
+            depends_on_restart=(),
         )
     return JobSpec(copy, spec.type, groups, confidential=spec.confidential)
 

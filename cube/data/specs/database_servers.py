@@ -178,7 +178,8 @@ def updates_side_by_side(group: GroupSpec) -> bool:
 
     The two then share their volumes, as replicas do. No database can do that.
     """
-    if group.update.order is not UpdateOrder.START_FIRST or group.is_exclusive:
+    is_wanted = group.update.order is UpdateOrder.START_FIRST or group.update.prefers_start_first
+    if not is_wanted or group.is_exclusive:
         return False
     targets = (
         clean_path(one.target) for one in group.mounts if one.is_sticky and not one.read_only

@@ -110,6 +110,7 @@ def one_off_spec(
         shutdown_delay_ms=0,
         depends_on=(),
         depends_on_started=(),
+        depends_on_restart=(),
         checks=(),
         ports={},
         aliases=(),

@@ -31,6 +31,7 @@ from cube.drivers.docker.labels import (
     Found,
     IsAdopted,
     NodeLabels,
+    Raw,
     gone,
     network_names,
     observe_listed,
@@ -43,7 +44,7 @@ from cube.drivers.docker.request import check_allowed, container_config, with_ma
 from cube.drivers.docker.revived import RevivedContainers
 from cube.drivers.docker.session import open_session
 from cube.drivers.docker.stopping import ContainerStopper
-from cube.drivers.docker.storage import contents, volumes
+from cube.drivers.docker.storage import contents, volumes, writes
 from cube.drivers.docker.storage.bundles import Bundles, has_bundles
 from cube.drivers.docker.storage.edits import EditFinder
 from cube.drivers.docker.storage.file_mounts import FileMounts
@@ -651,6 +652,18 @@ class DockerDriver:
     async def unchanged_volumes(self, names: Collection[str]) -> set[str]:
         running = {identity for identity, (runs, _) in self._reported.items() if runs}
         return await self._engine.call(partial(self._edits.unchanged, names=names, running=running))
+
+    async def written_bytes(self, task_id: TaskId, attempt: int) -> int | None:
+        inspected = await self._running(task_id, attempt)
+        return await asyncio.to_thread(writes.written_bytes, inspected)
+
+    async def has_changed_data(self, task_id: TaskId, attempt: int, within_ms: int) -> bool | None:
+        inspected = await self._running(task_id, attempt)
+        return await asyncio.to_thread(writes.has_changed_data, inspected, within_ms)
+
+    async def _running(self, task_id: TaskId, attempt: int) -> Raw:
+        labels = self._labels
+        return await self._engine.call(lambda c: containers.running(c, labels, task_id, attempt))
 
     def report_pulls(self, on_pulled: Callable[[ImagePulled], None]) -> None:
         """Register a callback for completed image pulls. See cube.ports.images.ImageStore."""

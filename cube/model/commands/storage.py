@@ -155,12 +155,16 @@ class RecordSaving(msgspec.Struct, frozen=True, tag="task_saving"):
 
 
 class ReportVolumes(msgspec.Struct, frozen=True, tag="volume_report"):
-    """A node's report of what its volumes hold. Outdated parts are ignored."""
+    """A node's report of what its volumes hold. Outdated parts are ignored.
+
+    `idle` holds new values of Task.idle_attempt.
+    """
 
     node_id: NodeId
     written: tuple[WrittenVolume, ...] = ()
     seen: tuple[SeenVolume, ...] = ()
     mounted: tuple[MountedVolumes, ...] = ()
+    idle: dict[TaskId, int] = {}
 
 
 class AdoptVolume(msgspec.Struct, frozen=True, kw_only=True, tag="volume_adopt"):

@@ -45,7 +45,7 @@ def _changes(before: JobVersion, after: JobVersion) -> Iterator[tuple[str, str]]
         if replace(old, image=new.image, count=new.count) != new:
             yield "changed", name
         if before.generation_of(name) != after.generation_of(name):
-            yield "requested restart of", name
+            yield "restart of", name
     for key, number in sorted(after.uses.items()):
         if before.uses.get(key, number) != number:
             yield "new value of", key

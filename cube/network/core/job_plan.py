@@ -291,7 +291,7 @@ class _JobPartBuilder:
                 slots.append((task.slot, _WANTED, address))
                 if task.number and task.state is TaskState.RUNNING:
                     unready.append(_Backend(task, address, place))
-                if _stays_unhealthy(task, group):
+                if _stays_unhealthy(task, group) or _is_rechecked(self._job, task):
                     unhealthy.append(_Backend(task, address, place))
         # As in Docker, a broken health check must not take the whole service offline.
         backends = backends or leaving or unhealthy
@@ -572,6 +572,12 @@ def _backends_with_port(backends: list[_Backend], name: str) -> list[tuple[_Back
         for port in backend.task.ports
         if port.name == name and (backend.task.number or not port.address)
     ]
+
+
+def _is_rechecked(job: Job, task: Task) -> bool:
+    """Return True if the task awaits a verdict only because a deploy has changed its checks."""
+    is_unknown = task.state is TaskState.RUNNING and task.health is Health.UNKNOWN
+    return is_unknown and job.is_updated_in_place(task)
 
 
 def _stays_unhealthy(task: Task, group: GroupSpec) -> bool:

@@ -13,6 +13,7 @@ import msgspec
 
 from cube.data.deploys.database_outsiders import routes_of
 from cube.data.deploys.image_choice import rolled_back_after
+from cube.data.deploys.reruns import restarted_groups
 from cube.data.recovery.migrations import migration_ranks
 from cube.model import commands as c
 from cube.model.cluster import Job, JobVersion
@@ -24,8 +25,8 @@ from cube.model.deployment import (
     DeploymentStep,
 )
 from cube.model.ids import JobId
-from cube.model.job import VERSIONS_MAX, JobType
-from cube.model.levels import LEVEL_0_7
+from cube.model.job import VERSIONS_MAX, JobType, is_reconfigured
+from cube.model.levels import LEVEL_0_7, LEVEL_0_8
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.statemachine import specs
 from cube.statemachine.draft import Draft
@@ -79,6 +80,8 @@ def add_version(
         is_rollback=is_rollback and wanted.stable,
         looked_up=images.looked_up(draft, wanted.pins),
     )
+    if draft.level >= LEVEL_0_8 and not is_rollback:
+        entry = _with_restarts(job, entry)
     if draft.level >= LEVEL_0_7:
         entry = msgspec.structs.replace(entry, migration_ranks=migration_ranks(job, entry))
     after = msgspec.structs.replace(job, versions=(*kept, entry), stopped=False)
@@ -88,6 +91,14 @@ def add_version(
         after = msgspec.structs.replace(after, rolled_back=rolled_back)
     after = network.with_addresses(draft, after, entry.spec)
     return begin(draft, after, from_version, rolls_back, may_restore_groups)
+
+
+def _with_restarts(job: Job, entry: JobVersion) -> JobVersion:
+    """Return the job's next version, with a restart of each group that follows a replaced one."""
+    after = msgspec.structs.replace(job, versions=(*job.versions, entry))
+    restarted = dict.fromkeys(restarted_groups(after, job.version), entry.version)
+    restarts = dict(sorted((entry.group_restarts | restarted).items()))
+    return msgspec.structs.replace(entry, group_restarts=restarts)
 
 
 def _trim_to_size_limit(
@@ -173,6 +184,7 @@ def begin(
         status_at_ms=draft.now_ms,
         clock_at_ms=draft.now_ms,
         cause=job.versions[-1].reason,
+        reconfigures=draft.level >= LEVEL_0_8 and _reconfigures(job, from_version),
     )
     kept = job.deployments[-(DEPLOYMENTS_MAX - 1) :]
     return msgspec.structs.replace(job, deployments=(*kept, deployment))
@@ -193,6 +205,13 @@ def _replaces(job: Job, from_version: int, may_restore_groups: bool) -> bool:
     return any(
         name in base.groups and not job.same_container(name, from_version, job.version)
         for name in job.spec.groups
+    )
+
+
+def _reconfigures(job: Job, from_version: int) -> bool:
+    base = job.spec_of(from_version)
+    return base is not None and any(
+        is_reconfigured(base.groups.get(name), group) for name, group in job.spec.groups.items()
     )
 
 

@@ -114,7 +114,7 @@ def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
         job = msgspec.structs.replace(job, versions=(*job.versions[:-1], learned))
         draft.put_job(job, "platforms_found")  # the event wakes the scheduler
     job = _with_new_checkout(draft, job, wanted)
-    if versions.is_same(wanted, job.versions[-1]) and not job.stopped:
+    if versions.is_repeated(draft, job, wanted) and not job.stopped:
         job = _confirm_rollback(draft, job)
         unchanged = JobAccepted(job.id, job.name, job.version, changed=False, created=False)
         return major_upgrades.supersede(draft, job) or unchanged

@@ -2,7 +2,9 @@
 
 import msgspec
 
+from cube.data.deploys.reruns import has_failed
 from cube.model.cluster import Job, JobVersion
+from cube.model.levels import LEVEL_0_8
 from cube.model.outcome import JobAccepted, Rejected
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import (
@@ -22,6 +24,13 @@ def is_same(entry: JobVersion, other: JobVersion) -> bool:
         (entry.spec, entry.generation, entry.uses) == (other.spec, other.generation, other.uses)
         and entry.group_restarts == other.group_restarts
     )
+
+
+def is_repeated(draft: Draft, job: Job, wanted: JobVersion) -> bool:
+    """Return True if `wanted` needs no new version, as it is the newest and nothing has failed."""
+    if not is_same(wanted, job.versions[-1]):
+        return False
+    return draft.level < LEVEL_0_8 or not has_failed(job, draft.tasks_of_job(job.id))
 
 
 def refusal(draft: Draft, job: Job, wanted: JobVersion) -> Rejected | None:
@@ -48,7 +57,7 @@ def commit(
 ) -> JobAccepted:
     """Make `wanted` the job's newest version, start the job, and emit an event of this kind."""
     before = job
-    if is_same(wanted, job.versions[-1]):
+    if is_repeated(draft, job, wanted):
         job = deployments.reopen(draft, msgspec.structs.replace(job, stopped=False))
     else:
         job = deployments.add_version(

@@ -18,7 +18,7 @@ from cube.model.commands.storage import (
     ReportVolumes,
     SeenVolume,
 )
-from cube.model.ids import NodeId
+from cube.model.ids import NodeId, TaskId
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.reasons import StopReason
 from cube.model.storage.operations import SetAsideReason
@@ -54,7 +54,17 @@ def change(
         if task is not None and task.node_id == body.node_id and may_keep_data(draft.base, task):
             keep_written(draft, task, written)
     changes = [_note_mounts(draft, body.node_id, mounted) for mounted in body.mounted]
+    changes += [_note_idle(draft, body.node_id, *item) for item in sorted(body.idle.items())]
     return Done(changed=any(changes) or draft.storage is not draft.base.storage)
+
+
+def _note_idle(draft: Draft, node_id: NodeId, task_id: TaskId, attempt: int) -> bool:
+    """Record the attempt that leaves its data alone, or 0. Return True if that is news."""
+    task = draft.task(task_id)
+    if task is None or task.node_id != node_id or task.idle_attempt == attempt:
+        return False
+    draft.put_task(msgspec.structs.replace(task, idle_attempt=attempt), "")
+    return True
 
 
 def _note_mounts(draft: Draft, node_id: NodeId, mounted: MountedVolumes) -> bool:

@@ -90,7 +90,7 @@ def test_each_version_says_what_has_changed() -> None:
         "first version",
         "removed mail; added chat; new image for web; changed web",
         "the same as v1; rolled back",
-        "requested restart of mail",
+        "restart of mail",
     ]
     old, new = (replace(job.versions[0], version=n, digests={"web": f"sha256:{n}"}) for n in (1, 2))
     assert describe_change(replace(job, versions=(old, new)), new) == "new image for web"

@@ -61,7 +61,6 @@ def bridge(option: str, value: str) -> Tree:
         ({"pre_stop": [{"command": "a"}]}, {}, "stop_grace_period"),
         ({"healthcheck": {"interval": "5s"}}, {}, "add a test"),
         ({"deploy": {"placement": {"constraints": ["node.role == manager"]}}}, {}, "node.labels"),
-        ({"depends_on": {"db": {"restart": True}}}, {}, "cube restart"),
         ({"runtime": "runsc"}, {}, "daemon.json"),
         ({"logging": {"driver": "none"}}, {}, "logs stay on the node"),
         ({"logging": {"driver": "journald"}}, {}, "cube logs"),

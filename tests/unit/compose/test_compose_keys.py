@@ -132,6 +132,7 @@ OTHERS: dict[tuple[str, str], Any] = {
     ("build", "args"): ["A=b"],
     ("build", "no_cache"): True,
     ("build", "pull"): True,
+    ("depends_on", "restart"): True,
     ("build", "secrets"): ["npm"],
     ("ports", "name"): "web",
     ("ports", "target"): 81,

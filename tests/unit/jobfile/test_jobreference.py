@@ -27,8 +27,9 @@ cron.schedule = "0 0 * * *"
 image = "nginx"
 ports.http.target = 80
 ingress_h2c = true
-depends_on = ["stock/api"]
+depends_on = ["stock/api", "site"]
 depends_on_started = ["stock/api"]
+depends_on_restart = ["site"]
 docker.new_privileges = true
 docker.metadata = true
 docker.post_start = [{ command = ["a"] }]
@@ -138,6 +139,7 @@ def test_every_field_of_the_model_has_a_job_file_key() -> None:
         (GroupSpec, "shares_volumes"),
         (PortSpec, "any_host"),
         (UpdatePolicy, "is_adaptive"),
+        (UpdatePolicy, "prefers_start_first"),
         (VolumeOptions, "is_backup_explicit"),
         (VolumeOptions, "is_pause_max_explicit"),
         (VolumeOptions, "keep_weekly"),
@@ -195,7 +197,7 @@ def test_full_job_template_stays_valid_when_any_key_is_uncommented(driver: Drive
         for number in keys:
             if not lines[keys[0]].startswith("#["):
                 needs = "#on_partition" if lines[number].startswith("#lost_after") else "#-"
-                if lines[number].startswith("#depends_on_started"):
+                if lines[number].startswith("#depends_on_"):
                     needs = "#depends_on ="
                 if lines[number].startswith("#time_limit"):
                     with_keys([line.replace('"service"', '"batch"') for line in lines], [number])

@@ -135,7 +135,7 @@ def test_site_added_to_a_running_task_is_checked_before_the_deployment_succeeds(
     world.deploy(3_000, g=site("old"))
     world.closed[2] = ClosedPort(80, "127.0.0.1", was_open=True)
     world.roll()
-    assert world.deployment().status is DeploymentStatus.FAILED
+    assert world.deployment().rolls_back == 2
 
 
 def test_rollback_stops_the_new_task_whose_network_has_the_sites_server() -> None:

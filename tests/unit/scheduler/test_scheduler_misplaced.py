@@ -89,7 +89,7 @@ def test_lowering_max_per_node_moves_the_excess_tasks() -> None:
     cluster.do(c.RegisterNode(facts("c")))
     original_ids = set(cluster.state.tasks)
     cluster.submit(web(4, placement=Placement(max_per_node=1)))
-    cluster.roll()
+    cluster.roll(60_000)
     assert sorted(Counter(cluster.where("web").values()).values()) == [1, 1, 2]
     assert len({task.id for task in serving(cluster)} & original_ids) == 3
     [summary] = explanation_summaries(cluster)
@@ -231,12 +231,9 @@ def test_unsatisfiable_new_constraints_fail_the_rollout_without_stopping_tasks()
     cluster.submit(web(1, placement=NOT_ON_A))
     cluster.roll()
     assert {task.id for task in serving(cluster)} == before
-    assert cluster.deployment().status is DeploymentStatus.FAILED
-    assert "no other node is suitable" in explanation_summaries(cluster)[0]
-    cluster.submit(web(1))
-    cluster.roll()
+    assert cluster.deployment().rolls_back == 2
     assert cluster.deployment().status is DeploymentStatus.SUCCESSFUL
-    assert {task.id for task in serving(cluster)} == before
+    assert "no other node can run web.g.0" in explanation_summaries(cluster)[0]
 
 
 def test_node_label_change_does_not_fail_an_unrelated_rollout() -> None:

@@ -242,7 +242,7 @@ def test_unchecked_service_that_is_scaled_up_from_zero_and_crashes_late_fails() 
 def test_update_that_adds_a_crashing_service_fails(kind: dict[str, Any], exits_s: int) -> None:
     cluster = running(shop(db=service("1")))
     added = service("1", exits_s=exits_s, **kind)
-    assert cluster.deploy(shop(db=service("1"), web=added))[0] == "failed"
+    assert cluster.deploy(shop(db=service("1"), web=added))[0] == "rolled_back"
 
 
 def test_version_after_a_failed_first_one_is_watched_in_full() -> None:

@@ -50,6 +50,7 @@ FIELDS: dict[Any, tuple[str, str]] = {
         """count command entrypoint working_dir stop_signal stop_timeout_ms shutdown_delay_ms time_limit_ms
         at_most_one on_partition lost_after_ms resources cpu_max_milli memory_max_bytes pids checks restart
         reschedule update placement aliases internal one_shot everywhere depends_on_started
+        depends_on_restart
         network_aliases endpoint_mode links templates ingress_image_port ingress_tls autoscale disposable
         ingress_h2c ingress_sticky_cookie shares_volumes cron""",
     ),

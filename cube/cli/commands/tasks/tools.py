@@ -64,7 +64,7 @@ def prepare_tool(
         read = read_job(files, client)
     spec = read.spec
     assert spec is not None
-    group = replace(spec.groups[name], depends_on=(), depends_on_started=())
+    group = replace(spec.groups[name], depends_on=(), depends_on_started=(), depends_on_restart=())
     # A volume's other options may refer to services that the tool's job lacks.
     borrowed = {one for one, options in spec.volumes.items() if options.external}
     external = {one: VolumeOptions(external=True) for one in volumes_of(group) if one in borrowed}

@@ -61,7 +61,8 @@ CONFIDENTIAL = """
 PUBLIC = {
     "JobSpec": "name groups volumes external",
     "CronSpec": "schedule timezone",
-    "GroupSpec": """image user working_dir stop_signal depends_on depends_on_started ports aliases
+    "GroupSpec": """image user working_dir stop_signal depends_on depends_on_started
+        depends_on_restart ports aliases
         networks ingress env_services network_aliases links ingress_sticky_cookie own_sites""",
     "SecretRef": "secret",
     "PortSpec": "address",

@@ -1,0 +1,66 @@
+"""Implement cube.ports.volumes.WriteInspector for an engine on this host. The functions block."""
+
+import contextlib
+import os
+import stat
+import time
+
+import psutil
+
+from cube.drivers.docker.cgroups import cgroup_directories
+from cube.drivers.docker.labels import Raw
+from cube.host.trees import DIRECTORY, walk
+from cube.model.storage.volumes import is_common_host_path
+
+WALK_S_MAX = 20  # for all of a container's mounts
+
+
+def written_bytes(inspected: Raw) -> int | None:
+    """Return how much a container's program and its children have written to any disk.
+
+    Health checks are not its children. Unlike the counters of cgroup v1, these include writes that
+    are still in the page cache. See write_bytes in proc_pid_io(5).
+    """
+    if not cgroup_directories(inspected):
+        return None  # the pid is another host's
+    try:
+        program = psutil.Process(inspected["State"]["Pid"])
+        processes = [program, *program.children(recursive=True)]
+        return sum(process.io_counters().write_bytes for process in processes)
+    except psutil.Error:
+        return None
+
+
+def has_changed_data(inspected: Raw, within_ms: int) -> bool | None:
+    """Return whether a file in a writable mount has changed lately, or None if that is unknown."""
+    if not cgroup_directories(inspected):
+        return None  # the paths are another host's
+    since_ns = time.time_ns() - within_ms * 1_000_000
+    until_s = time.monotonic() + WALK_S_MAX
+    mounts = (one for one in inspected["Mounts"] if one["RW"] and one["Type"] != "tmpfs")
+    paths = [one["Source"] for one in mounts if not is_common_host_path(one["Source"])]
+    try:
+        return any(_has_changed(path, since_ns, until_s) for path in paths)
+    except OSError:
+        return None
+
+
+def _has_changed(path: str, since_ns: int, until_s: float) -> bool:
+    """Return True if anything at `path` has changed since then. May raise OSError.
+
+    The change time also shows a rename or a new owner, and no program can set it back.
+    """
+    top = os.stat(path)
+    if top.st_ctime_ns > since_ns or not stat.S_ISDIR(top.st_mode):
+        return top.st_ctime_ns > since_ns
+    # Only the host can replace `path`, so it may be a link.
+    with contextlib.closing(walk(os.open(path, DIRECTORY & ~os.O_NOFOLLOW))) as entries:
+        for _, entry in entries:
+            if time.monotonic() > until_s:
+                raise TimeoutError
+            try:
+                if entry.stat(follow_symlinks=False).st_ctime_ns > since_ns:
+                    return True
+            except FileNotFoundError:
+                return True
+    return False
