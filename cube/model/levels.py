@@ -75,6 +75,7 @@ SINCE: dict[str, int] = {
     "Task.saving": 8,
     "Verification": 8,
     "VerifyResult": 8,
+    "Volume.image": 9,
     "VolumeOptions.is_backup_explicit": 8,
     "VolumeOptions.is_pause_max_explicit": 8,
     "Deployment.reconfigures": 9,

@@ -13,7 +13,7 @@ from cube.model.cluster import ClusterState
 from cube.model.diagnostics.forecast import ExternalImage
 from cube.model.errors import DriverFailed
 from cube.model.ids import NodeId, TaskId
-from cube.model.images.references import canonical, digest_in
+from cube.model.images.references import canonical, digest_in, digest_named
 from cube.model.launch import LogChunk, TaskStats
 from cube.model.lifecycle import TaskState
 from cube.model.network.egress import Refused
@@ -285,20 +285,17 @@ class DriverTasks:
         for driver in self._drivers.values():
             if images and isinstance(driver, ImageStore):
                 names = (name for image in await driver.images() for name in image.names)
-                present.update(digest_in(name) or canonical(name) for name in names)
-        # A driver falls back to the tag if the digest is not to be had.
-        found = [
-            image
-            for image in images
-            if present.isdisjoint((digest_in(image), canonical(image.partition("@")[0])))
-        ]
+                present.update(digest_named(name) or canonical(name) for name in names)
+        found = [image for image in images if (digest_in(image) or canonical(image)) not in present]
         return found + await asyncio.to_thread(lambda: list(filter(_is_missing, paths)))
 
     async def unavailable(self, images: Collection[ExternalImage], *, is_fresh: bool) -> set[str]:
         return await self.registries.unavailable(images, is_fresh=is_fresh)
 
-    async def _look_up(self, reference: str, image: ExternalImage) -> str:
-        return await self.image_digest(reference, image.secret, is_anonymous=image.is_anonymous)
+    async def _look_up(self, image: ExternalImage) -> str:
+        return await self.image_digest(
+            image.reference, image.secret, is_anonymous=image.is_anonymous
+        )
 
     async def volume_names(self) -> list[str]:
         found: set[str] = set()

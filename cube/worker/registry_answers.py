@@ -32,11 +32,11 @@ class RegistryAnswers:
 
     def __init__(
         self,
-        look_up: Callable[[str, ExternalImage], Awaitable[object]],
+        look_up: Callable[[ExternalImage], Awaitable[object]],
         login_of: Callable[[str], str],
         clock: Clock,
     ) -> None:
-        """Create the cache. `look_up` raises DriverFailed unless a reference can be pulled."""
+        """Create the cache. `look_up` raises DriverFailed unless an image can be pulled."""
         self._look_up = look_up
         self._login_of = login_of
         self._clock = clock
@@ -90,16 +90,11 @@ class RegistryAnswers:
             del self._answers[next(iter(self._answers))]
 
     async def _is_available(self, image: ExternalImage) -> bool:
-        # A driver falls back to the tag if the digest is gone.
-        for reference in dict.fromkeys((image.reference, image.name)):
-            try:
-                await self._look_up(reference, image)
-            except DriverFailed as failure:
-                if failure.transient:
-                    return False
-            else:
-                return True
-        return False
+        try:
+            await self._look_up(image)
+        except DriverFailed:
+            return False
+        return True
 
     async def close(self) -> None:
         await self._tasks.close()

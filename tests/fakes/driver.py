@@ -78,7 +78,7 @@ class FakeHost:
     starts: dict[tuple[TaskId, int], int] = field(default_factory=dict)
     # the digest that each image name resolves to
     digests: dict[str, str] = field(default_factory=dict)
-    gone: set[str] = field(default_factory=set)  # digests that were deleted from their registry
+    gone: set[str] = field(default_factory=set)  # digests that no registry or node has
     images: FakeImages = field(default_factory=FakeImages)
     prepared: list[Launch] = field(default_factory=list)
     engine_down: bool = False
@@ -205,8 +205,9 @@ class FakeDriver:
         self._check_engine()
         await self._misbehave(launch, "PREPARE")
         self._host.prepared.append(launch)
-        digest = "" if launch.image_digest in self._host.gone else launch.image_digest
-        digest = digest or self._host.digests.get(launch.image, "")
+        if launch.image_digest in self._host.gone:
+            raise DriverFailed("image_missing", f"cannot pull {launch.image}", transient=False)
+        digest = launch.image_digest or self._host.digests.get(launch.image, "")
         if launch.image:
             self._ensure_image(launch, digest)
         return digest

@@ -22,7 +22,6 @@ class ExternalImage(NamedTuple):
     """An image that nodes pull from a registry outside the cluster, with a group's credentials."""
 
     reference: str  # see image_of
-    name: str  # as the job has it
     secret: str = ""
     is_anonymous: bool = False
 
@@ -82,7 +81,7 @@ def external_image(state: ClusterState, job: Job, group: GroupSpec) -> ExternalI
     secret = group.docker.registry_secret
     may_use_host_login = not app or state.apps[app].may_use(NODE_IMAGES)
     is_anonymous = not (secret or may_use_host_login)
-    return ExternalImage(image_of(job, group), group.image, secret, is_anonymous)
+    return ExternalImage(image_of(job, group), secret, is_anonymous)
 
 
 def registry_wait_s(is_fresh: bool) -> float:

@@ -90,6 +90,7 @@ class Volume(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     copied_from: tuple[str, ...] = ()  # the first and the last project from which it was restored
     had_guests: bool = False  # see cube.data.deploys.database_outsiders
     accounts: tuple[Account, ...] = ()  # those of its database when its job was last removed
+    image: str = ""  # the external image that its group ran at that time, with its digest
 
     @property
     def kind(self) -> VolumeKind:

@@ -17,9 +17,9 @@ from cube.data.deploys.image_choice import commit_of, kept_digests, pins
 from cube.model.cluster import Job, JobVersion
 from cube.model.commands import SubmitJob
 from cube.model.ids import JobId
-from cube.model.images.references import digest_in, is_digest
+from cube.model.images.references import digest_in, is_digest, pinned
 from cube.model.images.repository import has
-from cube.model.levels import LEVEL_0_7
+from cube.model.levels import LEVEL_0_7, LEVEL_0_8
 from cube.model.outcome import Rejected, RejectReason
 from cube.model.task import Task
 from cube.statemachine.draft import Draft
@@ -71,10 +71,10 @@ def platforms(body: SubmitJob, newest: JobVersion | None) -> dict[str, tuple[str
     return {image: known[image] for image in used if image in known}
 
 
-def looked_up(draft: Draft, pinned: Mapping[str, str]) -> tuple[str, ...]:
+def looked_up(draft: Draft, digests: Mapping[str, str]) -> tuple[str, ...]:
     """Return the pinned images that come from external registries."""
     return tuple(
-        [image for image, digest in pinned.items() if not has(draft.repositories, image, digest)]
+        [image for image, digest in digests.items() if not has(draft.repositories, image, digest)]
     )
 
 
@@ -129,3 +129,16 @@ def with_inherited_digests(job: Job) -> Job:
     if newest is job.versions[-1]:
         return job
     return msgspec.structs.replace(job, versions=(*job.versions[:-1], newest))
+
+
+def keep_with_volumes(draft: Draft, job: Job) -> None:
+    """Copy the job's external images to its volumes' records, which outlive its versions."""
+    if draft.level < LEVEL_0_8:
+        return
+    digests = job.versions[-1].digests
+    external = {image: pinned(image, digests[image]) for image in looked_up(draft, digests)}
+    for volume in draft.volumes_under(job.id):
+        group = job.spec.groups.get(volume.group)
+        image = "" if group is None else external.get(group.image, "")
+        if image != volume.image:
+            draft.put_volume(msgspec.structs.replace(volume, image=image))

@@ -393,6 +393,7 @@ def delete(draft: Draft, body: c.DeleteJob) -> Outcome:
     mark_external(draft, job)
     mark_outsiders(draft, job)
     keep_accounts(draft, job)
+    images.keep_with_volumes(draft, job)
     stored.disown_external(draft, job)
     retire(draft, draft.volumes_under(job.id))
     runs.forget_all(draft, job)

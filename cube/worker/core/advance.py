@@ -229,10 +229,8 @@ def on_prepared(local: LocalTask) -> bool:
     cannot_report = (
         local.task is not None and local.task.state is TaskState.LOST and not local.digest
     )
-    # The pinned digest was requested but no longer exists, so use the tag's current image.
-    is_substitute = bool(local.digest) and local.asked == local.digest
     # Both digests are empty if no registry has the image and each node uses its own copy.
-    if local.prepared == local.digest or is_substitute or cannot_report:
+    if local.prepared == local.digest or cannot_report:
         local.enter(Phase.STARTING)
         _report_progress(local, TaskState.STARTING)
         return True
@@ -275,11 +273,6 @@ def _launch(local: LocalTask, step: StepContext) -> bool:
                 reason=NO_PARTNER, message=f"waiting for {waits_for}, whose network it shares"
             )
         return False
-    if local.phase is Phase.PREPARING:
-        local.asked = local.digest
-    is_substitute = (
-        local.phase is Phase.STARTING and local.asked == local.digest
-    )  # see on_prepared()
     launch = build_launch(
         task,
         local.group,
@@ -287,7 +280,7 @@ def _launch(local: LocalTask, step: StepContext) -> bool:
         step.node,
         step.lease.for_launch(local),
         local.uses,
-        digest=("" if is_substitute else local.digest) or local.prepared or "",
+        digest=local.digest or local.prepared or "",
         partner=local.partner,
         copies=local.copies,
         job_type=local.job_type,

@@ -115,9 +115,6 @@ class LocalTask:
     digest: str = ""  # image digest that the state records for this job version
     partner: str = ""  # the container that should currently provide the task's network, if any
     had_partner: str = ""  # the container that provided the network when this attempt started
-    # digest requested by the last Prepare instruction; empty if it requested the tag's current
-    # image
-    asked: str = ""
     # digest returned by the last Prepare instruction; None if the image has not been prepared
     prepared: str | None = None
     # times of recent restarts, used to count restarts within the restart policy's time window

@@ -11,25 +11,25 @@ from tests.support.virtual_time import VirtualClock, run_virtual
 
 DIGEST = f"sha256:{64 * 'a'}"
 NAME = "registry.test/shop:1"
-SHOP = ExternalImage(f"{NAME}@{DIGEST}", NAME, "login")
+SHOP = ExternalImage(f"{NAME}@{DIGEST}", "login")
 
 
 class Registry:
     """A registry that has SHOP, and accepts the password "right"."""
 
     def __init__(self) -> None:
-        self.has = {SHOP.reference, SHOP.name}
+        self.has = {SHOP.reference, NAME}
         self.password = "right"
         self.is_silent = False
         self.lookups = 0
         self.answers = RegistryAnswers(self.look_up, lambda _: self.password, VirtualClock())
 
-    async def look_up(self, reference: str, _: ExternalImage) -> None:
+    async def look_up(self, image: ExternalImage) -> None:
         self.lookups += 1
         if self.is_silent:
             await asyncio.sleep(10)
             raise DriverFailed("pull_failed", "timed out", transient=True)
-        if reference not in self.has or self.password != "right":
+        if image.reference not in self.has or self.password != "right":
             raise DriverFailed("image_missing", "denied", transient=False)
 
     async def offers(self, image: ExternalImage = SHOP, *, is_fresh: bool = False) -> bool:
@@ -40,7 +40,7 @@ class Registry:
     ("changes", "is_offered"),
     [
         ({}, True),
-        ({"has": {SHOP.name}}, True),
+        ({"has": {NAME}}, False),
         ({"has": {SHOP.reference}}, True),
         ({"has": set()}, False),
         ({"password": "expired"}, False),
@@ -77,9 +77,7 @@ def test_answer_is_reused_until_it_is_old_or_the_login_changes() -> None:
     run_virtual(main())
 
 
-@pytest.mark.parametrize(
-    ("image", "is_trusted"), [(SHOP, True), (ExternalImage(NAME, NAME), False)]
-)
+@pytest.mark.parametrize(("image", "is_trusted"), [(SHOP, True), (ExternalImage(NAME), False)])
 def test_slow_lookup_goes_on_after_its_caller_has_stopped_waiting(
     image: ExternalImage, is_trusted: bool
 ) -> None:
@@ -95,8 +93,8 @@ def test_slow_lookup_goes_on_after_its_caller_has_stopped_waiting(
 
 def test_repeated_forecasts_do_not_use_up_the_pulls_that_docker_hub_allows() -> None:
     async def main() -> None:
-        registry, image = Registry(), ExternalImage("redis:7", "redis:7")
-        registry.has = {image.name}
+        registry, image = Registry(), ExternalImage("redis:7")
+        registry.has = {image.reference}
         for _ in range(100):
             assert await registry.offers(image, is_fresh=True)
             await asyncio.sleep(60)

@@ -127,7 +127,7 @@ def test_checks_in_the_job_spec_override_the_image_healthcheck_even_after_an_in_
     in_world(scenario)
 
 
-def test_task_falls_back_to_the_tag_when_its_pinned_digest_is_unavailable() -> None:
+def test_task_does_not_run_the_tag_when_its_pinned_digest_is_unavailable() -> None:
     first, second = ("sha256:" + 64 * digit for digit in "12")
 
     async def scenario(world: World) -> None:
@@ -139,8 +139,8 @@ def test_task_falls_back_to_the_tag_when_its_pinned_digest_is_unavailable() -> N
         assert (await world.until_state(id_, S.RUNNING, attempt=2)).image_digest == first
         world.host.gone.add(first)
         world.host.end(NODE, id_, 1, 0)
-        assert (await world.until_state(id_, S.RUNNING, attempt=3)).image_digest == second
-        assert world.host.attempts[NODE, id_].launch.image_digest == second
+        await world.until(lambda: world.task(id_).reason == "image_missing")
+        assert world.host.attempts[NODE, id_].launch.image_digest == first
 
     in_world(scenario)
 
