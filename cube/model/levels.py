@@ -75,14 +75,19 @@ SINCE: dict[str, int] = {
     "Task.saving": 8,
     "Verification": 8,
     "VerifyResult": 8,
-    "Volume.image": 9,
     "VolumeOptions.is_backup_explicit": 8,
     "VolumeOptions.is_pause_max_explicit": 8,
+    "CommitReading": 9,
     "Deployment.reconfigures": 9,
     "GroupSpec.depends_on_restart": 9,
+    "RecordCommits": 9,
     "ReportVolumes.idle": 9,
+    "Task.commit_readings": 9,
     "Task.idle_attempt": 9,
+    "Task.start_delay_ms": 9,
+    "TaskReport.start_delay_ms": 9,
     "UpdatePolicy.prefers_start_first": 9,
+    "Volume.image": 9,
 }
 # Files that earlier releases accept set these fields, so a lower level drops them instead of refusing.
 _DROPPED = {

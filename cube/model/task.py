@@ -78,6 +78,18 @@ class Saving(enum.StrEnum):
     FAILING = enum.auto()
 
 
+class CommitReading(msgspec.Struct, frozen=True, gc=False):
+    """What the PostgreSQL server in a volume showed after a migration had ended.
+
+    `is_unchanged` is True if nobody had committed a write since the migration's start.
+    `clock_behind_ms` is how far the server's clock lagged cluster time at most, if that is known.
+    """
+
+    volume: str
+    is_unchanged: bool = False
+    clock_behind_ms: int | None = None
+
+
 class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """One placed instance of a group, permanently bound to a slot and a node.
 
@@ -158,6 +170,8 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     lease_index: int = 0  # the log entry that gave the task its project lease, or 0
     saving: Saving | None = None
     idle_attempt: int = 0  # see `is_idle`
+    start_delay_ms: int = 0  # a one-shot task had not started this long after it was placed
+    commit_readings: tuple[CommitReading, ...] = ()  # see cube.postgres.migration_loop
 
     @property
     def name(self) -> str:

@@ -38,6 +38,7 @@ from cube.model.storage.standbys import (
 )
 from cube.model.storage.streams import (
     RecordArchive,
+    RecordCommits,
     RecordStream,
     ReleaseCommits,
     StartStandbyTask,
@@ -293,7 +294,13 @@ def _dispatch_cluster_command(draft: Draft, body: _ClusterCommand) -> Outcome:
             return repositories.change(draft, body)
         case AssignStandby() | EndStandby() | RecordStandbyRound() | RecordStandbyProgress():
             return standbys.change(draft, body)
-        case RecordStream() | ReleaseCommits() | StartStandbyTask() | RecordArchive():
+        case (
+            RecordStream()
+            | ReleaseCommits()
+            | StartStandbyTask()
+            | RecordArchive()
+            | RecordCommits()
+        ):
             return streams.change(draft, body)
         case FenceFailover() | AcknowledgeFailover() | RecordSalvage():
             return failovers.change(draft, body)

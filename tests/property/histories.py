@@ -51,7 +51,7 @@ from cube.model.storage import verifications as vf
 from cube.model.storage.requests import StartProjectOperation, StartVolumeOperation
 from cube.model.storage.stored_values import StoredKind
 from cube.model.storage.volumes import RelocateVolume
-from cube.model.task import Saving
+from cube.model.task import CommitReading, Saving
 from cube.scheduler.cron import jobs_that_ran_early
 from cube.statemachine.apply import apply
 from tests.property.outside_services import dns_bodies, notify_bodies
@@ -460,6 +460,12 @@ def volume_bodies() -> st.SearchStrategy[c.Body]:
         st.builds(sb.RecordSalvage, NODES, VOLUMES, st.integers(-1, 2), st.booleans()),
         st.builds(streams.RecordStream, id=OPERATIONS, step=st.sampled_from(streams.StreamStep)),
         st.builds(streams.RecordArchive, node_id=NODES, name=VOLUMES),
+        st.builds(
+            streams.RecordCommits,
+            node_id=NODES,
+            task_id=st.just(TaskId("none")),
+            reading=st.builds(CommitReading, VOLUMES),
+        ),
         st.builds(
             streams.ReleaseCommits,
             node_id=NODES,

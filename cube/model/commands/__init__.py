@@ -113,7 +113,13 @@ from cube.model.storage.standbys import (
     RecordStandbyProgress,
     RecordStandbyRound,
 )
-from cube.model.storage.streams import RecordArchive, RecordStream, ReleaseCommits, StartStandbyTask
+from cube.model.storage.streams import (
+    RecordArchive,
+    RecordCommits,
+    RecordStream,
+    ReleaseCommits,
+    StartStandbyTask,
+)
 from cube.model.storage.verifications import VerifyCommand
 from cube.model.storage.volumes import RelocateVolume
 
@@ -228,6 +234,7 @@ Body = (
     | ReleaseCommits
     | StartStandbyTask
     | RecordArchive
+    | RecordCommits
     | FenceFailover
     | AcknowledgeFailover
     | RecordSalvage

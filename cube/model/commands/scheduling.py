@@ -153,6 +153,7 @@ class TaskReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     listening: tuple[str, ...] = ()  # see Task.listening
     closed_port: ClosedPort | None = None
     cause: str = ""  # see Task.cause
+    start_delay_ms: int = 0  # see Task.start_delay_ms
 
 
 class ReportImage(msgspec.Struct, frozen=True, tag="report_image"):

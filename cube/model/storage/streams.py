@@ -10,6 +10,7 @@ import msgspec
 
 from cube.model.ids import NodeId, TaskId
 from cube.model.storage.operations import CopyId, VolumeFailure
+from cube.model.task import CommitReading
 
 STREAM_REPLACE_AFTER_MS = 180_000  # how long its node may be away or failing; enough for a reboot
 RUN_DIRECTORY = "/run/cube-standby"  # a tmpfs in the standby's task
@@ -152,4 +153,12 @@ class RecordArchive(msgspec.Struct, frozen=True, kw_only=True, tag="stream_archi
     failure: VolumeFailure | None = None
 
 
-StreamCommand = RecordStream | ReleaseCommits | StartStandbyTask | RecordArchive
+class RecordCommits(msgspec.Struct, frozen=True, kw_only=True, tag="stream_commits"):
+    """A database's node's command to add a reading to a migration's task. The first one stays."""
+
+    node_id: NodeId
+    task_id: TaskId
+    reading: CommitReading
+
+
+StreamCommand = RecordStream | ReleaseCommits | StartStandbyTask | RecordArchive | RecordCommits

@@ -20,6 +20,7 @@ from cube.model.storage.standbys import Standby, StandbyCopy
 from cube.model.storage.streams import (
     Database,
     RecordArchive,
+    RecordCommits,
     RecordStream,
     ReleaseCommits,
     ServerFault,
@@ -45,6 +46,8 @@ def change(draft: Draft, body: StreamCommand) -> Outcome:
         return _release(draft, body)
     if isinstance(body, RecordArchive):
         return _record_archive(draft, body)
+    if isinstance(body, RecordCommits):
+        return _record_commits(draft, body)
     standby = draft.storage.standby(body.id)
     if standby is None or standby.stream is None:
         return Rejected(RejectReason.NOT_FOUND, f"there is no streaming standby {body.id}")
@@ -94,6 +97,17 @@ def _record_archive(draft: Draft, body: RecordArchive) -> Outcome:
         elif projects.refuse_database(draft, volume_set, failure):
             failure = None  # it is now backed up with the project's other data
     put_data(draft, replace(data, archive_failure=failure))
+    return Done()
+
+
+def _record_commits(draft: Draft, body: RecordCommits) -> Outcome:
+    name = body.reading.volume
+    task = draft.task(body.task_id)
+    if task is None or set_of(draft.base, body.node_id, name) is None:
+        return Rejected(RejectReason.NOT_FOUND, f"the task or the node's volume {name} is gone")
+    if any(reading.volume == name for reading in task.commit_readings):
+        return Done(changed=False)
+    draft.note_task(replace(task, commit_readings=(*task.commit_readings, body.reading)))
     return Done()
 
 

@@ -354,6 +354,7 @@ def _apply_report(draft: Draft, task: Task, item: c.TaskReport) -> bool:
             exit_code=item.exit_code,
             oom_killed=item.oom_killed,
             oom_kills=item.oom_kills,
+            start_delay_ms=task.start_delay_ms or _start_delay_ms(draft, task, item),
             listening=item.listening and tuple(sorted(port_names(task) & set(item.listening))),
         )
     if item.released and after.ended:
@@ -367,6 +368,10 @@ def _apply_report(draft: Draft, task: Task, item: c.TaskReport) -> bool:
     if after.image_digest != task.image_digest:
         images.record(draft, after)
     return True
+
+
+def _start_delay_ms(draft: Draft, task: Task, item: c.TaskReport) -> int:
+    return max(0, min(item.start_delay_ms, draft.now_ms - task.created_at_ms))
 
 
 def _ends_unstarted(task: Task, item: c.TaskReport) -> bool:

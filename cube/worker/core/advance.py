@@ -294,6 +294,8 @@ def _launch(local: LocalTask, step: StepContext) -> bool:
         step.issue(local, functools.partial(Prepare, driver=local.driver, launch=launch))
         return False
     tests_ports = not local.was_started
+    if local.group.one_shot and local.attempt == 1 and not local.was_started:
+        local.amend_status(start_delay_ms=step.now_ms - local.placed_ms)
     local.was_started = local.may_run = True
     local.survey = 0
     local.dead_since_ms = None

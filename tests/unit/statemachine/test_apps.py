@@ -95,7 +95,7 @@ NOT_FOR_APPS = """InitCluster ChangeSettings RaiseLevel StartRebalance CorrectTi
     RecordDnsNames TakeOverRecords
     RecordNewRepository AddNotifyTarget RemoveNotifyTarget RecordFindings RecordDelivery
     RecordRepositoryCheck AssignStandby EndStandby RecordStandbyRound FenceFailover
-    LeaseAddress RecordStream ReleaseCommits StartStandbyTask RecordArchive
+    LeaseAddress RecordStream ReleaseCommits StartStandbyTask RecordArchive RecordCommits
     RecordSalvage RecordStandbyProgress RecordSaving StartTestCopy EndVerification
     AcknowledgeFailover ReportVolumes AdoptVolume AnnounceShutdown ReportImage RecordLookups"""
 
