@@ -53,6 +53,7 @@ from cube.model.job import (
     UpdateOrder,
     UpdatePolicy,
 )
+from cube.model.network.ingress import HTTP_PORT, HTTPS_PORT
 from cube.model.parsing import signals
 from cube.model.parsing.tree_reader import Table, as_text, kind, shown, text_problem
 from cube.model.resources import ASSUMED, Resources
@@ -166,7 +167,10 @@ def read_group(table: Table, job_type: JobType) -> GroupSpec:
 
 def _may_start_first(group: GroupSpec, job_type: JobType) -> bool:
     """Return True if the group is a site whose old and new task have nothing to fight over."""
-    is_site = bool(group.ingress) and job_type is JobType.SERVICE and not group.everywhere
+    if job_type is not JobType.SERVICE or group.everywhere or group.one_shot:
+        return False
+    published = {port.publish for port in group.ports.values()}
+    is_site = bool(group.ingress or published & {HTTP_PORT, HTTPS_PORT})
     docker = group.docker
     holds_hardware = bool(docker.devices or docker.gpus) or docker.network_mode == "host"
     return is_site and not (written_by(group) or group.is_exclusive or holds_hardware)

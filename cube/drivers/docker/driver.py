@@ -7,6 +7,7 @@ and never blocks. The other modules of the package do the blocking work.
 import asyncio
 import contextlib
 import logging
+import time
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence, Set
 from functools import partial
@@ -659,7 +660,8 @@ class DockerDriver:
 
     async def has_changed_data(self, task_id: TaskId, attempt: int, within_ms: int) -> bool | None:
         inspected = await self._running(task_id, attempt)
-        return await asyncio.to_thread(writes.has_changed_data, inspected, within_ms)
+        since_ns = time.time_ns() - within_ms * 1_000_000
+        return await asyncio.to_thread(writes.has_changed_since, inspected, since_ns)
 
     async def _running(self, task_id: TaskId, attempt: int) -> Raw:
         labels = self._labels

@@ -4,9 +4,11 @@ from collections.abc import Callable
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from cube.api.handlers.services import services_of
 from cube.model import commands as c
+from cube.model.deployment import DeploymentStatus, DeploymentStep
 from cube.model.ids import NodeId, TaskId
 from cube.model.job import (
     CheckSpec,
@@ -114,6 +116,23 @@ def test_unhealthy_task_gets_connections_only_if_no_task_is_healthy() -> None:
     assert cluster.service("n1", "shop", "db").endpoints == (Endpoint(address(one, 1)),)
     cluster.report(two.id, "running", health=Health.HEALTHY)
     assert cluster.service("n1", "shop", "db").endpoints == (Endpoint(address(two, 1)),)
+
+
+def test_only_task_keeps_its_connections_while_a_new_check_has_no_verdict() -> None:
+    cluster = shop("n1")
+    [db] = cluster.run("shop", "db", "n1")
+    job = cluster.state.jobs[db.job_id]
+    cluster.do(
+        c.ApplyPlan(
+            cluster.term, "s", deployments=(DeploymentStep(job.id, 1, DeploymentStatus.SUCCESSFUL),)
+        )
+    )
+    check = CheckSpec("up", CheckType.EXEC, command=("typo",))
+    checked = replace(job.spec.groups["db"], checks=(check,))
+    cluster.submit(replace(job.spec, groups=job.spec.groups | {"db": checked}))
+    cluster.do(c.ApplyPlan(cluster.term, "s", updates=((db.id, 2),)))
+    assert cluster.state.tasks[db.id].health is Health.UNKNOWN
+    assert cluster.service("n1", "shop", "db").endpoints == (Endpoint(address(db, 1)),)
 
 
 def test_one_off_can_use_the_network_but_has_no_name_and_gets_no_connections() -> None:

@@ -8,11 +8,15 @@ from types import SimpleNamespace
 
 import pytest
 
+from cube.data.specs.database_servers import updates_side_by_side
+from cube.jobfile.read import parse_tree
+from cube.jobfile.render import render
 from cube.model import commands as c
 from cube.model.finding_records import FindingCode
 from cube.model.ids import NodeId
 from cube.model.lifecycle import Health
 from cube.worker.idle_tasks import IdleTasks
+from tests.support.compose_cluster import ComposeCluster, service
 from tests.support.scheduler.ordinary_days import (
     FAILING_CHECK,
     MINUTE_S,
@@ -23,6 +27,7 @@ from tests.support.scheduler.ordinary_days import (
     with_migration,
 )
 from tests.support.virtual_time import VirtualClock
+from tests.unit.compose.composing import composed
 
 HEALTHY = {"condition": "service_healthy"}
 STARTED = {"condition": "service_started"}
@@ -321,6 +326,44 @@ def test_paused_update_is_rolled_back_if_the_upgrade_leads_nowhere(ending):
         disk.loop.cancel()
 
     in_project(scenario)
+
+
+SITE = {"expose": ["80"], "x-cube": {"ingress": "a.org"}}
+
+
+@pytest.mark.parametrize(
+    ("keys", "starts_first"),
+    [
+        (SITE, True),
+        (SITE | {"volumes": ["uploads:/static:ro"]}, True),
+        ({"ports": ["80:8000"]}, True),
+        (SITE | {"deploy": {"update_config": {"order": "stop-first"}}}, False),
+        (SITE | {"volumes": ["uploads:/uploads"]}, False),
+        (SITE | {"volumes": ["/srv/uploads:/uploads"]}, False),
+        (SITE | {"devices": ["/dev/ttyUSB0"]}, False),
+        ({"expose": ["80"]}, False),
+    ],
+)
+def test_only_a_site_without_data_starts_first_by_default(keys, starts_first):
+    spec = composed(
+        {"services": {"web": {"image": "app", **keys}}, "volumes": {"uploads": {}}}
+    ).spec
+    assert updates_side_by_side(spec.groups["web"]) is starts_first
+    assert parse_tree(render(spec)) == spec
+
+
+@pytest.mark.parametrize("has_room", [True, False])
+def test_site_starts_first_if_it_has_room_and_is_updated_either_way(has_room):
+    cluster = ComposeCluster("a")
+    capacity = cluster.state.nodes[cluster.node("a")].facts.capacity.memory_bytes
+    memory = capacity // 4 if has_room else capacity * 3 // 4
+    site = SITE | {"deploy": {"resources": {"reservations": {"memory": str(memory)}}}}
+    cluster.deploy({"web": service("app:1", **site)})
+    [old] = cluster.tasks_of()
+    cluster.deploy({"web": service("app:2", **site)})
+    [new] = cluster.tasks_of()
+    assert (new.version, cluster.deployment("shop").status) == (2, "successful")
+    assert (new.replaces == old.id) is has_room
 
 
 # Rollbacks

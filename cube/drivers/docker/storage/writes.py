@@ -31,11 +31,10 @@ def written_bytes(inspected: Raw) -> int | None:
         return None
 
 
-def has_changed_data(inspected: Raw, within_ms: int) -> bool | None:
-    """Return whether a file in a writable mount has changed lately, or None if that is unknown."""
+def has_changed_since(inspected: Raw, since_ns: int) -> bool | None:
+    """Return whether a file in a writable mount has changed since then, or None if unknown."""
     if not cgroup_directories(inspected):
         return None  # the paths are another host's
-    since_ns = time.time_ns() - within_ms * 1_000_000
     until_s = time.monotonic() + WALK_S_MAX
     mounts = (one for one in inspected["Mounts"] if one["RW"] and one["Type"] != "tmpfs")
     paths = [one["Source"] for one in mounts if not is_common_host_path(one["Source"])]
