@@ -7,7 +7,7 @@ from cube.cli.job_state import ENDED, display_state, exits_cleanly, serves
 from cube.cli.output import note
 from cube.client.client import Client
 from cube.client.errors import ClientError
-from cube.model.views.jobs import DeploymentView
+from cube.model.views.jobs import DeploymentView, JobChanged
 from cube.model.views.tasks import TaskView
 
 LINES_MAX = 10  # number of final output lines shown for a task
@@ -74,9 +74,9 @@ def _culprit(tasks: Sequence[TaskView]) -> TaskView | None:
     return max(waiting, key=lambda task: (task.restarts, task.id), default=None)
 
 
-def note_data_advice(deployment: DeploymentView) -> None:
-    if deployment.data_advice:
-        note(f"warning: {clean(deployment.data_advice)}")
+def note_data_advice(rollback: DeploymentView | JobChanged) -> None:
+    if rollback.data_advice:
+        note("note: " + clean(rollback.data_advice).replace("\n", "\n  "))
 
 
 def logs_command(job: str, version: int) -> str:

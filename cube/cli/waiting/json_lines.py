@@ -13,7 +13,7 @@ import msgspec
 from cube.cli.errors import to_command_error
 from cube.cli.exits import INTERRUPTED, OK, TIMED_OUT
 from cube.cli.output import out
-from cube.cli.waiting.progress import Display, Lines
+from cube.cli.waiting.progress import Display, Lines, Notice
 from cube.client.clustertime import now
 from cube.model.views.jobs import JobChanged
 from cube.model.views.nodes import NodeChanged
@@ -61,6 +61,16 @@ class _Volume(msgspec.Struct, frozen=True, kw_only=True, tag="volume", tag_field
     operation: OperationView
 
 
+class _Notice(msgspec.Struct, frozen=True, kw_only=True, tag="notice", tag_field="event"):
+    """An output line for a task that is unhealthy or keeps failing. See Notice."""
+
+    at: str
+    message: str
+    wait: str
+    hint: str
+    deadline_at: str | None
+
+
 class _Outcome(msgspec.Struct, frozen=True, kw_only=True, tag="outcome", tag_field="event"):
     """The last output line, which describes how the command ended.
 
@@ -92,6 +102,10 @@ class TaskLines(Display):
     def set_operations(self, operations: Sequence[OperationView]) -> None:
         for operation in self._lines.advanced(operations):
             _print(_Volume(at=_timestamp(), operation=operation))
+
+    def notice(self, notice: Notice) -> None:
+        super().notice(notice)
+        _print(_Notice(at=_timestamp(), deadline_at=self.due_at, **msgspec.structs.asdict(notice)))
 
     def update(self, tasks: Sequence[TaskView], behind: Container[str] = ()) -> None:
         del behind

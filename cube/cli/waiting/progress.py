@@ -71,6 +71,14 @@ def _elapsed(since: float) -> str:
     return format_duration(max(1, round(time.monotonic() - since)) * 1000)
 
 
+class Notice(msgspec.Struct, frozen=True):
+    """A problem during a wait. `wait` says what Cube does about it, and leads to the command `hint`."""
+
+    message: str
+    wait: str
+    hint: str
+
+
 class Display:
     """The base class for displays of task progress while a command waits.
 
@@ -91,6 +99,12 @@ class Display:
 
     def set_status(self, text: str) -> None:
         """Show what the command is currently waiting for. Pass "" if there is no message."""
+
+    def notice(self, notice: Notice) -> None:
+        """Print a notice that stays on the screen."""
+        self.pause()
+        note(notice.message)
+        note(f"  {notice.wait}: {notice.hint}" if notice.hint else f"  {notice.wait}")
 
     def pause(self) -> None:
         """Prepare the display for other output to be printed."""

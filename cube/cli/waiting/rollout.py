@@ -37,7 +37,8 @@ from cube.cli.waiting.failures import (
     note_data_advice,
     why_failed,
 )
-from cube.cli.waiting.progress import Display, Lines, steps_of
+from cube.cli.waiting.progress import Display, Lines, Notice, steps_of
+from cube.cli.waiting.unhealthy import UnhealthyTasks, outlook
 from cube.client.client import Client
 from cube.client.clustertime import now
 from cube.client.errors import ApiProblem
@@ -97,6 +98,8 @@ class Watch:
         self._was_open = False  # whether the deployment was ever seen in progress
         # State at the last poll: whether the deployment was running, and whether it replaces tasks.
         self._is_open = self._replaces = False
+        self._goes_back = False  # whether a failure is rolled back
+        self._awaited: DeploymentView | None = None  # the deployment, or the rollback that ends it
         # time at which the leader will mark the deployment as failed if there is no further
         # progress
         self._due_at: str | None = None
@@ -114,6 +117,7 @@ class Watch:
         self._started_at = time.monotonic()
         self._all_tasks: Sequence[TaskView] = ()  # all of the job's tasks, including finished ones
         self._display = shown or Lines()
+        self._unhealthy = UnhealthyTasks(self._display)
         self._best = -1
         self._best_at = self._started_at
         # time at which a task was first found to be unplaceable
@@ -167,9 +171,14 @@ class Watch:
         deployment = self._client.deployment(self._deployment)
         self._is_open = deployment.status == "running"
         self._replaces = deployment.replaces
+        self._goes_back = deployment.replaces or deployment.falls_back_to is not None
+        self._awaited = deployment
         self._due_at = self._display.due_at = deployment.deadline_at
         if deployment.status == "successful":
-            return self._is_steady(job, tasks)
+            is_steady = self._is_steady(job, tasks)
+            if is_steady and (self._was_open or self._is_new):
+                self._note_message(deployment)
+            return is_steady
         if self._is_open:
             self._was_open = True
             self.awaits_promotion = deployment.awaits_promotion
@@ -184,6 +193,8 @@ class Watch:
             newest = self._client.deployment(deployment.job)
             if newest.rolls_back == deployment.version:
                 self._report_rollback(deployment)
+                self._awaited = newest
+                self._display.due_at = newest.deadline_at
                 self._is_open = newest.status in ("running", "successful")
                 if self._is_open:
                     return False
@@ -196,8 +207,17 @@ class Watch:
                 # detect that
                 return False
         self._display.pause()
-        note_data_advice(deployment)
+        if self._rolling_back is None:
+            note_data_advice(deployment)
+        if deployment.status == "rolled_back":
+            self._note_message(self._client.deployment(deployment.job))
         raise self._deployment_error(deployment, tasks)
+
+    def _note_message(self, found: DeploymentView) -> None:
+        """Report what a deployment has left undone although it has succeeded."""
+        if found.status == "successful" and found.message:
+            self._display.pause()
+            note(f"warning: {clean(found.message)}")
 
     def _is_retrying(self) -> bool:
         """Return True if the version failed before waiting began and no task has failed since then.
@@ -268,6 +288,7 @@ class Watch:
         self._display.pause()
         note(f"{found.job} v{found.version} failed: {clean(found.message)}")
         note(f"rolling back to v{found.from_version}")
+        note_data_advice(found)
 
     def _deployment_error(self, found: DeploymentView, tasks: Sequence[TaskView]) -> CommandError:
         what = f"{found.job} v{found.version}"
@@ -321,6 +342,7 @@ class Watch:
         at = time.monotonic()
         unplaced = sum(map(is_unplaceable, tasks)) or self._poll_unplaced_slots(tasks, at)
         self._report_failing(job, tasks, at)
+        self._unhealthy.report(self._all_tasks, job.version, *self._outlook(job, at))
         if not unplaced:
             self._unplaced_since = None
         elif self._unplaced_since is None:
@@ -349,6 +371,16 @@ class Watch:
             what = f"{self._job} v{job.version} has made no progress for"
             raise self._failed(f"{what} {format_duration(round(stall_limit_s * 1000))}", tasks)
 
+    def _outlook(self, job: JobView, at: float) -> tuple[str, str]:
+        """Say how long a task may take to become healthy, and return that with a way to give up."""
+        if self._awaited is not None and self._awaited.status == "running":
+            return outlook(self._awaited)
+        left_s = self._best_at + NO_PROGRESS_S + stop_s(job) - at
+        if self._timeout_s is not None:
+            left_s = min(left_s, self._started_at + self._timeout_s - at)
+        limit = format_duration(max(1, round(left_s)) * 1000)
+        return f"this command waits up to {limit}; press Ctrl-C to stop watching", ""
+
     def _is_overdue(self) -> bool:
         if self._due_at is None:
             return False
@@ -364,7 +396,7 @@ class Watch:
         rejected = [
             task for task in self._newly_failed(("rejected",)) if task.reason in IMAGE_ERRORS
         ]
-        if rejected and not self._replaces:
+        if rejected and not self._goes_back:
             what = f"{self._job} v{self._version} failed: no node could pull its image"
             raise CommandError(
                 FAILED, what, describe_failures(rejected[-1:]), self._hint(rejected[-1:], "")
@@ -389,11 +421,10 @@ class Watch:
             self._failing_at = at
         elif at - self._failing_at > _FAILING_AFTER_S:
             self._reported_failing = True
-            self._display.pause()
-            note(f"tasks of {self._job} are failing:\n{self._describe_failures(failed)}")
             [hint, *_] = self._hint(failed, f"cube logs {self._job}").split("\n")
-            until = " for now" if self._is_open and self._replaces else ""
-            note(f"Cube will keep trying{until}; press Ctrl-C to stop watching. next: {hint}")
+            what = f"tasks of {self._job} are failing:\n{self._describe_failures(failed)}"
+            retries = f"Cube will keep trying. next: {hint}"
+            self._display.notice(Notice(f"{what}\n{retries}", *self._outlook(job, at)))
 
     def _timed_out(self, unplaced: int, tasks: Sequence[TaskView]) -> CommandError:
         assert self._timeout_s is not None

@@ -13,7 +13,6 @@ from cube.model.cluster import ClusterState, Job, JobVersion, MigrationRank
 from cube.model.job import JobSpec
 from cube.model.levels import LEVEL_0_7
 from cube.model.lifecycle import TaskState
-from cube.model.reasons import StopReason
 from cube.model.storage.volumes import Volume
 from cube.model.task import Task
 
@@ -58,25 +57,14 @@ def _undone_tasks(state: ClusterState, job: Job, at_ms: int) -> list[Task]:
     replaced = [
         task
         for task in later
-        if _has_begun(task) and not job.same_container(task.group, task.version, job.version)
+        if has_begun(task) and not job.same_container(task.group, task.version, job.version)
     ]
     runs = {(task.group, task.version) for task in (*completed, *replaced)}
     unranked = {group for group, _ in runs if not _is_ranked(job, group)}
     return [task for task in ended if (task.group, task.version) in runs or task.group in unranked]
 
 
-def migrations_after(state: ClusterState, job: Job, version: int) -> list[Task]:
-    """Return the tasks of later versions whose changes to the data `version` does not expect."""
-    return [
-        task
-        for task in state.tasks_of_job(job.id)
-        if task.version > version and _is_migration(job, task) and _has_begun(task)
-        if task.stop_reason is not StopReason.VOLUME_RESTORED
-        if not job.same_but_restarted(task.group, task.version, version)
-    ]
-
-
-def _has_begun(task: Task) -> bool:
+def has_begun(task: Task) -> bool:
     """Return True if the task's program may have run."""
     if task.state in (TaskState.STARTING, TaskState.LOST):
         return True
@@ -95,7 +83,7 @@ def _spec(job: Job, task: Task) -> JobSpec:
 
 
 def _is_ranked(job: Job, name: str) -> bool:
-    return all(_rank(entry, name) for entry in job.versions if name in entry.spec.groups)
+    return all(rank_of(entry, name) for entry in job.versions if name in entry.spec.groups)
 
 
 def may_have_changed(job: Job, task: Task, volumes: Iterable[Volume]) -> bool:
@@ -127,7 +115,7 @@ def migration_ranks(job: Job, new: JobVersion) -> dict[str, MigrationRank]:
         same_image = {
             old.version: rank
             for old in job.versions
-            if _has_image(old, new, name) and (rank := _rank(old, name))
+            if _has_image(old, new, name) and (rank := rank_of(old, name))
         }
         same_group = [
             rank.group_since
@@ -147,7 +135,7 @@ def _has_image(old: JobVersion, new: JobVersion, name: str) -> bool:
     return group is not None and group.image == image and old.same_digest(new, image)
 
 
-def _rank(entry: JobVersion, name: str) -> MigrationRank | None:
+def rank_of(entry: JobVersion, name: str) -> MigrationRank | None:
     """Return the group's rank, or None if the version is a rollback without a recorded rank."""
     own = None if entry.is_rollback else MigrationRank(entry.version, entry.version)
     return entry.migration_ranks.get(name, own)

@@ -91,7 +91,8 @@ class JobChanged(msgspec.Struct, frozen=True, kw_only=True):
     `warnings` lists what the change makes public, and then the settings that were accepted but are
     not yet honoured. If `operation_id` is set, a database's image may have another major version,
     and the job changes only when that volume operation is done. `known_notes` has the CRC-32 of each
-    note and warning about the previous version's file, so that a client need not repeat them.
+    note and warning about the previous version's file, so that a client need not repeat them. After a
+    rollback, `data_advice` is that of the version which it restores.
     """
 
     name: str
@@ -102,6 +103,7 @@ class JobChanged(msgspec.Struct, frozen=True, kw_only=True):
     index: int
     warnings: tuple[str, ...] = ()
     known_notes: tuple[str, ...] = ()
+    data_advice: str = ""
 
 
 class JobValid(msgspec.Struct, frozen=True, kw_only=True):
@@ -120,8 +122,8 @@ class JobVersionView(msgspec.Struct, frozen=True):
     description of the submitter's token. `exposes` describes what a rollback to the version would
     make public, and `reverts` the secrets, logins and protection that it would undo. `rollback_target`
     marks the version that a rollback restores by default. `commit` is the Git commit of its files, and
-    `change` sums up how it differs from the version before. `data_advice` says how to undo the
-    migrations that have run since.
+    `change` sums up how it differs from the version before. `data_advice` offers a way to undo the
+    migrations that have run since, which a rollback does not need.
     """
 
     version: int
@@ -164,7 +166,8 @@ class DeploymentView(msgspec.Struct, frozen=True, kw_only=True):
     gets new containers. `rolls_back` is the version that this deployment reverts.
     `awaits_promotion` is true if all canaries are healthy and need manual promotion.
     `resumes` is true if it is paused only until its new tasks with data have become healthy.
-    `data_advice` says how to undo a migration that the failed version has run.
+    `falls_back_to` is the version that returns if the deployment is abandoned, or null if none does.
+    `data_advice` offers a way to undo a migration that the failed version has run.
     """
 
     id: str
@@ -181,3 +184,4 @@ class DeploymentView(msgspec.Struct, frozen=True, kw_only=True):
     resumes: bool = False
     awaits_promotion: bool = False
     data_advice: str = ""
+    falls_back_to: int | None = None

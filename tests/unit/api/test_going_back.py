@@ -3,6 +3,7 @@
 import asyncio
 import re
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
@@ -10,7 +11,7 @@ from msgspec.structs import replace
 from cube.api.going_back import rollback_advice
 from cube.api.render import rfc3339
 from cube.model import commands as c
-from cube.model.job import JobSpec
+from cube.model.job import JobSpec, MountSpec, MountType
 from cube.model.levels import LEVEL, OLDEST_LEVEL
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
@@ -19,7 +20,8 @@ from cube.model.storage.operations import (
     VolumeSettings,
     data_key,
 )
-from cube.model.task import Task
+from cube.model.storage.streams import RecordCommits
+from cube.model.task import CommitReading, Task
 from cube.postgres.core.archive import WINDOW_MS
 from tests.support.command_line import cube
 from tests.support.volume_operations import data_on, start, volumes
@@ -46,9 +48,14 @@ def release(tag: int, *, fails: bool = False) -> JobSpec:
 
 
 class Migrating(Shop):
-    """A backed-up shop whose migrations take a second. `runs` has the task of each."""
+    """A backed-up shop whose migrations take a second. `runs` has the task of each.
+
+    A migration starts after `pull_ms`. The database's node then records `reading`, if there is one.
+    """
 
     api_node = "a"  # a volume's restore asks this node for its free space
+    pull_ms = 0
+    reading: CommitReading | None = CommitReading(DB, clock_behind_ms=0)
 
     def __init__(self, first: JobSpec | None = None) -> None:
         self.runs: list[Task] = []
@@ -65,11 +72,17 @@ class Migrating(Shop):
             super().advance_task(task)
             return
         self.runs.append(task)
-        self.now_ms += 1_001
+        self.now_ms += self.pull_ms + 1_001
+        ended = {"released": True, "start_delay_ms": self.pull_ms}
         if self.is_broken(task):
-            self.report(task.id, "failed", exit_code=1, reason="exited", released=True)
+            self.report(task.id, "failed", exit_code=1, reason="exited", **ended)
         else:
-            self.report(task.id, "completed", exit_code=0, released=True)
+            self.report(task.id, "completed", exit_code=0, **ended)
+        if self.reading and self.state.level == LEVEL:
+            self.record(self.reading)
+
+    def record(self, reading: CommitReading) -> None:
+        self.do(RecordCommits(node_id=self.node("a"), task_id=self.runs[-1].id, reading=reading))
 
     def deploy(self, spec: JobSpec) -> None:
         self.now_ms += 1_234
@@ -136,7 +149,7 @@ async def test_automatic_rollback_says_how_to_undo_a_migration_that_failed_halfw
     advice = cluster.advice()
     assert advice.endswith(f"restore {DB} --at {rfc3339(cluster.runs[-1].created_at_ms)}")
     for line in "deployment watch shop.v2", "deployment show shop", "status shop":
-        assert advice in await cluster.say(line)
+        assert advice.replace("\n", "\n  ") in await cluster.say(line)
     async with cluster.api() as api:
         versions: Any = await api.get("/v1/jobs/shop/versions")
     assert [one["data_advice"] for one in versions["items"]] == [advice, "", ""]
@@ -236,6 +249,153 @@ def test_project_goes_back_to_a_backup_only_if_a_replay_would_not_undo_the_migra
     at = rfc3339(cluster.runs[-1].created_at_ms)
     assert cluster.advice().endswith(f": cube volume restore {restored} --at {at}")
     assert ("all writes since that backup" in cluster.advice()) == (restored == "shop")
+
+
+def with_migration(spec: JobSpec, **changes: Any) -> JobSpec:
+    migration = replace(spec.groups["migrate"], **changes)
+    return replace(spec, groups=spec.groups | {"migrate": migration})
+
+
+async def test_rollback_offers_the_restore_before_it_waits_and_does_not_order_it() -> None:
+    cluster = Migrating()
+    cluster.deploy(release(2))
+    printed = await cluster.say("rollback shop --timeout 0.1s")
+    offer, wait = printed.split("shop v3 is a copy")
+    assert "is complete without a restore\n  only if v1 cannot use the data" in offer
+    assert "that abandons all commits since" in offer
+    assert "timed out" in wait and "restore" not in wait
+
+
+@pytest.mark.parametrize(
+    ("reading", "after_ms"),
+    [
+        (CommitReading(DB, clock_behind_ms=0), 17_000),
+        (CommitReading(DB, clock_behind_ms=20_000), -3_000),
+        (CommitReading(DB), 16_000),
+        (None, 16_000),
+    ],
+)
+def test_restore_goes_back_to_the_start_by_the_servers_clock(
+    reading: CommitReading | None, after_ms: int
+) -> None:
+    cluster = Migrating()
+    cluster.pull_ms = 17_000
+    cluster.reading = reading
+    cluster.deploy(release(2))
+    assert cluster.advice().endswith(f"--at {rfc3339(cluster.runs[-1].created_at_ms + after_ms)}")
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_offered"),
+    [
+        ({"env": {"LOG_LEVEL": "debug", "TARGET": "1"}}, False),
+        ({"memory_max_bytes": 1 << 30}, False),
+        ({"env": {"LOG_LEVEL": "info", "TARGET": "2"}}, True),
+        ({"command": ("sh", "-c", "repair $TARGET")}, True),
+        ({"image": "web:2"}, True),
+        ({"mounts": (MountSpec(MountType.BIND, "/scripts", "/srv/2", read_only=True),)}, True),
+    ],
+)
+def test_restore_is_not_offered_for_the_same_migration(
+    changes: dict[str, Any], is_offered: bool
+) -> None:
+    env = {"LOG_LEVEL": "info", "TARGET": "1"}
+    first = with_migration(release(1), command=("sh", "-c", "migrate $TARGET"), env=env)
+    cluster = Migrating(first)
+    cluster.deploy(with_migration(first, **changes))
+    assert len(cluster.runs) == 2
+    assert bool(cluster.advice()) == is_offered
+
+
+def test_restore_skips_the_migrations_during_which_nothing_was_committed() -> None:
+    cluster = Migrating()
+    cluster.reading = CommitReading(DB, is_unchanged=True, clock_behind_ms=0)
+    cluster.deploy(release(2))
+    assert not cluster.advice()
+    cluster.reading = CommitReading(DB, clock_behind_ms=0)
+    cluster.deploy(release(3))
+    assert cluster.advice().endswith(f"--at {rfc3339(cluster.runs[2].created_at_ms)}")
+
+
+def test_forgotten_migration_is_not_cleared_by_a_later_one() -> None:
+    cluster = Migrating()
+    cluster.do(c.ChangeSettings(finished_per_slot=1))
+    cluster.deploy(release(2))
+    cluster.reading = CommitReading(DB, is_unchanged=True, clock_behind_ms=0)
+    cluster.deploy(release(3))
+    assert cluster.advice().endswith(f"--at {rfc3339(cluster.runs[1].created_at_ms)}")
+
+
+async def test_answer_about_a_rollback_waits_for_the_reading_of_its_migration() -> None:
+    cluster = Migrating()
+    cluster.reading = None
+    cluster.submit(release(2, fails=True))
+    cluster.roll(0)
+    async with cluster.api() as api:
+
+        async def read_meanwhile(_index: int, _timeout_ms: int) -> bool:
+            cluster.record(CommitReading(DB, is_unchanged=True))
+            return True
+
+        assert cluster.advice()
+        with (
+            patch.object(api.cluster, "wait_index", read_meanwhile),
+            patch.object(api.shared, "now_ms", lambda: cluster.now_ms),
+        ):
+            shown: Any = await api.get("/v1/deployments/shop.v2")
+    assert (shown["status"], shown["data_advice"]) == ("rolled_back", "")
+
+
+STATIC = MountSpec(MountType.VOLUME, "/static", "shop_static")
+COLLECT = "python manage.py collectstatic --noinput"
+
+
+@pytest.mark.parametrize(
+    ("script", "uses", "is_offered"),
+    [
+        (COLLECT, "depends", False),
+        ("rm -rf /static/* && cp -r /app/static/. /static", "depends", False),
+        ("npm run build", "", False),
+        ("npm run build", "depends", True),
+        ("./release", "names", True),
+        (f"python manage.py migrate && {COLLECT}", "depends", True),
+        ("bin/rails db:migrate assets:precompile", "depends", True),
+    ],
+)
+def test_restore_is_not_offered_for_a_one_shot_that_only_publishes_files(
+    script: str, uses: str, is_offered: bool
+) -> None:
+    def spec(tag: int) -> JobSpec:
+        return with_migration(
+            release(tag),
+            command=("sh", "-ec", script),
+            mounts=(STATIC,),
+            depends_on=("db",) if uses == "depends" else (),
+            env={"URL": "postgres://shop@db/shop"} if uses == "names" else {},
+        )
+
+    cluster = Migrating(spec(1))
+    cluster.deploy(spec(2))
+    assert len(cluster.runs) == 2
+    assert bool(cluster.advice()) == is_offered
+
+
+async def test_one_shot_that_a_rollback_has_repeated_is_no_later_migration() -> None:
+    cluster = Migrating(with_migration(release(1), mounts=(STATIC,), env={"HOST": "db"}))
+    cluster.deploy(with_migration(release(2), mounts=(STATIC,), env={"HOST": "db"}))
+    await cluster.roll_back(1)
+    assert cluster.images() == ["web:1", "web:2", "web:1"]
+    assert not cluster.advice(2)
+    assert cluster.advice(1).endswith(f"--at {rfc3339(cluster.runs[1].created_at_ms)}")
+
+
+async def test_migration_that_a_rollback_forward_has_run_can_be_undone() -> None:
+    cluster = Migrating()
+    cluster.deploy(release(2))
+    await cluster.follow(await cluster.roll_back())
+    await cluster.roll_back(2)
+    assert cluster.images() == ["web:1", "web:2", "web:2"]
+    assert "volume restore" in cluster.advice(3)
 
 
 def test_no_restore_is_advised_without_a_backup() -> None:

@@ -9,7 +9,7 @@ from cube.api import query
 from cube.api.bodies import read_empty_body, within
 from cube.api.call import Answer, Call, Reply, named
 from cube.api.errors import Problem, did_you_mean
-from cube.api.going_back import rollback_advice
+from cube.api.going_back import rollback_advice, wait_for_readings
 from cube.api.lookup import shown
 from cube.api.render import rfc3339
 from cube.api.slots import count_everywhere
@@ -65,6 +65,9 @@ async def list_deployments(call: Call) -> Reply[Page[DeploymentView]]:
 async def show_deployment(call: Call) -> Reply[DeploymentView]:
     """Show a deployment."""
     job, deployment = find_deployment(call.state, call.path("deployment"))
+    if job.deployment and job.deployment.rolls_back:
+        await wait_for_readings(call, job.name)
+        job, deployment = find_deployment(call.state, call.path("deployment"))
     return await call.in_thread(lambda: call.json(_view(call.state, job, deployment)))
 
 
@@ -76,6 +79,8 @@ def steer(action: DeploymentAction) -> Answer:
         job, deployment = await call.find(find_deployment, reference)
         data = await read_empty_body(call)
         await call.propose(commands.SteerDeployment(job.name, deployment.version, action), data)
+        if action is DeploymentAction.FAIL:
+            await wait_for_readings(call, job.name)
         job, deployment = find_deployment(call.state, deployment_id(job.name, deployment.version))
         return call.json(_view(call.state, job, deployment))
 
@@ -150,11 +155,17 @@ def deployment_view(
         resumes=deployment.resumes,
         awaits_promotion=awaits,
         data_advice=_data_advice(state, job, deployment),
+        falls_back_to=_falls_back_to(job, deployment),
     )
 
 
+def _falls_back_to(job: Job, deployment: Deployment) -> int | None:
+    base = job.entry_of(deployment.from_version) if deployment.may_go_back else None
+    return base.version if base and base.stable else None
+
+
 def _data_advice(state: ClusterState, job: Job, deployment: Deployment) -> str:
-    """Say how to take the data back, if the deployment is or has caused the current rollback."""
+    """Offer to take the data back, if the deployment is or has caused the current rollback."""
     newest = job.deployment
     if newest is None or not newest.rolls_back:
         return ""

@@ -20,7 +20,7 @@ from cube.api.bodies import (
 from cube.api.call import JSON, Call, Reply
 from cube.api.errors import Problem, job_problem
 from cube.api.explanations import with_hidden_obstacles
-from cube.api.going_back import rollback_advice
+from cube.api.going_back import rollback_advice, wait_for_readings
 from cube.api.handlers import images
 from cube.api.handlers.jobs import logins, platforms, tags
 from cube.api.handlers.jobs.deployments import RollBackBody
@@ -520,7 +520,9 @@ async def roll_back_job(call: Call) -> Reply[JobChanged]:
     if body.version is not None and body.version < 1:
         raise Problem("invalid", "version: must be 1 or more")
     await call.catch_up()
+    await wait_for_readings(call, name)
     warnings: tuple[str, ...] = ()
+    advice = ""
     if job := call.state.job_named(name):
         target = job.entry_of(body.version) if body.version else job.rollback_target
         if target and gathering.mounts_across_hosts(call.state, target.spec):
@@ -528,10 +530,10 @@ async def roll_back_job(call: Call) -> Reply[JobChanged]:
             hint = gathering.gathering_fix(call.state, target.spec)
             raise Problem("refused", detail, hint=hint)
         warnings = render.rollback_losses(call.state, job, target) if target else ()
-        if target and (advice := rollback_advice(call.state, job, target.version)):
-            warnings += (advice,)
+        advice = rollback_advice(call.state, job, target.version) if target else ""
     proposed = await call.propose(commands.RollBackJob(name, body.version, expected), data)
-    return _changed(call, name, proposed, _newly_public(call.state, name, proposed) + warnings)
+    warnings = _newly_public(call.state, name, proposed) + warnings
+    return _changed(call, name, proposed, warnings, data_advice=advice)
 
 
 def _newly_public(state: ClusterState, name: str, proposed: Proposed) -> tuple[str, ...]:
@@ -603,6 +605,8 @@ def _changed(
     proposed: Proposed,
     found_warnings: tuple[str, ...] = (),
     known_notes: tuple[str, ...] = (),
+    *,
+    data_advice: str = "",
 ) -> Reply[JobChanged]:
     outcome = proposed.outcome
     assert isinstance(outcome, JobAccepted), outcome
@@ -614,6 +618,7 @@ def _changed(
         index=proposed.index,
         warnings=found_warnings,
         known_notes=known_notes,
+        data_advice=data_advice,
         operation_id=outcome.operation_id or None,
     )
     return call.json(view, status=201 if outcome.created else 200)

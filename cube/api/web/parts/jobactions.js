@@ -62,10 +62,10 @@ export const GroupActions = ({ job, name }) =>
   may("deployer") && !["stopped", "stopping"].includes(job.status) &&
   html`<button onClick=${() => update(job, name)}>Change…</button>${job.spec.groups[name].cron ? html`<button onClick=${() => runNow(job, name)}>Run now</button>` : job.type === "service" && !job.spec.groups[name].everywhere && !job.spec.groups[name].autoscale && html`<button onClick=${() => scale(job, name)}>Scale…</button>`}`;
 
-export function rollBack(job, { version, exposes = [], reverts = [], data_advice }) {
+export function rollBack(job, { version, exposes = [], reverts = [], data_advice = "" }) {
   ask({
     title: `Roll ${job.name} back to v${version}`, button: "Roll back", done: `${job.name} is being rolled back to v${version}.`,
-    text: html`${[...exposes, ...reverts, data_advice].filter(Boolean).map((line) => html`<p class="bad">${line}</p>`)}<p>The configuration of v${version} is deployed as v${job.version + 1}. Tasks are replaced as in any update.</p>`,
+    text: html`${[...exposes, ...reverts].map((line) => html`<p class="bad">${line}</p>`)}<p>The configuration of v${version} is deployed as v${job.version + 1}. Tasks are replaced as in any update.</p>${data_advice.split("\n").filter(Boolean).map((line) => html`<p>${line}</p>`)}`,
     command: `cube rollback ${job.name} ${version}`, run: () => api.post(`/v1/jobs/${job.name}/rollback`, { version }),
   });
 }

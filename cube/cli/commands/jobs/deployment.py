@@ -13,7 +13,9 @@ from cube.cli.job_state import version_number
 from cube.cli.names import find_group, job_of, names_group
 from cube.cli.output import Style, age, listing, note, out, print_json_result, raw, table
 from cube.cli.waiting.failures import failure_hints, last_output, note_data_advice, why_failed
+from cube.cli.waiting.progress import Display
 from cube.cli.waiting.rollout import POLL_S
+from cube.cli.waiting.unhealthy import UnhealthyTasks, outlook
 from cube.cli.waiting.watching import retry_during_outages
 from cube.model.views.jobs import DeploymentView, JobVersionView
 
@@ -56,8 +58,8 @@ def rollback(
 ) -> None:
     """Roll a job back to VERSION, or to its last healthy version.
 
-    The old spec is deployed as a new version. If a migration has run since, Cube prints the command
-    that takes the data back to just before it.
+    The old spec is deployed as a new version. The data stays as it is. If a migration may have
+    changed it, Cube also offers a restore, and says what that would lose.
     """
     number = None if version is None else version_number(version, job_name)
     client = settings.client
@@ -65,6 +67,7 @@ def rollback(
         confirm(f"roll back {job_name}{settings.at_cluster}", warnings, yes=yes)
     started_at = time.monotonic()
     changed = client.roll_back(job_name, number)
+    note_data_advice(changed)
     verb = "is a copy of " + ("an older version" if number is None else f"v{number}")
     follow(settings, client, changed, verb, began=started_at, detach=detach)
 
@@ -187,6 +190,7 @@ def deployment_watch(settings: Settings, name: str) -> None:
     client = settings.client
     view = client.deployment(name)
     retry_during_outages(settings, client)
+    unhealthy = UnhealthyTasks(Display())
     last_line = ""
     started_at = time.monotonic()
     while True:
@@ -198,6 +202,9 @@ def deployment_watch(settings: Settings, name: str) -> None:
             last_line = line
         if view.status in FINAL_STATUSES:
             break
+        is_waiting = any(group.healthy < group.placed for group in view.groups.values())
+        tasks = client.tasks(view.job) if is_waiting and view.status == "running" else []
+        unhealthy.report(tasks, view.version, *outlook(view))
         if settings.timeout_s is not None and time.monotonic() - started_at > settings.timeout_s:
             raise CommandError(TIMED_OUT, f"timed out: {view.id} is still {view.status}")
         time.sleep(POLL_S)
@@ -219,11 +226,27 @@ def _action_command(action: str, help_text: str, done: str) -> click.Command:
         found = settings.client.steer(name, action)
         print_json_result(settings, found)
         note(f"{done} {found.id}")
-        note_data_advice(found)
         _print_next_steps(found)
 
     steer.help = help_text
     return steer
+
+
+@command("fail")
+@click.argument("name", metavar="ID|JOB")
+def deployment_fail(settings: Settings, name: str) -> None:
+    """Abandon this version and return to the previous one."""
+    found = settings.client.steer(name, "fail")
+    print_json_result(settings, found)
+    newest = settings.client.deployment(found.job)
+    if newest.rolls_back == found.version:
+        note(f"abandoned {found.id}; rolling back to v{found.from_version}")
+        note_data_advice(found)
+        note(f"next: cube deployment watch {newest.id}")
+        return
+    note(f"abandoned {found.id}; nothing is rolled back, so its tasks stay as they are")
+    stop = "" if found.from_version else f"   cube stop {found.job}"
+    note(f"next: cube why {found.job}{stop}")
 
 
 for item in (
@@ -233,6 +256,6 @@ for item in (
     _action_command("promote", "Accept the canaries and continue.", "promoted"),
     _action_command("pause", "Pause a deployment until it is resumed.", "paused"),
     _action_command("resume", "Resume a paused deployment.", "resumed"),
-    _action_command("fail", "Abandon this version and return to the previous one.", "abandoned"),
+    deployment_fail,
 ):
     deployment.add_command(item)

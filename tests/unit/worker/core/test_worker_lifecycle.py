@@ -44,6 +44,20 @@ def test_exit_is_noticed_when_task_exits_before_the_start_call_returns() -> None
     in_world(scenario)
 
 
+def test_one_shot_task_reports_the_delay_before_its_first_start() -> None:
+    async def scenario(world: World) -> None:
+        env = {"FAKE_PREPARE_BLOCK_MS": "17000", "FAKE_START_ANSWER_MS": "3000"}
+        [id_] = world.run(
+            one_shot=True, env=env | {"FAKE_RUN_FOR_MS": "4000", "FAKE_EXIT_CODE": "1"}
+        )
+        await world.until(lambda: world.task(id_).state is S.FAILED, 120_000)
+        task = world.task(id_)
+        assert task.attempt > 1
+        assert 17_000 <= task.start_delay_ms < 17_500
+
+    in_world(scenario)
+
+
 def test_exiting_service_restarts_in_place_until_its_attempts_run_out() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run(env={"FAKE_RUN_FOR_MS": "50", "FAKE_EXIT_CODE": "3"})
