@@ -176,7 +176,20 @@ class NodeVolumes:
         feed = self._base.feed
         await feed.caught_up.wait()
         await until(feed, _may_have_archives)
-        await self.archives.loop.run()
+        from cube.postgres.adapters.last_commit import read_commits
+        from cube.postgres.migration_loop import MigrationLoop
+
+        databases = self.databases
+        migrations = MigrationLoop(
+            node=databases.node,
+            read=lambda task, *args: read_commits(
+                databases.shell(task), databases.node.clock, *args
+            ),
+            supervisor=databases.supervisor,
+        )
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self.archives.loop.run())
+            group.create_task(migrations.run())
 
     def _detaching(self, fill: Runner) -> Runner:
         """Wrap a runner, so that a database in its new copies does not wait for an old standby."""
