@@ -373,7 +373,7 @@ def _watch_deadline(
     job = draft.job
     tasks = [state.tasks[task_id] for task_id in state.ids_of_job(job.id)]
     progressed_ms = progress_ms(state, job, tasks)
-    due_ms = deadline_ms(job, progressed_ms)
+    due_ms = deadline_ms(job, progressed_ms, tasks)
     stuck = [one for one in draft.blocked if one.successor.reason is not StopReason.DRAIN]
     is_starting = any(task.live and not task.serving for task in writers)
     if due_ms is not None and stuck and not is_starting:
@@ -387,14 +387,14 @@ def _watch_deadline(
             _fail(draft, deployment, message, [blocked.successor.spec])
             return
     if due_ms is not None and draft.now_ms >= due_ms:
-        due_ms = deadline_ms(job, untried_until_ms(draft))
+        due_ms = deadline_ms(job, untried_until_ms(draft), tasks)
     if due_ms is None or draft.now_ms < due_ms:
         draft.wake(due_ms)
         for group_pass in passes:
             draft.wake(group_pass.progress.due_ms)
         return
     names = ", ".join(_describe_unsettled(group_pass, deployment.version) for group_pass in behind)
-    limit = format_duration(max(group_pass.group.update.deadline_ms for group_pass in passes))
+    limit = format_duration(_patience_ms(job, tasks))
     message = f"no new task became healthy within {limit}; still not healthy: {names}"
     if upgrading := _upgrading(job, writers):
         _await_upgrade(draft, deployment, message, upgrading[0])
@@ -441,7 +441,7 @@ def _describe_unsettled(group_pass: GroupPass, version: int) -> str:
     return f"{text} ({first.name}: {status_message(first)})"
 
 
-def deadline_ms(job: Job, progress_ms: int) -> int | None:
+def deadline_ms(job: Job, progress_ms: int, tasks: Sequence[Task]) -> int | None:
     """Return when the newest deployment will fail unless it makes progress.
 
     Return None if the deployment has no deadline.
@@ -451,8 +451,15 @@ def deadline_ms(job: Job, progress_ms: int) -> int | None:
         return None
     if progress_ms == NO_END_MS:
         return None
-    longest_ms = max((group.update.deadline_ms for group in job.spec.groups.values()), default=0)
-    return max(deployment.clock_at_ms, progress_ms) + longest_ms
+    return max(deployment.clock_at_ms, progress_ms) + _patience_ms(job, tasks)
+
+
+def _patience_ms(job: Job, tasks: Sequence[Task]) -> int:
+    """Return the longest `update.deadline` of the groups whose tasks are not up, or else of all."""
+    groups = job.spec.groups
+    starting = {task.group for task in tasks if task.live and not task.serving}
+    awaited = starting.intersection(groups) or groups
+    return max((groups[name].update.deadline_ms for name in awaited), default=0)
 
 
 # The deadline counts from the time when the rollout last made progress.

@@ -60,10 +60,12 @@ def quick_check(
             return JobWork(), examined
         # No progress can have been made before the rollout started, so this is the earliest
         # possible deadline.
-        fails_ms = deadline_ms(job, 0)
+        assert deployment is not None
+        shortest_ms = min([group.update.deadline_ms for group in groups.values()], default=0)
+        fails_ms = deployment.clock_at_ms + shortest_ms
         is_up = all([tally.healthy == tally.tasks for tally in tallies.values()])
         may_fail_early = any([tally.closed or tally.troubled for tally in tallies.values()])
-        if fails_ms is not None and fails_ms > now_ms and not (is_up or may_fail_early):
+        if fails_ms > now_ms and not (is_up or may_fail_early):
             return JobWork(wake_at_ms=fails_ms), examined
     tasks = _one_task_per_slot(state, job, draining)
     if tasks is None:
@@ -146,7 +148,7 @@ def _until_settled(
     milestones = [watches[task.group].milestones(task) for task in tasks]
     if all(times is not None and times.settled_ms <= now_ms for times in milestones):
         return None
-    fails_ms = deadline_ms(job, progress_ms(state, job, tasks))
+    fails_ms = deadline_ms(job, progress_ms(state, job, tasks), tasks)
     if fails_ms is None or fails_ms <= now_ms:
         return None
     due = [at_ms for times in milestones for at_ms in times or () if at_ms > now_ms]

@@ -309,7 +309,7 @@ class FakeLocalTasks:
         return sorted(self.lacks.intersection(needs))
 
     async def unavailable(self, images: Collection[ExternalImage], *, is_fresh: bool) -> set[str]:
-        return {image.reference for image in images if image.name not in self.tags}
+        return {image.reference for image in images if image.reference not in self.tags}
 
     async def volume_names(self) -> list[str]:
         if self.failure is not None:

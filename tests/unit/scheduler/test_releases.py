@@ -255,6 +255,24 @@ def test_deploy_that_only_adds_a_failing_service_is_rolled_back(added):
     in_project(scenario)
 
 
+@pytest.mark.parametrize(("slow", "status"), [("web", "rolled_back"), ("db", "running")])
+def test_deadline_is_that_of_the_service_that_is_not_healthy(slow, status):
+    def file(version, failing=None):
+        env = {name: FAILING_CHECK if name == failing else None for name in ("db", "web")}
+        hurried = {"x-cube": {"update": {"deadline": "40s"}}}
+        web = checked(version, env["web"], depends_on={"db": HEALTHY}, **hurried)
+        return {"db": checked(version, env["db"]), "web": web}
+
+    async def scenario(project):
+        project.deploy(**file(1))
+        await project.watch(30)
+        project.deploy(**file(2, slow))
+        await project.watch(90)
+        assert project.statuses[1] == status
+
+    in_project(scenario)
+
+
 class Disk:
     """What a node sees of a new task's writes, and of the changes to its volume."""
 

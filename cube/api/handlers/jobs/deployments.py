@@ -138,7 +138,7 @@ def deployment_view(
         awaits = awaits or (is_gated and view.healthy >= canaries)
     due_ms = None
     if is_newest and not awaits:
-        due_ms = deadline_ms(job, progress_ms(state, job, tasks))
+        due_ms = deadline_ms(job, progress_ms(state, job, tasks), tasks)
     message = ": ".join(part for part in (deployment.cause, deployment.message) if part)
     return DeploymentView(
         id=deployment_id(job.name, deployment.version),
