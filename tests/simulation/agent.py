@@ -23,13 +23,14 @@ from cube.cluster.state_digests import StateDigests
 from cube.cluster.state_feed import StateFeed
 from cube.cluster.state_repair import RepairDependencies, StateRepair
 from cube.config import Config
-from cube.model.cluster import NodeFacts
+from cube.model.cluster import ClusterSettings, NodeFacts
 from cube.model.commands import InitCluster
 from cube.model.diagnostics.node_gc import DiskSpace
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import CommandId
 from cube.model.launch import DriverInfo
 from cube.model.levels import LEVEL
+from cube.model.network.addressing import NetworkSettings
 from cube.ports.cluster import JoinRequest, MemberStats
 from cube.ports.driver import Driver
 from cube.ports.log import LogStatus
@@ -47,6 +48,7 @@ from tests.simulation.volumes import Volumes
 from tests.support.builders import facts
 
 RESTART_GRACE_MS = 60_000
+TASK_NETWORK = NetworkSettings(enabled=True, range="10.212.0.0/16")
 
 
 class NoSeal:
@@ -125,7 +127,7 @@ class Agent:
         self.feed = feed
         self.config = config
         self.driver = driver
-        node_facts = facts(host.name)
+        node_facts = facts(host.name, mesh=host.mesh)
         self.me = JoinRequest(
             node_id=host.node_id,
             name=host.name,
@@ -192,7 +194,10 @@ class Agent:
         self.view.enter(node)
 
         async def found() -> None:
-            init = InitCluster(CLUSTER, record.cluster_name, level=LEVEL)
+            network = TASK_NETWORK if self.host.mesh.has_addresses else NetworkSettings()
+            init = InitCluster(
+                CLUSTER, record.cluster_name, ClusterSettings(network=network), LEVEL
+            )
             while record.created and not self.feed.state.cluster_id:
                 with contextlib.suppress(Unavailable, OutcomeUnknown):
                     await node.proposer.propose(init, command_id=CommandId("init"))

@@ -39,7 +39,27 @@ _PROTOCOL: Any = SimpleNamespace(
 _TRANSPORT = SimpleNamespace(
     get_extra_info=lambda *_: None, get_protocol=lambda: None, is_closing=lambda: False
 )
-_CONNECTION: dict[str, Any] = {"protocol": _PROTOCOL, "transport": _TRANSPORT, "writer": None}
+_CONNECTION: dict[str, Any] = {"protocol": _PROTOCOL, "transport": _TRANSPORT}
+
+
+class _Writer:
+    """A stand-in for aiohttp's writer, which keeps the body of a streamed response."""
+
+    output_size = 0
+
+    def __init__(self) -> None:
+        self.body = b""
+
+    def enable_chunking(self) -> None: ...
+
+    def send_headers(self) -> None: ...
+
+    async def write_headers(self, *_: object) -> None: ...
+
+    async def write(self, data: bytes) -> None:
+        self.body += data
+
+    write_eof = write
 
 
 class InProcessApi:
@@ -79,16 +99,23 @@ class InProcessApi:
         return answer.status, answer.body
 
     async def send(self, method: str, path: str, headers: Mapping[str, str], data: bytes) -> Answer:
-        """Handle a request, and return the response whatever its status."""
+        """Handle a request, and return the response whatever its status. A stream must end."""
         headers = {"Host": "localhost", "Content-Length": str(len(data)), **headers}
+        writer = _Writer()
         request = make_mocked_request(
-            method, path, headers, payload=_stream(data), app=self._app, **_CONNECTION
+            method,
+            path,
+            headers,
+            payload=_stream(data),
+            app=self._app,
+            writer=writer,
+            **_CONNECTION,
         )
         response = await self._app._handle(request)
-        assert isinstance(response, web.Response)
+        body = response.body if isinstance(response, web.Response) else writer.body
         await add_headers(request, response)
         sent = {name.lower(): value for name, value in response.headers.items()}
-        return Answer(response.status, sent, cast("bytes", response.body or b""))
+        return Answer(response.status, sent, cast("bytes", body or b""))
 
 
 class _Session:

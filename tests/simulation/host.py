@@ -12,6 +12,7 @@ from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.job import Protocol
 from cube.model.launch import Launch, LaunchLease, LeasedAttempt, RunState
+from cube.model.network.addressing import Mesh
 from cube.ports.host_ports import PortUser
 from cube.ports.notify import Sender
 from cube.ports.prober import Probed
@@ -70,6 +71,7 @@ class Host:
         self.has_space_since_s = 0.0
         self.has_inodes = self.has_memory = True
         self.missing_images: frozenset[str] = frozenset()  # the host can neither find nor pull them
+        self.mesh = Mesh()  # if it has addresses, a new cluster has a network between its tasks
         self.sender: Sender | None = None  # if set, the agent runs its notify loop
 
     def fill_disk(self, *, is_full: bool) -> None:

@@ -20,6 +20,7 @@ PORT = 8000
 PGDATA = "/var/lib/postgresql/data"
 UPLOADS = "/uploads"
 STATIC = "/static"
+CHECK_RETRIES = 3
 DEADLINE_S = 40
 UPGRADE_S = 70  # see Build.UPGRADES_SLOWLY
 
@@ -98,6 +99,8 @@ class Release:
                 "restart": "always",
                 "volumes": [f"static:{STATIC}:ro"],
             }
+        for service in services.values():
+            service.setdefault("x-cube", {})["update"] = {"deadline": f"{DEADLINE_S}s"}
         line = {"x-cube": {"max_loss": "60s"}} if self.is_protected else {}
         declared: dict[str, Any] = {name: {} for name in volumes}
         return {"name": NAME, **line, "services": services, "volumes": declared}
@@ -112,7 +115,7 @@ class Release:
             "healthcheck": {
                 "test": ["CMD", "pg_isready", "-h", "127.0.0.1"],
                 "interval": "2s",
-                "start_period": "60s",
+                "start_period": "30s",
             },
         }
 
@@ -133,7 +136,7 @@ class Release:
         web = self._program("serve", images) | _after("service_completed_successfully", *one_shots)
         web["expose"] = [str(PORT)]
         web["deploy"] = {"replicas": self.replicas}
-        web["x-cube"] = {"ingress": SITE, "update": {"deadline": f"{DEADLINE_S}s"}}
+        web["x-cube"] = {"ingress": SITE}
         if self.order:
             web["deploy"]["update_config"] = {"order": self.order}
         if self.has_uploads:
@@ -144,7 +147,7 @@ class Release:
             web["healthcheck"] = {
                 "test": ["CMD", "shop", "check", str(self.check_port)],
                 "interval": f"{self.check_interval_s}s",
-                "retries": 3,
+                "retries": CHECK_RETRIES,
             }
         return web
 

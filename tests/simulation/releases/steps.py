@@ -47,9 +47,10 @@ class Step:
 class Story:
     """A sequence of steps that begins with the first deploy. Each public method adds one."""
 
-    def __init__(self, first: Release) -> None:
+    def __init__(self, first: Release, *, undoes_passwords: bool = True) -> None:
         self.steps = [Step(Action.DEPLOY, first, Outcome(first, first.app.schema, 0))]
         self.previous: Outcome | None = None  # where a rollback would go, if one makes sense
+        self.undoes_passwords = undoes_passwords
         self._tag = 0
         self._repaired: set[App] = set()
 
@@ -81,8 +82,8 @@ class Story:
         else:
             image = self._tag if release.pulls_always else before.database_image
             outcome = Outcome(release, schema, image)
-        is_undoable = not (failing or is_rotation) and release != before.release
-        self.previous = before if is_undoable else None
+        is_undoable = release != before.release and (self.undoes_passwords or not is_rotation)
+        self.previous = before if is_undoable and not failing else None
         self.steps.append(Step(action, release, outcome, failing))
         return self
 
@@ -112,10 +113,13 @@ class Story:
         return self
 
 
-def draw(seed: int, events: int = EVENTS) -> list[Step]:
-    """Return the steps for a seed. With fewer events, they are the beginning of the same steps."""
+def draw(seed: int, events: int = EVENTS, *, undoes_passwords: bool = False) -> list[Step]:
+    """Return the steps for a seed. With fewer events, they are the beginning of the same steps.
+
+    Only with `undoes_passwords` is a new password ever rolled back, which Compose cannot do.
+    """
     rng = random.Random(f"releases/{seed}")
-    story = Story(_first_release(rng))
+    story = Story(_first_release(rng), undoes_passwords=undoes_passwords)
     for _ in range(events):
         [event] = rng.choices(list(_EVENTS), list(_EVENTS.values()))
         event(story, rng)
@@ -207,7 +211,10 @@ def _stumble_over_the_data(story: Story, rng: random.Random) -> None:
 
 
 def _rotate_the_password(story: Story, rng: random.Random) -> None:
-    story.deploy(**_edits(story, rng, 0), password=f"password-{len(story.steps)}")
+    edits = _edits(story, rng, 0)
+    if story.undoes_passwords and rng.random() < 0.4:
+        edits["app"] = story.new_app(rng.choice((Build.CRASHES, Build.MIGRATION_NEEDS_REPAIR)))
+    story.deploy(**edits, password=f"password-{len(story.steps)}")
 
 
 def _edit_after_the_tag_has_moved(story: Story, rng: random.Random) -> None:

@@ -423,6 +423,13 @@ def _replica(shell: Shell, _database: object, *, name: str, password: str, **_: 
     return FakeReplica(*shell.place, (name, password))
 
 
+async def _read_commits(shell: Shell, _clock: Clock, volume: str, _since_ms: int) -> object:
+    from cube.model.task import CommitReading
+
+    await asyncio.sleep(0.3)
+    return CommitReading(volume, is_unchanged=False)  # a simulated server commits every second
+
+
 def replace_adapters(patch: pytest.MonkeyPatch) -> None:
     """Replace the adapters that the services import, as opposed to those that they are given."""
     patch.setattr(verifications, "in_mesh", lambda *_: True)  # the simulated tasks send no packets
@@ -437,3 +444,5 @@ def replace_adapters(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(wal_archives, "wal_position", Primary.position)
     patch.setattr(wal_archives, "commit_marker", Primary.commit_marker)
     patch.setattr(wal_archives, "open_shell", _open_shell)
+    with contextlib.suppress(ImportError):  # so that 0.7.0 can be judged too
+        patch.setattr("cube.postgres.adapters.last_commit.read_commits", _read_commits)

@@ -33,8 +33,10 @@ class Builder:
         self._cluster = cluster
         self._terminal = terminal
         self.release = 0
+        terminal.patch.setattr("cube.cli.images.build._build", self._build)
+        terminal.patch.setattr("cube.cli.images.build._cluster_has_image", lambda *_: True)
 
-    def build(
+    def _build(
         self, _settings: object, _files: object, _builds: Sequence[Build], _spec: object
     ) -> dict[str, str]:
         digest = f"sha256:{self.release:064d}"

@@ -1,22 +1,17 @@
 """Compare what the API says about the project with the ledger and the running containers."""
 
-import asyncio
-import contextlib
 import json
 import re
 from collections import Counter
 from collections.abc import Iterator
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from cube.client.transport import Request
 from cube.model.lifecycle import NodeStatus
 from tests.simulation.year.adapters import World
 from tests.simulation.year.builds import release_of
 from tests.simulation.year.project import DATA_AT, MAX_LOSS_S, STAGING, Project
 from tests.simulation.year.terminal import Terminal
 
-READ_TIMEOUT_S = 10.0
-RETRY_S = 1.0
 PROMISE_KEPT_S = 0.02  # a forecast is expensive, and one check often follows another at once
 FRESH_S = 2.0  # a service works if it has served within this time
 # These report an event that is over. They end with the next deploy or run, and need no command.
@@ -64,7 +59,7 @@ class Observer:
     def __init__(self, world: World, terminal: Terminal) -> None:
         self._world = world
         self._cluster = world.cluster
-        self._terminal = terminal
+        self._read = terminal.read
         self.revisions = world.revisions
         self._due_s: dict[str, float] = {}  # since when each kind of data has needed a backup
         self._promise = Promise("")
@@ -73,17 +68,6 @@ class Observer:
     def begin_month(self) -> None:
         names = self._world.ledger.current.keys() - self.outages(list(DATA_AT.values()))
         self._due_s = dict.fromkeys(names, self._world.now_s)
-
-    async def _read(self, path: str) -> Any:
-        """Return an up-to-date response, as soon as some agent can give one."""
-        request = Request("GET", path, {"consistent": "1"})
-        while True:
-            for name in sorted(self._cluster.agents):
-                with contextlib.suppress(OSError):
-                    answer = await self._terminal.send(name, request, READ_TIMEOUT_S)
-                    if answer.status == 200:
-                        return json.loads(answer.body)
-            await asyncio.sleep(RETRY_S)
 
     async def deployed(self) -> Project:
         """Return the revision of the file that Cube has, which may be due to a rollback."""

@@ -63,6 +63,7 @@ class Program:
     launch: Launch
     started_s: float
     steps: int = 0
+    exit_code: int = 0  # once it has finished
     stale_steps: int = 0  # how long it has been using a database that lacks its migration
     needless_steps: int = 0  # how long it has had a lease although no failover is possible
 
@@ -136,7 +137,7 @@ class Machines(Servers):
                 self.violate(f"{launch.task_name} runs release {found} instead of {wanted}")
 
     def _open(self, host: Host, launch: Launch, path: str, data: Data) -> None:
-        name = DATA_AT[path]
+        name = DATA_AT.get(path, path)
         if not data.lineage:
             data.lineage = name
             data.is_whole = True
@@ -162,6 +163,10 @@ class Machines(Servers):
             self.ledger.migrations.setdefault(name, {})[record] = release
 
     # Programs
+
+    def program(self, host: Host, launch: Launch) -> Program:
+        """Return the main process of a container that has just started."""
+        return Program(host, launch, self.now_s)
 
     def step(self, program: Program) -> bool:
         """Let the program work for a moment, and return True if it has finished."""
@@ -268,13 +273,13 @@ class Engine(Driver):
     def _run(self, launch: Launch) -> FakeAttempt:
         attempt = super()._run(launch)
         if not launch.entrypoint:
-            program = Program(self.host, launch, self.machines.now_s)
+            program = self.machines.program(self.host, launch)
             self._later(attempt, STEP_MS, functools.partial(self._step, attempt, program))
         return attempt
 
     def _step(self, attempt: FakeAttempt, program: Program) -> None:
         if self.machines.step(program):
-            self._end(attempt.launch.task_id, 0, False)
+            self._end(attempt.launch.task_id, program.exit_code, False)
         else:
             attempt.timers[:] = [one for one in attempt.timers if one.when() > self._engine.time()]
             self._later(attempt, STEP_MS, functools.partial(self._step, attempt, program))

@@ -7,8 +7,6 @@ import functools
 import random
 from collections.abc import Awaitable, Callable
 
-import pytest
-
 from tests.simulation.cluster import Cluster
 from tests.simulation.convergence import disagreements
 from tests.simulation.failover_faults import ALL, GENERAL, HostFaults
@@ -57,17 +55,18 @@ class Weather(enum.Enum):
 class Year:
     """One run. It goes on after a known fault, unless that is `wanted`."""
 
-    def __init__(self, cluster: Cluster, terminal: Terminal, wanted: str) -> None:
+    def __init__(
+        self, cluster: Cluster, terminal: Terminal, result: RunResult, wanted: str
+    ) -> None:
         self._cluster = cluster
+        self._result = result
         self._wanted = wanted
         self._world = cluster.volumes = World(cluster, self._violate)
         self._ledger = self._world.ledger
         self._observer = Observer(self._world, terminal)
         self._faults = HostFaults(cluster, self._world)
         self._team = Team(self._world, terminal, self._observer, self._faults)
-        self.builder = self._team.builder
         self._done: set[Action] = set()
-        self.longest_recovery_s = 0.0
 
     def _violate(self, what: str) -> None:
         if self._cluster.failures:
@@ -273,7 +272,7 @@ class Year:
                 await self._team.follow_advice(tried, digs=now_s > began_s + DIG_AFTER_S)
                 advised_s = self._world.now_s
             await asyncio.sleep(self._pause_s(began_s))
-        self.longest_recovery_s = max(self.longest_recovery_s, self._world.now_s - began_s)
+        self._result.settled_s = max(self._result.settled_s, self._world.now_s - began_s)
         self._ledger.end_consent()
         self._ledger.may_delete = False
         self._world.homes = {name: self._ledger.current[name].host.name for name in DATABASES}
@@ -317,25 +316,33 @@ def play_year(seed: int, months: int = MONTHS, wanted: str = "") -> RunResult:
 
 
 def play_story(story: type[Year], seed: int, months: int, wanted: str = "") -> RunResult:
-    async def run(cluster: Cluster, result: RunResult, rng: random.Random, *_: object) -> None:
+    async def live(
+        cluster: Cluster, terminal: Terminal, result: RunResult, rng: random.Random
+    ) -> None:
         cluster.resize(rng.choice(SIZES))
-        result.nodes = len(cluster.hosts)
+        await story(cluster, terminal, result, wanted).live(rng, months)
+
+    return play_with_terminal(seed, live)
+
+
+def play_with_terminal(
+    seed: int, live: Callable[[Cluster, Terminal, RunResult, random.Random], Awaitable[None]]
+) -> RunResult:
+    """Run a scenario that uses the command line and the agents' volume services."""
+
+    async def run(cluster: Cluster, result: RunResult, rng: random.Random, *_: object) -> None:
         terminal = Terminal(cluster)
         # A run that fails never resumes, so it cannot undo anything itself.
         stack.enter_context(terminal.opened())
-        year = story(cluster, terminal, wanted)
-        patch.setattr("cube.cli.images.build._build", year.builder.build)
-        patch.setattr("cube.cli.images.build._cluster_has_image", lambda *_: True)
+        replace_adapters(terminal.patch)
 
         def measure() -> None:
+            result.nodes = len(cluster.hosts)
             result.storm_s = cluster.time.now_s
-            result.settled_s = year.longest_recovery_s
             result.commands = terminal.commands
 
         stack.callback(measure)
-        await year.live(rng, months)
+        await live(cluster, terminal, result, rng)
 
     with contextlib.ExitStack() as stack:
-        patch = stack.enter_context(pytest.MonkeyPatch.context())
-        replace_adapters(patch)
         return play(seed, scenario=run)

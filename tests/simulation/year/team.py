@@ -37,29 +37,23 @@ _LOST_VOLUME = re.compile(r"lost with the former node .*\n +try: (cube .*?)  ")
 _LAST_VERSION_FAILED = re.compile(
     r"^shop .* (v\d+), (?s:.*)^! shop \1 failed.*\n.*deploy again", re.MULTILINE
 )
-_LOOKS = re.compile(r"cube (status|why|ps|logs|plan|events|\w+ (ls|show|history|runs))\b")
+LOOKS = re.compile(r"cube (status|why|ps|logs|plan|events|\w+ (ls|show|history|runs))\b")
 
 
-class Team:
-    """The people. `rng` is replaced for each event, so that one event does not shift the next."""
+class Typist:
+    """A person at the terminal."""
 
-    def __init__(
-        self, world: World, terminal: Terminal, observer: Observer, faults: HostFaults
-    ) -> None:
+    def __init__(self, world: World, terminal: Terminal) -> None:
         self._world = world
         self._cluster = world.cluster
         self._terminal = terminal
-        self._observer = observer
-        self._faults = faults
         self.builder = Builder(world.cluster, terminal)
-        self.rng = random.Random()
         self.was_asked = False
         self.failures: list[str] = []  # the output of commands that only a fault may defeat
-        self.afterwards: list[str] = []  # the commands that end an event
 
-    async def cube(self, arguments: str) -> Result:
+    async def cube(self, arguments: str, until: str = "") -> Result:
         """Run a command, and repeat it with --yes if it has a question."""
-        result = await self._terminal.run(f"cube --timeout 3m {arguments}")
+        result = await self._terminal.run(f"cube --timeout 3m {arguments}", until)
         if result.is_question:
             self.was_asked = True
             self._cluster.counts["team: agrees to a question"] += 1
@@ -68,10 +62,29 @@ class Team:
                     self._world.ledger.may_delete = True
                 case ["volume", verb, reference, *_] if verb in _REWINDS:
                     self._world.ledger.agree_to_rewind(_REWINDS[verb], reference, result.output)
-            result = await self._terminal.run(f"cube --timeout 3m {arguments} --yes")
+            result = await self._terminal.run(f"cube --timeout 3m {arguments} --yes", until)
         if result.code == TIMED_OUT or (result.code and arguments.startswith("run")):
             self.failures.append(result.output)
         return result
+
+    async def set_up_backups(self) -> None:
+        _write("password", "correct horse battery staple")
+        await self.cube("secret set backup/password password")
+        await self.cube("cluster settings volume_repository=s3:https://s3.example.com/bucket")
+        await self.cube("cluster settings volume_password_saved=on")
+
+
+class Team(Typist):
+    """The people. `rng` is replaced for each event, so that one event does not shift the next."""
+
+    def __init__(
+        self, world: World, terminal: Terminal, observer: Observer, faults: HostFaults
+    ) -> None:
+        super().__init__(world, terminal)
+        self._observer = observer
+        self._faults = faults
+        self.rng = random.Random()
+        self.afterwards: list[str] = []  # the commands that end an event
 
     async def finish_event(self) -> None:
         for arguments in self.afterwards:
@@ -82,11 +95,8 @@ class Team:
         self.afterwards.clear()
 
     async def set_up(self, project: Project) -> None:
-        _write("password", "correct horse battery staple")
         _write("report.yaml", json.dumps(GUEST))
-        await self.cube("secret set backup/password password")
-        await self.cube("cluster settings volume_repository=s3:https://s3.example.com/bucket")
-        await self.cube("cluster settings volume_password_saved=on")
+        await self.set_up_backups()
         await self._deploy(project, is_new_release=True)
         if self.failures:
             self._cluster.fail(f"the first deploy fails: {self.failures[0]}")
@@ -241,11 +251,11 @@ class Team:
             self._cluster.counts["advice: deploy again"] += 1
             await self._deploy(await self._observer.deployed())
         for command in _advice("\n".join(_PROBLEM.findall(status.output))):
-            if not _LOOKS.match(command):
+            if not LOOKS.match(command):
                 await self._obey(command)
             elif digs and not command.startswith(("cube logs", "cube events")):
                 found = _advice(_NEXT_STEP.sub("", (await self._obey(command)).output))
-                new = [one for one in found if one not in tried and not _LOOKS.match(one)]
+                new = [one for one in found if one not in tried and not LOOKS.match(one)]
                 if new:
                     tried.add(new[0])
                     await self._obey(new[0])

@@ -9,6 +9,7 @@ import contextlib
 import datetime
 import functools
 import io
+import json
 import os
 import queue
 import random
@@ -38,6 +39,8 @@ from tests.simulation.host import wall_ms
 
 POLL_S_MIN = 2.0  # a command that waits would otherwise take most of the processor time
 CONNECT_S = 3.0
+READ_TIMEOUT_S = 10.0
+RETRY_S = 1.0
 # A suggested command ends with its column or its clause.
 _SUGGESTION = re.compile(r"(?<![\w-])cube(?: (?!(?:and|or|if|to|shows|lists)\b)[\w@/=.:-]*[\w=])+")
 Reply = tuple[Any, BaseException | None]  # a result, or the error to raise
@@ -46,6 +49,12 @@ Reply = tuple[Any, BaseException | None]  # a result, or the error to raise
 class Result(NamedTuple):
     code: int
     output: str
+    progress: tuple[tuple[float, int], ...] = ()  # times, with the length of the output by then
+
+    def printed_s(self, text: str) -> float:
+        """Return the time at which the command first printed the text."""
+        end = self.output.index(text) + len(text)
+        return next(at_s for at_s, length in self.progress if length >= end)
 
     @property
     def is_question(self) -> bool:
@@ -64,6 +73,7 @@ class Terminal:
         self._replies: queue.SimpleQueue[Reply] = queue.SimpleQueue()
         self.commands = 0
         self._thread: threading.Thread | None = None
+        self.patch = pytest.MonkeyPatch()  # undone when the terminal is closed
 
     @contextlib.contextmanager
     def opened(self) -> Iterator[None]:
@@ -75,6 +85,7 @@ class Terminal:
             contextlib.chdir(directory),
             pytest.MonkeyPatch.context() as patch,
         ):
+            self.patch = patch
             patch.setattr(os, "environ", {"HOME": directory})
             patch.setattr(sys, "stdin", io.StringIO())
             patch.setattr(time, "monotonic", lambda: clock.now_s)
@@ -91,20 +102,28 @@ class Terminal:
                     with contextlib.redirect_stderr(io.StringIO()):
                         self._thread.join(timeout=1.0)
 
-    async def run(self, command: str) -> Result:
-        """Run a command that begins with `cube`."""
+    async def run(self, command: str, until: str = "") -> Result:
+        """Run a command that begins with `cube`, and press Ctrl-C once it has printed `until`."""
         self._cluster.note(f"$ {command}")
         self.commands += 1
         os.environ["CUBE_ADDR"] = ",".join(f"http://{name}:7700" for name in self._cluster.hosts)
         self._thread = threading.Thread(target=self._main, args=(command,), daemon=True)
-        output = io.StringIO()
+        printed = io.BytesIO()
+        output = io.TextIOWrapper(printed, encoding="utf-8", write_through=True)
         resume = self._thread.start
+        progress = []
         while True:
             with contextlib.redirect_stdout(output), contextlib.redirect_stderr(output):
                 resume()
                 request = self._requests.get()
+            text = printed.getvalue().decode().replace(os.getcwd(), ".")
+            progress.append((self._cluster.time.now_s, len(text)))
             if isinstance(request, int | Exception):
                 break
+            if until and until in text:
+                until = ""
+                resume = functools.partial(self._replies.put, (None, KeyboardInterrupt()))
+                continue
             try:
                 reply: Reply = await request(), None
             except OSError as error:
@@ -113,9 +132,8 @@ class Terminal:
         self._thread = None
         if isinstance(request, Exception):
             raise request
-        text = output.getvalue().replace(os.getcwd(), ".")
         self._cluster.note(f"exit code {request}:\n{text.rstrip()}")
-        return Result(request, text)
+        return Result(request, text, tuple(progress))
 
     def _main(self, command: str) -> None:
         try:
@@ -134,6 +152,18 @@ class Terminal:
     def _sleep(self, duration_s: float) -> None:
         if threading.current_thread() is self._thread:  # agents sleep only to yield to their loop
             self.wait_for(lambda: asyncio.sleep(max(duration_s, POLL_S_MIN)))
+
+    async def read(self, path: str) -> Any:
+        """Return an up-to-date response of the API, as soon as some agent can give one."""
+        request = Request("GET", path, {"consistent": "1"})
+        while True:
+            for name in sorted(self._cluster.agents):
+                with contextlib.suppress(OSError):
+                    answer = await self.send(name, request, READ_TIMEOUT_S)
+                    if answer.status == 200:
+                        return json.loads(answer.body)
+                    assert answer.status >= 500, f"GET {path}: {answer.body!r}"
+            await asyncio.sleep(RETRY_S)
 
     async def send(self, name: str, request: Request, timeout_s: float) -> Answer:
         """Send a request to a host's agent. Raise OSError if it does not respond."""
@@ -176,8 +206,16 @@ class _Transport(Transport):
         self.note_index(answer.headers)
         return answer
 
-    def open_stream(self, *_: object, **__: object) -> Any:
-        raise NoAgent([(str(self.first), "logs and events are not simulated")])
+    def open_stream(self, request: Request, idle_timeout_s: float | None) -> Any:
+        if "follow" in request.query or not request.path.endswith("/logs"):
+            raise NoAgent([(str(self.first), "only logs that end are simulated")])
+        return io.BytesIO(), _Body(self.send(request).body)
+
+
+class _Body(io.BytesIO):
+    """A stand-in for a streamed response."""
+
+    length = None
 
 
 class _Inline:
