@@ -1,62 +1,20 @@
 """Tests that a deploy runs its own build and touches only its own data, on a real engine."""
 
-import json
 import os
 import shutil
-import subprocess
-import uuid
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
-from tests.contract.docker_rig import engine_for_tests
-from tests.e2e.harness import TestCluster, wait_for
-from tests.support.projects.docker_walkthroughs import docker_ready
+from tests.support.projects.deploys import SLEEPER, Project
 
 pytestmark = [pytest.mark.e2e, pytest.mark.docker]
 
-SLEEPER = {
-    "command": ["sleep", "9999"],
-    "stop_grace_period": "0s",
-    "deploy": {"update_config": {"monitor": "1s"}},
-}
 # Plays another deploy on the same engine, which moves the tag as soon as this one has built it.
 RACING_DOCKER = """#!/bin/sh
 {docker} "$@" || exit
 [ "$1" != build ] || {docker} tag busybox {image}
 """
-
-
-class Project:
-    """A compose project in the directory of a cluster of one node."""
-
-    def __init__(self, cluster: TestCluster) -> None:
-        self.cube = cluster.cube
-        self.directory = cluster.directory
-        self.name = f"p{uuid.uuid4().hex[:8]}"
-
-    def write(self, services: dict[str, Any], **top: Any) -> None:
-        tree = {"name": self.name, "services": services, **top}
-        (self.directory / "compose.yaml").write_text(json.dumps(tree))
-
-    def run(self, *options: str, code: int = 0) -> str:
-        return self.cube("run", *options, "compose.yaml", code=code).stderr
-
-    def sh(self, service: str, script: str) -> str:
-        return self.cube("exec", f"{self.name}/{service}", "--", "sh", "-c", script).stdout
-
-
-@pytest.fixture
-def project(docker_cluster: TestCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Project]:
-    monkeypatch.setenv("DOCKER_HOST", engine_for_tests())
-    docker_cluster.form(1)
-    wait_for("the engine answers", lambda: docker_ready(docker_cluster))
-    made = Project(docker_cluster)
-    yield made
-    for name in (f"{made.name}-staging", made.name):
-        made.cube("rm", "--purge", "--yes", name, code=None)
-    subprocess.run(["docker", "image", "rm", f"acme/{made.name}"], capture_output=True, check=False)
 
 
 def test_image_changes_only_through_a_deploy_that_built_it_or_a_push(
