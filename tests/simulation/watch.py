@@ -7,7 +7,7 @@ from cube.data.volumes.sets import set_of, tasks_of_set
 from cube.model.cluster import ClusterState, Job
 from cube.model.commands import ApplyPlan, Body, CorrectTime, Entry, ReportTasks, SetNodeStatus
 from cube.model.ids import JobId, NodeId, TaskId
-from cube.model.job import JobType
+from cube.model.job import JobType, UpdateOrder
 from cube.model.launch import Launch
 from cube.model.lifecycle import Desired, NodeStatus, TaskState
 from cube.model.outcome import Rejected
@@ -242,8 +242,16 @@ class Watch:
             return
         for other in self._hosts.values():
             for task_id, attempt in other.running().items():
-                if attempt.launch.task_name == launch.task_name and task_id != launch.task_id:
+                is_twin = attempt.launch.task_name == launch.task_name and task_id != launch.task_id
+                if is_twin and not (other is host and self._starts_first(launch)):
                     self._fail(f"{launch.task_name} starts on {name} and runs on {other.name}")
+
+    def _starts_first(self, launch: Launch) -> bool:
+        """Return True if the task may start beside its predecessor, under its project's lease."""
+        task = self.state.tasks.get(launch.task_id)
+        if task is None or (group := self.state.group_of(task)) is None:
+            return False
+        return group.update.order is UpdateOrder.START_FIRST and not group.is_leased
 
     def _check_stopped(self, name: str, launch: Launch) -> None:
         """Check that a node stops only tasks that the cluster no longer wants."""

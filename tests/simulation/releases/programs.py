@@ -97,6 +97,11 @@ class Run(Program):
         env = self.launch.env
         return env.get("POSTGRES_PASSWORD") or urlsplit(env["DATABASE_URL"]).password or ""
 
+    def log(self, line: str) -> None:
+        host = self.host
+        now_ms = host.clock.now_ms()
+        host.tasks.write(host.node_id, self.launch.task_id, "stderr", f"{line}\n", now_ms)
+
 
 class Shop(World):
     """The hosts with the project's programs. `visits` gets an entry every second."""
@@ -229,6 +234,7 @@ class Shop(World):
         elif launch.group == "db" and not self.value(self.server_of(run).data, "password"):
             self.commit(self.server_of(run), "password", run.password)
         self.runs.append(run)
+        run.log("starting")
         return run
 
     def step(self, program: Program) -> bool:
@@ -245,9 +251,7 @@ class Shop(World):
                 return True
         if run.trouble:
             run.exit_code = 1
-            now_ms = run.host.clock.now_ms()
-            line = f"{run.trouble}\n"
-            run.host.tasks.write(run.host.node_id, run.launch.task_id, "stderr", line, now_ms)
+            run.log(run.trouble)
         return run.trouble is not None
 
     def _listen_after(self, run: Run, steps: int) -> None:

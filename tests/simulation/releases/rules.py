@@ -168,8 +168,9 @@ def _order(change: Change) -> Iterator[str]:
     for run in change.started:
         may_be_old = change.step.failing_service and is_of(run, change.before.release)
         for service in needs.get(run.service, ()) if is_of(run, release) and not may_be_old else ():
-            own = (one for one in change.runs if one.service == service and is_of(one, release))
-            if not any(_is_met(one, run.started_s) for one in own):
+            own = [one for one in change.runs if one.service == service and is_of(one, release)]
+            fresh = [one for one in own if one.started_s >= change.began_s]
+            if not any(_is_met(one, run.started_s) for one in fresh or own):
                 yield f"rule 1: {run.launch.task_name} starts before the new {service} is ready"
 
 
@@ -255,7 +256,9 @@ def _restore(change: Change) -> Iterator[str]:
     target = change.step.outcome.release
     if undone is None:
         return
-    migrations = [run for run in change.runs if run.service == "migrate" and run.app != target.app]
+    one_shots = [run for run in change.runs if run.service in ("migrate", "hook")]
+    known = ("migrate", "hook") if target.has_hook else ("migrate",)
+    migrations = [run for run in one_shots if run.app != target.app or run.service not in known]
     if not change.restore:
         own = (run for run in migrations if run.app == undone.app)
         has_migrated = any(0 < run.found_schema < undone.app.schema for run in own)

@@ -1,4 +1,4 @@
-"""Short sequences that each went wrong in Cube 0.7.0, for `simulate --releases --story NAME`."""
+"""Short sequences that once went wrong, for `simulate --releases --story NAME`."""
 
 from collections.abc import Callable
 
@@ -44,6 +44,15 @@ def rollback_of_static_files() -> Story:
     return story.deploy(app=story.new_app(migrates=False)).roll_back()
 
 
+def database_and_more_replicas() -> Story:
+    return Story(Release()).deploy(time_zone="Asia/Tokyo", replicas=3)
+
+
+def retry_after_the_migration() -> Story:
+    story = Story(Release(is_protected=True, replicas=2))
+    return story.deploy(app=story.new_app(Build.CRASHES)).retry()
+
+
 _ALL: tuple[Callable[[], Story], ...] = (
     repaired_migration,
     database_and_application,
@@ -53,5 +62,7 @@ _ALL: tuple[Callable[[], Story], ...] = (
     variable_after_a_failover,
     rollback_of_a_variable,
     rollback_of_static_files,
+    database_and_more_replicas,
+    retry_after_the_migration,
 )
 STORIES = {tell.__name__.replace("_", "-"): tell().steps for tell in _ALL}

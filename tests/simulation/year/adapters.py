@@ -349,6 +349,15 @@ class Shell:
         return f"postgres (PostgreSQL) {major}.1\n{OWNER}\n{PGDATA}\n/" if is_described else ""
 
 
+class Server:
+    """A simulated ShellServer, whose collations never change."""
+
+    def __init__(self, _shell: Shell) -> None: ...
+
+    async def stale_collations(self) -> tuple[()]:
+        return ()
+
+
 class Primary(FakePrimary):
     """A simulated PsqlPrimary that also serves base backups and the WAL archive."""
 
@@ -438,6 +447,7 @@ def replace_adapters(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(databases, "TaskShell", Shell)
     patch.setattr(databases, "PsqlPrimary", lambda shell, _: Primary(*shell.place))
     patch.setattr(databases, "ShellProbe", lambda shell: FakeProbe(*shell.place))
+    patch.setattr(databases, "ShellServer", Server, raising=False)  # 0.7.0 has none
     patch.setattr(databases, "ShellReplica", _replica)
     patch.setattr(databases, "unpack", _unpack)
     patch.setattr(databases, "wal_position", Primary.position)
