@@ -43,7 +43,7 @@ from cube.scheduler.failures import (
     is_failure,
     last_run_ms,
 )
-from cube.scheduler.restart import Next, has_quit, has_run_once, slot_history
+from cube.scheduler.restart import Next, completed_by_itself, has_quit, has_run_once, slot_history
 from cube.sites.core.failing_sites import failing_groups
 
 EMPTY_SLOTS_MAX = 50  # a job with more is trimmed before it is examined
@@ -206,6 +206,9 @@ class JobGaps:
                     gap = replace(gap, moved_from=tasks[-2].node_id, moved_to=tasks[-1].node_id)
                 gaps.append(gap)
         is_served = any(task.serving for tasks in by_slot.values() for task in tasks)
+        if gaps and not is_served and name in self._failing_groups:
+            # Visitors get errors, which no planned work excuses.
+            return [replace(gap, is_outage=True, is_expected=False) for gap in gaps]
         since_ms = max((gap.since_ms for gap in gaps), default=0)
         if is_served or not since_ms or group.one_shot or job.spec.type is JobType.BATCH:
             return gaps
@@ -338,7 +341,8 @@ class JobGaps:
         deployment = self._job.deployment
         if kind not in (TasksDown, TasksWaiting):
             return False
-        if tasks and not _is_planned(tasks[-1]):
+        is_due_again = group.one_shot and bool(tasks) and completed_by_itself(tasks[-1])
+        if tasks and not (is_due_again or _is_planned(tasks[-1])):
             return False
         patience_ms = group.update.deadline_ms
         if deployment is None or deployment.status is DeploymentStatus.RUNNING:

@@ -387,7 +387,7 @@ class RolloutFailed(RolloutFinding, frozen=True):
     restored_version: int = 0  # set once the rollback has succeeded
 
     def advice(self) -> str:
-        restored = f"; Cube has rolled back to v{self.restored_version}, so this is not urgent"
+        restored = f"; Cube has rolled back to v{self.restored_version}"
         return f"fix the cause and deploy again{restored if self.restored_version else ''}"
 
     def command(self) -> str:

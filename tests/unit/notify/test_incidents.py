@@ -204,7 +204,8 @@ def test_deploying_the_restored_file_again_ends_the_report_of_a_failed_deploy() 
     assert isinstance(world, ComposeCluster)
     world.deploy({"web": service("web", mem_reservation="999g")})
     [incident] = incidents(rig)
-    assert "rolled back to v1" in incident.head.advice()
+    # Cube cannot know that the old version works, so it does not call the failure harmless.
+    assert incident.head.advice().endswith("rolled back to v1")
     assert not world.deploy({"web": service("web")}).changed
     assert incidents(rig) == []
 

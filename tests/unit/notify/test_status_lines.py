@@ -16,10 +16,11 @@ from cube.model.job import (
     RestartPolicy,
 )
 from cube.model.lifecycle import TaskState
+from cube.model.network.site_reports import SiteReport
 from tests.fakes.scheduler_cluster import Cluster
 from tests.fakes.served import Served, served
 from tests.support.api.metrics import sample_key, scrape
-from tests.support.builders import group, job
+from tests.support.builders import facts, group, job
 from tests.support.command_line import cube
 from tests.support.notify.status_lines import (
     CASES,
@@ -73,6 +74,17 @@ async def test_healthy_cluster_that_is_starting_a_job_has_no_problems() -> None:
     async with served(world, cluster_type=Explaining) as api:
         assert await lines(api, "status") == []
         assert (await cube(api, "why")).out == "nothing needs attention\n"
+
+
+async def test_job_that_is_starting_is_a_problem_once_its_visitors_get_errors() -> None:
+    world = healthy()
+    world.submit(job("blog", {"g": group(ingress=("a.org",), ports={"http": PortSpec(80)})}))
+    world.plan()
+    report = SiteReport(world.live("blog")[0].job_id, "a.org", "g", 503)
+    world.do(c.RegisterNode(facts("n1", sites=(report,))))
+    async with served(world, cluster_type=Explaining) as api:
+        [line] = await lines(api, "status")
+        assert line.startswith("blog.g.0 is not serving")
 
 
 @pytest.mark.parametrize("overlap", Overlap)
