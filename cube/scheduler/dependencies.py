@@ -37,11 +37,11 @@ def unmet(
         for name in group.depends_on
     )
     found = [(name, problem) for name, problem in problems if problem is not None]
-    return found if found or is_any_version else _unmet_indirectly(state, job, group)
+    return found if found or is_any_version else unmet_changes(state, job, group)
 
 
-def _unmet_indirectly(state: ClusterState, job: Job, group: GroupSpec) -> list[tuple[str, str]]:
-    """Return the unmet conditions that the group's dependencies have on groups being deployed."""
+def unmet_changes(state: ClusterState, job: Job, group: GroupSpec) -> list[tuple[str, str]]:
+    """Return the group's unmet conditions, direct or not, on groups that are being deployed."""
     deployment = job.deployment
     if deployment is None or not deployment.is_open:
         return []

@@ -588,6 +588,8 @@ class GroupPass:
         if unmet:
             self._wait_for(unmet, numbers)
             return False
+        if self.group.depends_on:
+            self._hold_added_slots()
         if draft.job.parent and (detail := cron.waits_for(draft.state, draft.job)):
             draft.waiting.append(Waiting(self.name, numbers, WaitCause.RUN, 0, detail))
             return False
@@ -609,6 +611,21 @@ class GroupPass:
         if draft.job.spec.type is JobType.BATCH or self.group.one_shot:
             self._pace()
         return bool(self.fresh or self.empty)
+
+    def _hold_added_slots(self) -> None:
+        """Hold back the slots that a deploy adds, until it has deployed their dependencies."""
+        added = set(self.fresh) | {
+            number
+            for number, vacancy in self.empty.items()
+            if (last := vacancy.past.last) and last.stop_reason is StopReason.SCALE_DOWN
+        }
+        draft = self.draft
+        if added and (unmet := dependencies.unmet_changes(draft.state, draft.job, self.group)):
+            self._wait_for(unmet, tuple(sorted(added)))
+            self.fresh = ()
+            self.empty = {
+                number: self.empty[number] for number in self.empty if number not in added
+            }
 
     def _has_passed_dependencies(self) -> bool:
         if self.group.one_shot:

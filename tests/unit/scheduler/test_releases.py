@@ -72,6 +72,19 @@ def test_migration_waits_for_the_new_database_and_runs_even_if_unchanged(migrate
     in_project(scenario)
 
 
+@pytest.mark.parametrize("earlier", [1, 2])
+def test_added_replica_waits_for_the_dependencies_of_the_same_deploy(earlier):
+    async def scenario(project):
+        for db, replicas in (1, earlier), (1, 1), (2, 2):
+            services = shop(db)
+            services["web"]["deploy"] = {"replicas": replicas}
+            project.deploy(**services)
+            await project.watch(40)
+        assert project.ran()[-3:] == ["db2", "migrate1", "web1"]
+
+    in_project(scenario)
+
+
 def test_migration_waits_for_the_start_of_the_new_database():
     async def scenario(project):
         project.deploy(**shop(condition=STARTED))
