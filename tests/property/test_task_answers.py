@@ -29,6 +29,7 @@ from cube.model.sessions import ExecOrder, ExecOutput, is_one_line
 from cube.model.storage.operations import DETAIL_CHARS_MAX, VolumeSettings
 from cube.model.storage.streams import RecordStream, StreamStep
 from cube.ports.hooks import HookRunner
+from cube.postgres.adapters.last_commit import read_commits
 from cube.postgres.adapters.primary import PsqlPrimary
 from cube.postgres.adapters.replica import ShellReplica
 from cube.postgres.adapters.task_shell import TaskShell
@@ -37,6 +38,7 @@ from cube.postgres.archive_loop import ArchiveLoop
 from cube.postgres.core import scripts
 from cube.postgres.core.archive import Archive, Piece, Position, archive_of
 from cube.postgres.core.commits import standby_name
+from cube.postgres.core.last_commit import LAST_RECORDS
 from cube.postgres.primary_loop import PrimaryLoop
 from cube.postgres.target_loop import TargetLoop
 from cube.volumes.adapters.tool_shell import numbers_of
@@ -99,6 +101,14 @@ TARGET = {
     scripts.SEED: b"10/20 kB (50%)",
 }
 ARCHIVE = {"pg_ls_waldir": json.dumps(_POSITION | _WAL).encode(), "pg_create_restore_point": b"9"}
+_COMMIT = (
+    b"rmgr: Transaction len: 34, tx: %d, lsn: 0/1, desc: COMMIT 1969-01-01 00:00:00.000000 UTC\n"
+)
+COMMITS = {
+    "pg_stat_activity": b"false",
+    "min(name)": json.dumps([_SEGMENT.decode()] * 2).encode(),
+    LAST_RECORDS: _COMMIT % 8 + _COMMIT % 9,
+} | ARCHIVE
 
 
 def spoiled(sound: bytes) -> list[bytes]:
@@ -374,3 +384,13 @@ def test_any_output_becomes_log_lines(chunks: list[bytes]) -> None:
     for data in chunks:
         encode(lines.of(LogChunk("stdout", data, 0)))
     encode(lines.end())
+
+
+@given(odd_answers(COMMITS))
+@example({})
+def test_reading_of_commits_can_be_recorded_whatever_the_server_answers(
+    odd: dict[str, bytes],
+) -> None:
+    reading = run_virtual(read_commits(shell_of(COMMITS | odd), VirtualClock(), "data", 0))
+    assert reading.is_unchanged or odd
+    assert 0 <= (reading.clock_behind_ms or 0) < 1 << 62

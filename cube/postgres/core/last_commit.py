@@ -17,10 +17,11 @@ for kind in XLOG Transaction; do
 done
 """
 
-_MARKER = re.compile(r"^rmgr: XLOG .*?tx: +([1-9]\d*),.*? desc: RESTORE_POINT cube$", re.MULTILINE)
+# The gaps are bounded, because the container chooses the text.
+_RECORD = r"^rmgr: {kind} .{{0,80}}?tx: +(\d+),.{{0,80}}? desc: "
+_MARKER = re.compile(_RECORD.format(kind="XLOG") + "RESTORE_POINT cube$", re.MULTILINE)
 _TRANSACTION = re.compile(
-    r"^rmgr: Transaction .*?tx: +(\d+),.*? desc: (\w+)(?: ([\d-]{10} [\d:.]{15}) UTC)?",
-    re.MULTILINE,
+    _RECORD.format(kind="Transaction") + r"(\w+)(?: ([\d-]{10} [\d:.]{15}) UTC)?", re.MULTILINE
 )
 
 
@@ -32,7 +33,7 @@ def is_unchanged_since(records: str, since_ms: int, last_xid: int) -> bool:
     """
     since = datetime.datetime.fromtimestamp(since_ms / 1000, datetime.UTC)
     since_text = f"{since:%Y-%m-%d %H:%M:%S.%f}"
-    empty = set(_MARKER.findall(records))
+    empty = set(_MARKER.findall(records)) - {"0"}  # 0 stands for no transaction
     found = _TRANSACTION.findall(records)
     xids = [xid for xid, _, _ in found]
     if str(last_xid) not in xids:

@@ -3,7 +3,7 @@
 import asyncio
 import re
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
 import pytest
 from msgspec.structs import replace
@@ -23,8 +23,11 @@ from cube.model.storage.operations import (
 from cube.model.storage.streams import RecordCommits
 from cube.model.task import CommitReading, Task
 from cube.postgres.core.archive import WINDOW_MS
+from cube.postgres.migration_loop import MigrationLoop
+from tests.fakes.cluster import FakeCluster
 from tests.support.command_line import cube
-from tests.support.volume_operations import data_on, start, volumes
+from tests.support.volume_operations import data_on, node_context, start, volumes
+from tests.support.volumes.move_loops import virtual
 from tests.support.volumes.project_backups import DB, FILES, NEVER, Shop, shop
 from tests.support.waiting import until
 
@@ -324,6 +327,30 @@ def test_forgotten_migration_is_not_cleared_by_a_later_one() -> None:
     cluster.reading = CommitReading(DB, is_unchanged=True, clock_behind_ms=0)
     cluster.deploy(release(3))
     assert cluster.advice().endswith(f"--at {rfc3339(cluster.runs[1].created_at_ms)}")
+
+
+@virtual
+async def test_databases_node_reads_each_migration_after_the_first_deploy_once() -> None:
+    cluster = Migrating()
+    cluster.reading = None
+    cluster.pull_ms = 17_000
+    read = AsyncMock(return_value=CommitReading(DB, is_unchanged=True))
+    loops = [
+        MigrationLoop(
+            node=node_context(cluster.node(name), cluster, FakeCluster(cluster, name).propose),
+            read=read,
+        )
+        for name in "ab"
+    ]
+    running = asyncio.gather(*(loop.run() for loop in loops))
+    await asyncio.sleep(10)
+    cluster.deploy(release(2))
+    assert cluster.advice()
+    await asyncio.sleep(10)
+    running.cancel()
+    start_ms = cluster.runs[1].created_at_ms + 17_000
+    read.assert_awaited_once_with(cluster.live("shop", "db")[0], DB, start_ms)
+    assert not cluster.advice()
 
 
 async def test_answer_about_a_rollback_waits_for_the_reading_of_its_migration() -> None:

@@ -223,6 +223,26 @@ def test_task_output_is_shown_if_the_task_fails_between_two_polls(status: str) -
     assert "last output of j.g.0" in raised.value.why
 
 
+def test_message_of_a_successful_deployment_is_a_warning(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    watch(Agent({}, {"status": "successful", "message": "j.static.0 failed"}))
+    assert capsys.readouterr().err == "warning: j.static.0 failed\n"
+
+
+def test_offer_of_a_restore_precedes_the_wait_for_an_automatic_rollback(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    failed = {"status": "failed", "data_advice": "an offer"}
+    newest = {"version": 3, "rolls_back": 2}
+    agent = Agent(failed, failed, failed | {"status": "rolled_back"}, newest=newest)
+    agent.found = (task("t", version=3, state="starting"),)
+    with pytest.raises(CommandError):
+        watch(agent)
+    err = capsys.readouterr().err
+    assert "rolling back to v1\nnote: an offer\n" in err and err.count("an offer") == 1
+
+
 def test_failure_is_reported_only_once_during_rollback(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
