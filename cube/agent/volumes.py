@@ -12,6 +12,7 @@ from cube.agent.node import Loops, Node
 from cube.agent.volume_backups import NodeBackups, executor
 from cube.cluster.state_feed import until
 from cube.config import Switch
+from cube.data.deploys.database_accounts import server_tasks
 from cube.data.recovery.volume_options import backup_options
 from cube.data.specs.memory_stores import has_changed_format, settings_of_task
 from cube.data.volumes.sets import set_or_alone, tasks_of_set
@@ -165,6 +166,14 @@ class NodeVolumes:
             group.create_task(self.databases.health.run())
             group.create_task(self.databases.primaries.run())
             group.create_task(self.databases.target.run())
+
+    async def _run_servers(self) -> None:
+        feed = self._base.feed
+        await feed.caught_up.wait()
+        await until(feed, lambda state: bool(server_tasks(state, self._base.node_id)))
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self.databases.passwords.run())
+            group.create_task(self.databases.collations.run())
 
     @functools.cached_property
     def archives(self) -> NodeArchives:
@@ -331,6 +340,7 @@ class NodeVolumes:
         tests = self._verify_loop(node, outside)
         by_name |= {"restore tests": tests.run_tests, "restore test schedule": tests.run_schedule}
         by_name["database standbys"] = self._run_databases
+        by_name["database servers"] = self._run_servers
         by_name["database archives"] = self._run_archives
         self.shutdown = OrderlyShutdown(context, node.volume_watch, node.wait_until_held)
         by_name |= {"volume watch": node.volume_watch.run, "end of shutdown": self.shutdown.run}

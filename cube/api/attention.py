@@ -15,6 +15,7 @@ from cube.api.recoveries import (
     job_down,
     replacement_of,
 )
+from cube.api.server_findings import server_findings
 from cube.api.shortfalls import Gap, JobGaps, shortfall, trimmed
 from cube.api.slots import JobStatus, SlotsOfJobs, count_everywhere
 from cube.data.explain.aftermath import (
@@ -171,6 +172,7 @@ def findings(
         *record_findings(state),
         *address_findings(state),
         *_of_projects(state, whole or state),
+        *server_findings(state),
         *_of_standbys(state, now_ms),
         *_of_failovers(state, now_ms),
         *_of_abandoned_files(state),

@@ -32,6 +32,8 @@ class FindingCode(enum.StrEnum):
     TASKS_UNHEALTHY = "tasks_unhealthy"
     TASKS_WAITING = "tasks_waiting"
     OUT_OF_MEMORY = "out_of_memory"
+    PASSWORD_NOT_SET = "password_not_set"
+    COLLATIONS_CHANGED = "collations_changed"
     FILES_ABANDONED = "files_abandoned"
     UNPROTECTED = "unprotected"
     STANDBY_BEHIND = "standby_behind"

@@ -365,6 +365,34 @@ class Unprotected(JobFinding, frozen=True):
         return "cube plan lose"
 
 
+class ServerFinding(JobFinding, frozen=True):
+    """A problem with a task's database. The remedy is too long for the log, which leaves it out."""
+
+    stored = {"name": "task"}
+    task: str
+    remedy: str = ""
+
+    def command(self) -> str:
+        return self.remedy or f"cube status {self.job}"
+
+
+class PasswordNotSet(ServerFinding, frozen=True):
+    code = FindingCode.PASSWORD_NOT_SET
+
+    def summary(self) -> str:
+        return f"the password of {self.task} is not set"
+
+
+class CollationsChanged(ServerFinding, frozen=True):
+    code = FindingCode.COLLATIONS_CHANGED
+
+    def summary(self) -> str:
+        return f"{self.task} has a collation version mismatch"
+
+    def advice(self) -> str:
+        return "rebuild the indexes; queries on a table wait while it is reindexed"
+
+
 class RolloutFinding(JobFinding, frozen=True):
     outcome: ClassVar[str]
     stored = {"number": "version"}

@@ -18,6 +18,7 @@ from cube.model.reasons import (
     stop_reason_of,
 )
 from cube.model.resources import NOTHING, Resources
+from cube.model.servers import CollationKind, PasswordStatus
 
 # maximum number of history entries per task, so that a crash loop cannot make the state grow
 # without limit
@@ -172,6 +173,8 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     idle_attempt: int = 0  # see `is_idle`
     start_delay_ms: int = 0  # a one-shot task had not started this long after it was placed
     commit_readings: tuple[CommitReading, ...] = ()  # see cube.postgres.migration_loop
+    password: PasswordStatus | None = None  # None unless its node has tried to set one
+    stale_collations: tuple[CollationKind, ...] | None = None  # None unless they have changed
 
     @property
     def name(self) -> str:

@@ -23,13 +23,16 @@ from cube.ports.volumes import VolumeDisk
 from cube.postgres.adapters.primary import PsqlPrimary
 from cube.postgres.adapters.probe import ShellProbe
 from cube.postgres.adapters.replica import ShellReplica
+from cube.postgres.adapters.server import ShellServer
 from cube.postgres.adapters.task_shell import TaskShell
 from cube.postgres.adapters.wal import wal_position
+from cube.postgres.collation_loop import CollationLoop
 from cube.postgres.core import archive, scripts
 from cube.postgres.core.archive import Position
 from cube.postgres.core.commits import standby_name
 from cube.postgres.core.servers import backup_refusal, depth_in_volume, path_in_volume
 from cube.postgres.health_loop import HealthLoop
+from cube.postgres.password_loop import PasswordLoop
 from cube.postgres.primary_loop import Examine, Hold, PrimaryLoop
 from cube.postgres.target_loop import TargetLoop
 from cube.trust.stored_values import StoredValues
@@ -96,6 +99,11 @@ class NodeDatabases:
             pull_image=self.pull_image,
             supervisor=self.supervisor,
         )
+        self.passwords = PasswordLoop(self.node, self._server, self.values.text_of, self.supervisor)
+        self.collations = CollationLoop(self.node, self._server, self.supervisor)
+
+    def _server(self, task: Task) -> ShellServer:
+        return ShellServer(self.shell(task))
 
     def shell(self, task: Task) -> TaskShell:
         def hide(text: str) -> str:

@@ -6,6 +6,7 @@ meet it. As under Docker Compose, an unchanged dependency passes on the wait for
 
 from collections.abc import Collection, Sequence
 
+from cube.data.deploys.database_accounts import unset_password
 from cube.model.cluster import ClusterState, Job
 from cube.model.ids import JobId
 from cube.model.job import GroupSpec, JobSpec, JobType
@@ -146,6 +147,9 @@ def _problem(
         counted = [task for task in tasks if up_to_date(job, task)]
     if not spec.one_shot:  # its earlier runs may make another unnecessary
         tasks = counted
+    for task in tasks if other.id in state.volumes else ():
+        if task.live and task.is_up and (why := unset_password(state, task)):
+            return why
     if name in dependent.depends_on_started and other.spec.type is not JobType.CRON:
         is_done = spec.one_shot and bool(_completed(other, spec, tasks))
         if not spec.count or is_done or any(_has_started(task, spec) for task in counted):

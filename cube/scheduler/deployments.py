@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 
+from cube.data.deploys.database_accounts import unset_password
 from cube.data.explain.standbys import stream_cause
 from cube.data.protection.standby_tasks import database_task, is_checked
 from cube.data.specs.plan import asks_for_stream
@@ -61,6 +62,11 @@ def evaluate_deployment(draft: WorkDraft, passes: Sequence[GroupPass], has_lefto
     deployment = job.deployment
     if deployment is None or not deployment.may_be_decided or job.stopped or job.deleted:
         return
+    for group_pass in passes if deployment.status is DeploymentStatus.RUNNING else ():
+        for task in group_pass.tasks:
+            if task.password and task.live and (why := unset_password(draft.state, task)):
+                _fail(draft, deployment, why, [group_pass.group])
+                return
     is_settled = not has_leftovers and all(
         group_pass.progress.unsettled == 0 for group_pass in passes
     )

@@ -19,6 +19,7 @@ from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.restarts import AnnounceRestart, AnnounceShutdown
 from cube.model.security.apps import ChangeApp
 from cube.model.security.trust import RevokeTokens
+from cube.model.servers import RecordServer
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
     ClaimRepository,
@@ -239,7 +240,7 @@ def _dispatch(draft: Draft, body: c.Body) -> Outcome:
             return nodes.configure_node(draft, body)
         case c.RemoveNode():
             return nodes.remove(draft, body)
-        case RelocateVolume() | ReportVolumes() | AdoptVolume() | RecordSaving():
+        case RelocateVolume() | ReportVolumes() | AdoptVolume() | RecordSaving() | RecordServer():
             return volume_contents.change(draft, body)
         case AdvanceVolumeOperation():
             return project_operations.advance(draft, body) or major_upgrades.advance(draft, body)

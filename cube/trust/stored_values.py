@@ -104,6 +104,13 @@ class StoredValues:
         except BadPacket, Unavailable:
             return None
 
+    def text_of(self, key: str, version: int) -> str:
+        """Return a version of a secret or config by StoredRef.key, or "" if it is not readable text."""
+        if (stored := self._state().stored.get(key)) is not None:
+            with contextlib.suppress(DriverFailed):
+                return self._text(LaunchValue(stored.ref, version), key)
+        return ""
+
     def login(self, secret: str) -> str:
         """Return the registry credentials stored in this secret. May raise DriverFailed."""
         return self._text(LaunchValue(StoredRef(StoredKind.SECRET, secret), 0), "registry_secret")

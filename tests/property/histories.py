@@ -44,6 +44,7 @@ from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.security.join_tokens import join_token_id
 from cube.model.security.rotation import ResealedValue, RotationPhase
 from cube.model.security.trust import GossipKey, RevokeTokens, TokenRecord, TokenRole
+from cube.model.servers import PasswordStatus, RecordServer
 from cube.model.storage import operations as v
 from cube.model.storage import standbys as sb
 from cube.model.storage import streams
@@ -454,6 +455,7 @@ def volume_bodies() -> st.SearchStrategy[c.Body]:
         st.builds(
             vf.EndVerification, st.just("web"), st.just("0123abcd"), st.just(vf.VerifyResult())
         ),
+        st.builds(RecordServer, st.just(TaskId("none")), st.sampled_from(PasswordStatus)),
         st.builds(RecordSaving, st.just(TaskId("none")), st.sampled_from(Saving)),
         st.builds(sb.FenceFailover, term=st.just(1), id=OPERATIONS, silent_ms=st.integers(-1, 1)),
         st.builds(sb.AcknowledgeFailover, OPERATIONS),

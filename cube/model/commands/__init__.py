@@ -96,6 +96,7 @@ from cube.model.restarts import AnnounceRestart, AnnounceShutdown
 from cube.model.security.apps import ChangeApp
 from cube.model.security.audit import AuditNote
 from cube.model.security.trust import RevokeTokens
+from cube.model.servers import RecordServer
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
     ClaimRepository,
@@ -219,6 +220,7 @@ Body = (
     | RelocateVolume
     | ReportVolumes
     | RecordSaving
+    | RecordServer
     | AdoptVolume
     | AnnounceShutdown
     | LeaseAddress

@@ -91,6 +91,7 @@ class Volume(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     had_guests: bool = False  # see cube.data.deploys.database_outsiders
     accounts: tuple[Account, ...] = ()  # those of its database when its job was last removed
     image: str = ""  # the external image that its group ran at that time, with its digest
+    rotated: tuple[AccountKind, ...] = ()  # the accounts whose passwords Cube sets
 
     @property
     def kind(self) -> VolumeKind:

@@ -58,6 +58,8 @@ DELAYS_MS = {
     FindingCode.TASKS_UNPLACED: 30_000,
     FindingCode.TASKS_UNHEALTHY: 60_000,
     FindingCode.TASKS_WAITING: 60_000,
+    FindingCode.PASSWORD_NOT_SET: 60_000,
+    FindingCode.COLLATIONS_CHANGED: 0,
     FindingCode.FILES_ABANDONED: 0,
     FindingCode.UNPROTECTED: 300_000,
     FindingCode.STANDBY_BEHIND: 60_000,

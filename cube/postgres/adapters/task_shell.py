@@ -42,6 +42,22 @@ class Script:
             if on_error is not None:
                 await on_error(piece.data)
 
+    async def finish(
+        self, stdin: str = "", timeout_s: float = TIMEOUT_S, on_error: OnError | None = None
+    ) -> tuple[int | None, str]:
+        """Return the exit code and the output, and close the session. May raise VolumeFailed."""
+        output = b""
+        try:
+            async with limited(timeout_s):
+                await self.session.write(stdin.encode())
+                async for chunk in self.chunks(on_error):
+                    output += chunk
+                    if len(output) > OUTPUT_BYTES_MAX:
+                        raise VolumeFailed(FailureCode.REPLICATION, "a command printed too much")
+                return await self.session.exit_code(), output.decode(errors="replace").strip()
+        finally:
+            await self.session.close()
+
     def failure(self, code: FailureCode = FailureCode.REPLICATION) -> VolumeFailed:
         """Return the error for a script that has failed."""
         if b"No space left on device" in self.errors:
@@ -112,16 +128,7 @@ class TaskShell:
     ) -> str:
         """Run a script that must succeed, and return its output. Cancellation kills it."""
         script = await self.start(text, *arguments)
-        output = b""
-        try:
-            async with limited(timeout_s):
-                await script.session.write(stdin.encode())
-                async for chunk in script.chunks(on_error):
-                    output += chunk
-                    if len(output) > OUTPUT_BYTES_MAX:
-                        raise VolumeFailed(FailureCode.REPLICATION, "a command printed too much")
-                if await script.session.exit_code() != 0:
-                    raise script.failure()
-        finally:
-            await script.session.close()
-        return output.decode(errors="replace").strip()
+        code, output = await script.finish(stdin, timeout_s, on_error)
+        if code != 0:
+            raise script.failure()
+        return output

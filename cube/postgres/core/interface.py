@@ -4,8 +4,10 @@ import enum
 from collections.abc import Awaitable, Callable
 from typing import Protocol
 
+from cube.model.servers import CollationKind, PasswordStatus
 from cube.postgres.core.commits import Replication
 from cube.postgres.core.health import Reading
+from cube.postgres.core.passwords import Wanted
 from cube.postgres.core.reuse import OldCopy, Source
 from cube.postgres.core.servers import Server
 
@@ -66,6 +68,16 @@ class Probe(Protocol):
         ...
 
     async def aclose(self) -> None: ...
+
+
+class Upkeep(Protocol):
+    """The server in any database's task. Both methods return None while it is starting."""
+
+    async def set_password(self, wanted: Wanted) -> PasswordStatus | None:
+        """Set a password, and admit only the wanted clients without it. This is idempotent."""
+        ...
+
+    async def stale_collations(self) -> tuple[CollationKind, ...] | None: ...
 
 
 class Following(enum.StrEnum):

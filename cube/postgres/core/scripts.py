@@ -12,6 +12,7 @@ ROLE = "cube_standby"
 LABEL = "cube_backup"  # of Cube's base backups
 STARTING = 75  # the exit code while the server does not accept TCP connections yet
 UNLOGGED = "unlogged"
+GUEST = "# cube: this task has another password"  # ends its lines in pg_hba.conf
 # The limits for the user's own files in the data directory, which are copied when they change.
 FILES_MAX = 200
 FILE_BYTES_MAX = 1 << 20
@@ -54,7 +55,7 @@ stop_waiting() {{ [ ! -f "$1" ] || rewrite "$1" "synchronous_standby_names = '{P
 """
 # Choose the first of the given databases that `probe` can connect to. Any of them may be gone, or
 # locked while it is dropped or copied. If none answers, the next login reports why.
-_CHOOSE_DATABASE = """
+CHOOSE_DATABASE = """
 choose_database() {
     export PGDATABASE
     for PGDATABASE; do ! probe </dev/null >/dev/null 2>&1 || return 0; done
@@ -79,7 +80,7 @@ where case when name = parts[level + 1] then false
 # crashed backend, so every script must be INTERRUPTIBLE.
 
 # The image's entrypoint runs a temporary server without TCP, which must be left alone.
-_LOGIN = f"""{INTERRUPTIBLE}
+LOGIN = f"""{INTERRUPTIBLE}
 command -v psql >/dev/null || {{ echo 'the image has no psql' >&2; exit 1; }}
 [ -n "$PGDATA" ] || {{ echo 'the image does not set PGDATA' >&2; exit 1; }}
 {{ read -r _; read -r _; read -r _; read -r PGPORT; read -r PGHOST; read -r tcp; read -r _
@@ -95,14 +96,14 @@ export PGCLIENTENCODING=UTF8 LC_ALL=C
 as_owner=$(command -v gosu || command -v su-exec) &&
     as_owner="$as_owner $(stat -L -c %u:%g "$PGDATA")" && $as_owner true 2>/dev/null || as_owner=
 """
-PSQL = f"""{_LOGIN}{_CHOOSE_DATABASE}
+PSQL = f"""{LOGIN}{CHOOSE_DATABASE}
 probe() {{ PGCONNECT_TIMEOUT=2 $as_owner psql -Xw; }}
 choose_database postgres "${{POSTGRES_DB:-$PGUSER}}" template1
 PGAPPNAME="$1" exec $as_owner psql -XqAtw -v ON_ERROR_STOP=1
 """
 # The WAL is sent last, so the slot $1 keeps it meanwhile. Neither connection uses a database. The
 # input is the standby's password, in case pg_hba.conf does not let the superuser replicate.
-BASE_BACKUP = f"""{_LOGIN}
+BASE_BACKUP = f"""{LOGIN}
 read -r password
 $as_owner psql -Xw replication=true </dev/null 2>/dev/null || [ -z "$password" ] ||
     PGHOST=127.0.0.1 PGUSER={ROLE} PGPASSWORD=$password
@@ -113,7 +114,7 @@ $as_owner psql -Xqw -v ON_ERROR_STOP=1 -o /dev/null -d replication=true \\
 """
 # See cube.volumes.core.database_checks. pg_amcheck exits with 2 for damage. Without it, a dump at
 # least reads every row.
-CHECK_DATA = f"""{_LOGIN}
+CHECK_DATA = f"""{LOGIN}
 $as_owner psql -Xw -d template1 </dev/null >/dev/null 2>&1 || exit 1
 report=$($as_owner pg_amcheck -w --all --install-missing --maintenance-db=template1 2>&1)
 case $? in
@@ -128,7 +129,7 @@ done | head -n 3
 exit {DAMAGED}
 """
 # Print a word if the superuser may not make a base backup.
-TRY_REPLICATION = f"""{_LOGIN}
+TRY_REPLICATION = f"""{LOGIN}
 case $($as_owner psql -Xw replication=true </dev/null 2>&1) in *pg_hba.conf*) echo refused ;; esac
 """
 # Replace the setting $1 with the text $2, in a server that does not allow ALTER SYSTEM.
@@ -251,7 +252,7 @@ _COMMAND_LINE = """(select convert_to(string_agg(format('-c %s%s=%s%s', q, name,
     from pg_settings, chr(39) q
     where source = 'command line' and name !~ '^recovery_target'
         or name in ('config_file', 'hba_file', 'ident_file'))"""
-_STANDBY = f"""{_CHOOSE_DATABASE}
+_STANDBY = f"""{CHOOSE_DATABASE}
 set -eu
 umask 077
 run={RUN_DIRECTORY} name=$4 depth=$6 newline='
@@ -415,6 +416,7 @@ find "$0" -maxdepth 4 -type f -name postgresql.auto.conf | while IFS= read -r fi
     data=${{file%/*}}
     ! grep -q {PREFIX} "$file" || stop_waiting "$file" || exit
     rm -rf "$data"/pg_replslot/{PREFIX}*
+    ! grep -qs '{GUEST}' "$data/pg_hba.conf" || rewrite "$data/pg_hba.conf" '*{GUEST}' '' || exit
     ! grep -qsx {ROLE} "$data/standby.signal" || rm -f "$data/standby.signal" "$data/standby.opts"
 done
 """

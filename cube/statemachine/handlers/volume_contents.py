@@ -21,6 +21,7 @@ from cube.model.commands.storage import (
 from cube.model.ids import NodeId, TaskId
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.reasons import StopReason
+from cube.model.servers import RecordServer
 from cube.model.storage.operations import SetAsideReason
 from cube.model.storage.requests import OperationKind
 from cube.model.storage.volumes import RelocateVolume
@@ -34,8 +35,10 @@ from cube.statemachine.handlers.volume_operations import replace_tasks, revive_s
 
 
 def change(
-    draft: Draft, body: ReportVolumes | AdoptVolume | RelocateVolume | RecordSaving
+    draft: Draft, body: ReportVolumes | AdoptVolume | RelocateVolume | RecordSaving | RecordServer
 ) -> Outcome:
+    if isinstance(body, RecordServer):
+        return _record_server(draft, body)
     if isinstance(body, RecordSaving):
         if (server := draft.task(body.task_id)) is not None:
             draft.put_task(msgspec.structs.replace(server, saving=body.saving), "")
@@ -65,6 +68,17 @@ def _note_idle(draft: Draft, node_id: NodeId, task_id: TaskId, attempt: int) -> 
         return False
     draft.put_task(msgspec.structs.replace(task, idle_attempt=attempt), "")
     return True
+
+
+def _record_server(draft: Draft, body: RecordServer) -> Outcome:
+    if (task := draft.task(body.task_id)) is None:
+        return Done(changed=False)
+    if body.password is not None:
+        task = msgspec.structs.replace(task, password=body.password)
+    if body.stale_collations is not None:
+        task = msgspec.structs.replace(task, stale_collations=body.stale_collations)
+    draft.put_task(task, "")
+    return Done()
 
 
 def _note_mounts(draft: Draft, node_id: NodeId, mounted: MountedVolumes) -> bool:

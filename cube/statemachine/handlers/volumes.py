@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
-from cube.data.deploys.database_accounts import accounts_of
+from cube.data.deploys.database_accounts import changed_logins, logins_of
 from cube.data.deploys.database_outsiders import has_had_outsiders, is_outsider
 from cube.data.deploys.major_upgrades import database_volumes
 from cube.data.protection.unchanged_files import is_loose, is_stranded_cache
@@ -23,7 +23,7 @@ from cube.data.volumes.sets import VolumeSet, set_or_alone, tasks_of_set
 from cube.model.cluster import Job, Node
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, JobSpec
-from cube.model.levels import LEVEL_0_7
+from cube.model.levels import LEVEL_0_7, LEVEL_0_8
 from cube.model.lifecycle import Desired, TaskState
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.reasons import StopReason
@@ -35,6 +35,7 @@ from cube.model.storage.state import NO_STORAGE
 from cube.model.storage.volumes import (
     RelocateVolume,
     Volume,
+    plain_path,
     records_of,
     retired_id,
     shared_by,
@@ -123,6 +124,7 @@ def follow_spec(draft: Draft, job: Job) -> None:
     """
     inherit_volumes(draft, job)
     mark_external(draft, job)
+    _mark_rotated(draft, job)
     find_databases(draft, job.id)
     runs = [draft.job(run.job_id) for cron in job.crons for run in cron.runs]
     specs = [
@@ -165,13 +167,25 @@ def mark_outsiders(draft: Draft, job: Job) -> None:
                 draft.put_volume(msgspec.structs.replace(record, had_guests=True))
 
 
+def _mark_rotated(draft: Draft, job: Job) -> None:
+    """Mark the accounts whose passwords the job's newest version changes."""
+    if draft.level < LEVEL_0_8 or not (records := draft.volumes_under(job.id)):
+        return
+    changes = changed_logins(draft.base, job.spec, job.versions[-1].uses)
+    logins = [change.new for change in changes if change.is_automatic]
+    for record in records:
+        if kinds := {login.kind for login in logins if login.source == plain_path(record.name)}:
+            rotated = tuple(sorted(kinds.union(record.rotated)))
+            draft.put_volume(msgspec.structs.replace(record, rotated=rotated))
+
+
 def keep_accounts(draft: Draft, job: Job) -> None:
     """Copy the accounts of the job's databases to their records, which outlive its versions."""
     uses = job.versions[-1].uses
-    found = {name: list(accounts_of(draft.base, job.spec, name, uses)) for name in job.spec.groups}
+    found = {name: list(logins_of(draft.base, job.spec, name, uses)) for name in job.spec.groups}
     for record in draft.volumes_under(job.id):
         of_group = found.get(record.group, ())
-        if accounts := tuple(account for source, account in of_group if source == record.name):
+        if accounts := tuple(one.account for one in of_group if one.source == record.name):
             draft.put_volume(msgspec.structs.replace(record, accounts=accounts))
 
 

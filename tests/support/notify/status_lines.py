@@ -34,6 +34,7 @@ from cube.model.network.lookups import Destination, Lookup
 from cube.model.network.site_reports import SiteReport
 from cube.model.resources import Resources
 from cube.model.security.trust import TokenRole
+from cube.model.servers import PasswordStatus
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
     FailureCode,
@@ -52,6 +53,7 @@ from tests.support.cli.failover import copy_to_n1, fail_over, mark, shop
 from tests.support.cli.salvage import abandon_files
 from tests.support.notify.outages import CHECKED
 from tests.support.volume_operations import start
+from tests.support.volumes.database_servers import with_password, with_stale_collation
 from tests.support.volumes.freeze_budget import too_busy
 from tests.support.volumes.memory_stores import with_unreachable_redis
 from tests.support.volumes.restore_tests import with_damaged_database
@@ -280,6 +282,10 @@ CASES: dict[FindingCode, tuple[Callable[[], Machine], str, str]] = {
     CODE.OUT_OF_MEMORY: (
         lambda: reported("running", oom_kills=3), "web", "web.g.0 ran out of memory: 3 processes",
     ),
+    CODE.PASSWORD_NOT_SET: (
+        lambda: with_password(PasswordStatus.NO_LOGIN), "shop", "the password of shop.db.0 is not set",
+    ),
+    CODE.COLLATIONS_CHANGED: (with_stale_collation, "shop", "shop.db.0 has a collation version"),
     CODE.UNPROTECTED: (with_unreachable_redis, "shop", "shop is not protected: queue may keep"),
     CODE.STANDBY_BEHIND: (shop, "shop", "the standby of volume data has a problem"),
     CODE.MAX_LOSS_UNMET: (too_busy, "db", "db cannot keep its max_loss: each copy freezes"),

@@ -96,7 +96,7 @@ NOT_FOR_APPS = """InitCluster ChangeSettings RaiseLevel StartRebalance CorrectTi
     RecordNewRepository AddNotifyTarget RemoveNotifyTarget RecordFindings RecordDelivery
     RecordRepositoryCheck AssignStandby EndStandby RecordStandbyRound FenceFailover
     LeaseAddress RecordStream ReleaseCommits StartStandbyTask RecordArchive RecordCommits
-    RecordSalvage RecordStandbyProgress RecordSaving StartTestCopy EndVerification
+    RecordSalvage RecordStandbyProgress RecordSaving RecordServer StartTestCopy EndVerification
     AcknowledgeFailover ReportVolumes AdoptVolume AnnounceShutdown ReportImage RecordLookups"""
 
 
