@@ -18,6 +18,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark
 # Like Alembic, the first release's migration refuses a database that it has already seen.
 GOOD = "until psql -c ''; do sleep 0.2; done; psql -c 'create table prices as select 1 as n'"
 BAD = "psql -c 'update prices set n = 0'"
+IDLE = "psql -c 'create table if not exists prices (n int)'"
 
 
 def deploy(bank: Bank, migration: str, *, code: int = 0) -> str:
@@ -28,6 +29,7 @@ def deploy(bank: Bank, migration: str, *, code: int = 0) -> str:
         "db": {
             **quick,
             "environment": {"POSTGRES_USER": "bank", "POSTGRES_PASSWORD": "secret"},
+            "command": ["postgres", "-c", "autovacuum=off"],  # its commits count like a visitor's
             "ports": ["5432:5432"],
             "volumes": ["db:/var/lib/postgresql/data"],
         },
@@ -51,7 +53,7 @@ def deploy(bank: Bank, migration: str, *, code: int = 0) -> str:
 
 
 def undo(bank: Bank, printed: str) -> None:
-    [command] = re.findall(r"after the rollback: cube (.*)", printed)
+    [command] = re.findall(r"that abandons .*: cube (.*)", printed)
     messages = bank.team.cube(*command.split(), "--yes")
     assert "run again" not in messages
     bank.team.cube("exec", "bank.web.0", "--", "test", "-e", "/files/upload")
@@ -60,6 +62,11 @@ def undo(bank: Bank, printed: str) -> None:
 
 
 def undo_bad_migrations(bank: Bank) -> None:
+    deploy(bank, IDLE)
+    assert "restore" not in bank.team.cube("rollback", "bank")
+    assert "restore" not in deploy(bank, f"{IDLE}; false", code=1)
+    with bank.writing():
+        bank.wait_for_commit()
     deploy(bank, BAD)
     assert bank.sql("table prices") == "0"
     undo(bank, bank.team.cube("rollback", "bank"))
