@@ -10,10 +10,11 @@ from pathlib import Path
 
 from cube.cli.exits import FAILED, INTERRUPTED, OK
 from cube.model.network.addressing import Mesh, MeshKind
+from cube.postgres import databases
 from tests.simulation.cluster import Cluster
 from tests.simulation.failover_faults import HostFaults
 from tests.simulation.releases import rules
-from tests.simulation.releases.programs import Shop
+from tests.simulation.releases.programs import Shop, Upkeep
 from tests.simulation.releases.project import IMAGES, NAME, UPGRADE_S
 from tests.simulation.releases.steps import Action, Outcome, Step, draw
 from tests.simulation.scenario import RunResult, form
@@ -46,6 +47,7 @@ class Judge:
         self._result = result
         self._rng = rng
         self._shop = cluster.volumes = Shop(cluster, cluster.fail)
+        terminal.patch.setattr(databases, "ShellServer", Upkeep, raising=False)
         self._faults = HostFaults(cluster, self._shop)
         self._team = Typist(self._shop, terminal)
         self._edition = 0  # how often the tags have moved
@@ -116,6 +118,9 @@ class Judge:
     async def _kill_the_leader(self) -> None:
         """Kill the leader's agent, but not its tasks, at some point of a deploy."""
         await asyncio.sleep(self._rng.uniform(0, 20))
+        # A real client's connection would be reset, but a simulated one would wait for its timeout.
+        while self._terminal.open_requests:  # noqa: ASYNC110 - virtual time
+            await asyncio.sleep(0.1)
         with self._faults.inject(HostFaults.agent_killed, self._faults._leader() or ""):
             await asyncio.sleep(AGENT_DOWN_S)
 
@@ -140,12 +145,15 @@ class Judge:
                 self._shop.commit(self._shop.server_of(database), "password", step.release.password)
         gives_up = step.failing_service == "web" and self._rng.random() < GIVE_UP_SHARE
         result = await self._team.cube(run, until=rules.GIVE_UP if gives_up else "")
-        if result.code != INTERRUPTED:
+        # A new task with a mistyped check may serve visitors, whose uploads really change its volume.
+        has_written = any(web.writes and web.unhealthy_s for web in self._shop.running("serve"))
+        is_spared = step.release.has_typo and has_written and " is paused" in result.output
+        if result.code != INTERRUPTED and not is_spared:
             return result
         command = next(one for one in suggestions(result.output) if one.startswith(rules.GIVE_UP))
         rest = await self._obey(command, rule=3)
         later = tuple((at_s, len(result.output) + length) for at_s, length in rest.progress)
-        return Result(result.code, result.output + rest.output, result.progress + later)
+        return Result(INTERRUPTED, result.output + rest.output, result.progress + later)
 
     async def _come_to_rest(self, step: Step, limit_s: float) -> list[str]:
         """Wait until the step's outcome runs and is healthy, and return the rules that it breaks."""

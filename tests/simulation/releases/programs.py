@@ -31,7 +31,7 @@ from tests.simulation.releases.project import (
     Build,
 )
 from tests.simulation.volumes import Data
-from tests.simulation.year.adapters import World
+from tests.simulation.year.adapters import Shell, World
 from tests.simulation.year.builds import release_of
 from tests.simulation.year.engine import Engine, Program, volumes_at
 from tests.simulation.year.ledger import records_of
@@ -295,6 +295,33 @@ class Shop(World):
             if run.found_schema < app.schema:
                 self.commit(self.server_of(run.connection), "schema", app.schema)
         return None
+
+
+class Upkeep:
+    """A simulated cube.postgres.core.interface.Upkeep."""
+
+    def __init__(self, shell: Shell) -> None:
+        machines, _, self._task = shell.place
+        self._shop = cast("Shop", machines)
+
+    async def _database(self) -> Run | None:
+        await asyncio.sleep(0.3)
+        runs = (run for run in self._shop.running("db") if run.launch.task_id == self._task.id)
+        return next((run for run in runs if run.is_listening), None)
+
+    async def set_password(self, wanted: Any) -> object:
+        # Imported late, so that the judge also runs on releases that lack it.
+        from cube.model.servers import PasswordStatus
+
+        if (database := await self._database()) is None:
+            return None
+        server = self._shop.server_of(database)
+        self._shop.commit(server, "password", wanted.password)
+        self._shop.commit(server, "admitted", {client.task_id for client in wanted.clients})
+        return PasswordStatus.SET
+
+    async def stale_collations(self) -> tuple[str, ...] | None:
+        return () if await self._database() else None
 
 
 class _Meter(NamedTuple):

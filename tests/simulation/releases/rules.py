@@ -16,6 +16,7 @@ Each function yields sentences that begin with the number of the rule that was b
 import dataclasses
 import datetime
 import itertools
+import math
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -260,7 +261,8 @@ def _restore(change: Change) -> Iterator[str]:
     known = ("migrate", "hook") if target.has_hook else ("migrate",)
     migrations = [run for run in one_shots if run.app != target.app or run.service not in known]
     if not change.restore:
-        own = (run for run in migrations if run.app == undone.app)
+        runs = migrations if change.is_rollback else change.started
+        own = (run for run in runs if run.app == undone.app)
         has_migrated = any(0 < run.found_schema < undone.app.schema for run in own)
         is_applied = change.step.outcome.schema >= undone.app.schema
         if has_migrated and is_applied and target.is_protected:
@@ -281,8 +283,10 @@ def _restore(change: Change) -> Iterator[str]:
     if is_awaited and result.printed_s(change.restore) > wait_s + 1 + change.slack_s:
         yield "rule 7: the restore is printed only after the wait"
     at_ms = datetime.datetime.fromisoformat(change.restore.split()[-1]).timestamp() * 1000
+    # A restored database has no archive until its next backup, and Cube says so.
+    early_ms = math.inf if "back to its last restore" in result.output else RESTORE_EARLY_MS_MAX
     # A migration first writes a second after its start.
-    if not any(-RESTORE_EARLY_MS_MAX <= at_ms - run.started_ms < 1_000 for run in migrations):
+    if not any(-early_ms <= at_ms - run.started_ms < 1_000 for run in migrations):
         yield "rule 7: the restore does not go back to the start of a migration"
 
 

@@ -53,6 +53,11 @@ def retry_after_the_migration() -> Story:
     return story.deploy(app=story.new_app(Build.CRASHES)).retry()
 
 
+def rollback_of_the_database_and_a_hook() -> Story:
+    story = Story(Release(has_uploads=True, has_hook=True))
+    return story.deploy(app=story.new_app(Build.CRASHES), time_zone="Asia/Tokyo")
+
+
 _ALL: tuple[Callable[[], Story], ...] = (
     repaired_migration,
     database_and_application,
@@ -64,5 +69,6 @@ _ALL: tuple[Callable[[], Story], ...] = (
     rollback_of_static_files,
     database_and_more_replicas,
     retry_after_the_migration,
+    rollback_of_the_database_and_a_hook,
 )
 STORIES = {tell.__name__.replace("_", "-"): tell().steps for tell in _ALL}

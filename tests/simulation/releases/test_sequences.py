@@ -4,8 +4,19 @@ import pytest
 
 from tests.support.simulation.rig import simulate
 
+STORIES = (
+    "repaired-migration",
+    "database-and-application",
+    "new-password",
+    "silent-build-with-uploads",
+    "mistyped-check",
+    "rollback-of-a-variable",
+    "rollback-of-static-files",
+    "database-and-more-replicas",
+)
 
-@pytest.mark.parametrize("story", ["database-and-application", "mistyped-check"])
+
+@pytest.mark.parametrize("story", STORIES)
 def test_story_breaks_no_rule(story: str) -> None:
     code, _, report = simulate("--releases", "--story", story, "--seed", 1)
     assert code == 0, report

@@ -72,6 +72,7 @@ class Terminal:
         )
         self._replies: queue.SimpleQueue[Reply] = queue.SimpleQueue()
         self.commands = 0
+        self.open_requests = 0
         self._thread: threading.Thread | None = None
         self.patch = pytest.MonkeyPatch()  # undone when the terminal is closed
 
@@ -174,6 +175,7 @@ class Terminal:
         if not cluster.network.joins(CLIENT_HOST, name):
             await asyncio.sleep(CONNECT_S)
             raise ConnectionRefusedError
+        self.open_requests += 1
         try:
             answer = await cluster.ask(
                 name,
@@ -182,6 +184,8 @@ class Terminal:
             )
         except Unavailable:
             raise TimeoutError from None
+        finally:
+            self.open_requests -= 1
         if answer.status == 500:
             cluster.fail(f"{request.method} {target} has crashed")
         return answer
