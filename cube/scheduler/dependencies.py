@@ -55,8 +55,13 @@ def unmet_changes(state: ClusterState, job: Job, group: GroupSpec) -> list[tuple
             name = _local_group_name(job.spec, entry)
             if name not in groups:
                 continue
-            is_changed = not job.same_container(name, deployment.from_version, job.version)
-            if is_changed and (problem := _problem(state, job, dependent, entry)):
+            is_kept = any(
+                task.live
+                and task.created_at_ms < deployment.created_at_ms
+                and up_to_date(job, task)
+                for task in _tasks.of(state, job, name)
+            )
+            if not is_kept and (problem := _problem(state, job, dependent, entry)):
                 found.setdefault(entry, problem)
             if name not in seen:
                 seen.add(name)

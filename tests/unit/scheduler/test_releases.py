@@ -427,6 +427,26 @@ def test_rollback_publishes_the_old_files_before_the_old_code_starts(fails_halfw
     in_project(scenario)
 
 
+def test_automatic_rollback_restores_the_database_before_anything_behind_it():
+    def file(version, web_env=None):
+        return {
+            "db": checked(version, {"FAKE_START_BLOCK_MS": "5000"}),
+            "migrate": one_shot(version, depends_on={"db": HEALTHY}),
+            "collect": one_shot(version, volumes=DATA, depends_on={"migrate": COMPLETED}),
+            "web": versioned(version, web_env, depends_on={"collect": COMPLETED}),
+        }
+
+    async def scenario(project):
+        project.deploy(**file(1))
+        await project.watch(30)
+        project.deploy(**file(2, exiting(0.2, 1)["environment"]))
+        await project.watch(90)
+        assert project.statuses[1:] == ["rolled_back", "successful"]
+        assert [name for name in project.ran()[4:] if "1" in name] == ["db1", "collect1", "web1"]
+
+    in_project(scenario)
+
+
 @pytest.mark.parametrize("restart", ["no", "on-failure"])
 @pytest.mark.parametrize("is_forgotten", [False, True])
 def test_rollback_succeeds_although_the_old_migration_refuses(restart, is_forgotten):
