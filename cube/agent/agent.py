@@ -282,7 +282,11 @@ class Agent:
             clock=base.clock,
             files_max=self._task_files_max,
             registry=own_registry(
-                base.feed, self._registry.address, self._registry.password, self._images.blobs
+                base.feed,
+                self._registry.address,
+                self._registry.password,
+                self._images.blobs,
+                self._volumes.archives_of_others,
             ),
             on_answer=self._measuring.measures.engine_answered,
             identities=self._networking.identities,

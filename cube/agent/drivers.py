@@ -1,7 +1,7 @@
 """Create a node's task drivers from its configuration."""
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 from pathlib import Path
 
 from cube.agent.confined import why_no_processes
@@ -115,7 +115,11 @@ def permit(drivers: Mapping[str, Driver], config: Config) -> None:
 
 
 def own_registry(
-    feed: StateFeed, address: Callable[[], str], password: str, blobs: ClusterBlobs
+    feed: StateFeed,
+    address: Callable[[], str],
+    password: str,
+    blobs: ClusterBlobs,
+    archives: Callable[[str, str], Iterable[AsyncGenerator[bytes]]],
 ) -> OwnRegistry:
     """Return the registry from which this node gets the cluster's images and bundles."""
 
@@ -129,6 +133,7 @@ def own_registry(
         password,
         image_at,
         blobs.read,
+        archives,
     )
 
 

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import functools
-from collections.abc import AsyncIterator, Collection, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterator, Mapping
 from typing import TYPE_CHECKING
 
 from cube.agent.base import Base
@@ -18,6 +18,7 @@ from cube.data.specs.memory_stores import has_changed_format, settings_of_task
 from cube.data.volumes.sets import set_or_alone, tasks_of_set
 from cube.drivers.docker.engine.settings import DockerSettings
 from cube.drivers.docker.labels import LABEL_APP, LABEL_CLUSTER
+from cube.images.core.holders import likely_holders
 from cube.model.cluster import ClusterState
 from cube.model.derived import once_per_change
 from cube.model.errors import DriverFailed, VolumeFailed
@@ -69,6 +70,7 @@ from cube.worker.port_checks import PortTests
 if TYPE_CHECKING:
     from cube.postgres.databases import NodeDatabases
     from cube.postgres.wal_archives import NodeArchives
+    from cube.volumes.adapters.image_copies import ImageCopier
     from cube.volumes.adapters.toolbox import Toolbox
 
 
@@ -275,23 +277,41 @@ class NodeVolumes:
 
     async def image_archive(self, image: str, unless: str) -> AsyncIterator[bytes] | None:
         engine = self.toolbox.engine
-        from cube.volumes.adapters.image_copies import fingerprint, save
+        from cube.drivers.docker.archives import save
+        from cube.volumes.adapters.image_copies import fingerprint
 
         if not (here := await fingerprint(engine, image)):
             raise DriverFailed("image_missing", f"this node has no image {image}", transient=False)
         return None if here == unless else save(engine, image)
 
-    async def _copy_image(self, address: str, task_id: str, image: str) -> None:
-        from cube.drivers.docker.arrivals import Arrivals
+    async def pinned_archive(self, digest: str, app: str) -> AsyncIterator[bytes] | None:
+        engine = self.toolbox.engine
+        from cube.drivers.docker.archives import save
+        from cube.drivers.docker.images import id_of
+
+        # An archive that is asked for by id has no names, so it moves none of the receiver's tags.
+        image_id = await id_of(engine, digest, app)
+        return save(engine, image_id) if image_id else None
+
+    def archives_of_others(self, digest: str, app: str) -> Iterator[AsyncGenerator[bytes]]:
+        """Yield the streams of OwnRegistry.archives."""
+        for node in likely_holders(self._base.feed.state, self._base.node_id, digest):
+            yield self._copier().archive(node.facts.http_address, digest, app)
+
+    def _copier(self) -> ImageCopier:
         from cube.volumes.adapters.image_copies import ImageCopier
 
         trust = self._base.trust
-        copier = ImageCopier()
-        if not self._base.config.insecure:
-            copier = ImageCopier(trust.tls.client, functools.partial(trust.connector, 1))
+        if self._base.config.insecure:
+            return ImageCopier()
+        return ImageCopier(trust.tls.client, functools.partial(trust.connector, 1))
+
+    async def _copy_image(self, address: str, task_id: str, image: str) -> None:
+        from cube.drivers.docker.arrivals import Arrivals
+
         engine = self.toolbox.engine
         arrivals = Arrivals(engine, self._base.config.node.data_dir)
-        await copier.copy(engine, arrivals, address, task_id, image)
+        await self._copier().copy(engine, arrivals, address, task_id, image)
 
     async def size_bytes(self, engine_name: str) -> int | None:
         return await self.disk.size_bytes(engine_name)
@@ -378,7 +398,7 @@ class NodeVolumes:
         async def prepare(state: ClusterState, task: Task) -> str:
             if group := state.group_of(task):
                 await ports.check_ahead(state, node.id, task, group)
-            return await pull_image(state, task)
+            return await fetch_image(pull_image, self._copy_image, state, task)
 
         move = MoveRunner(
             disk=lambda: self.disk,

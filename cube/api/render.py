@@ -13,7 +13,7 @@ import msgspec
 from cube.api.slots import JobSummary
 from cube.cluster.core.voter_selection import LAG_ENTRIES_MAX
 from cube.data.deploys.database_accounts import account_changes
-from cube.data.deploys.image_choice import revived_builds
+from cube.data.deploys.image_choice import moved_tags, revived_builds
 from cube.jobfile.render import render as render_spec
 from cube.model import exposure
 from cube.model.autoscaling import describe, describe_policy
@@ -84,6 +84,7 @@ def cluster_images(state: ClusterState, entry: JobVersion) -> tuple[str, ...]:
 def job_view(
     state: ClusterState, job: Job, slots: JobSummary, runs_max: int = RUNS_SHOWN_MAX
 ) -> JobView:
+    moved = moved_tags(*job.versions[-2:]) if len(job.versions) > 1 else {}
     return JobView(
         name=job.name,
         type=job.spec.type.value,
@@ -95,6 +96,7 @@ def job_view(
         modified_index=job.modified_index,
         digests=job.versions[-1].digests,
         cluster_images=cluster_images(state, job.versions[-1]),
+        replaced_digests={image: was for image, (was, _) in moved.items()},
         format=job.versions[-1].format,
         services=job.spelling.services,
         origin=job.versions[-1].origin,

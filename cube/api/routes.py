@@ -137,16 +137,16 @@ _JOBS = (
     _route(
         "POST", "/v1/jobs", _DEPLOYER, _WRITE, jobs.submit_job, "format", "origin", "edit",
         "image", "project", "adopt", "accept_defaults", "upgrade", "trust_roles", "commit", "notes",
-        versioned=True, body=jobs.BODY, statuses=(201, 200),
+        "pull", versioned=True, body=jobs.BODY, statuses=(201, 200),
     ),
     _route("POST", "/v1/jobs/validate", _VIEWER, _WRITE, jobs.validate_job, body=jobs.BODY),
     _route(
         "POST", "/v1/jobs/plan", _VIEWER, _READ, plans.plan_job, "stored", "edit", "image",
-        "origin", "project", body=jobs.BODY,
+        "origin", "project", "pull", body=jobs.BODY,
     ),
     _route(
         "POST", "/v1/jobs/prepare", _VIEWER, _READ, plans.prepare_job, "project", "origin",
-        "format", "inputs_changed", "stored", "edit", "image", body=jobs.BODY,
+        "format", "inputs_changed", "stored", "edit", "image", "pull", body=jobs.BODY,
     ),
     _route("GET", "/v1/jobs/{job}", _VIEWER, _READ, jobs.show_job),
     _route("DELETE", "/v1/jobs/{job}", _DEPLOYER, _WRITE, jobs.delete_job, statuses=(202,)),
@@ -177,7 +177,7 @@ _JOBS = (
     _route("GET", "/v1/jobs/{job}/versions", _VIEWER, _READ, jobs.list_versions),
     _route("GET", "/v1/jobs/{job}/why", _VIEWER, _READ, jobs.explain_job, "only_refusals"),
     _route("GET", "/v1/jobs/{job}/failures", _VIEWER, _READ, failures.list_failures),
-    _route("GET", "/v1/jobs/{job}/tags", _VIEWER, _READ, tags.show_tags),
+    _route("GET", "/v1/jobs/{job}/tags", _VIEWER, _READ, tags.show_tags, "images"),
     _route(
         "GET", "/v1/jobs/{job}/logs", _VIEWER, _STREAM, job_logs.show_job_logs, "stream", "tail",
         "task_tail", "since", "follow", "until_done", "group", "slot", "version", "current_at",
@@ -457,6 +457,7 @@ _PEERS = (
         "GET", "/v1/internal/tasks/{task}/image", _NODE, _PEER, internal_images.send_task_image, "have",
         "compare",
     ),
+    _route("GET", "/v1/internal/images/{digest}", _NODE, _PEER, internal_images.send_pinned, "app"),
     _route("GET", "/v1/internal/blobs/{digest}/size", _NODE, _PEER, internal_images.size),
     _route("POST", "/v1/internal/blobs/{digest}/source", _NODE, _PEER, internal_images.source),
     _route("POST", "/v1/internal/blobs/{digest}/hold", _NODE, _PEER, internal_images.hold),

@@ -273,18 +273,20 @@ class Client(DnsClient, NotificationClient, VolumeClient):
         trust_roles: str = "",
         commit: str = "",
         note_ids: Sequence[str] = (),
+        pull: bool = False,
     ) -> JobChanged:
         """Create or update a job.
 
         If `expected_version` is given, raise ApiProblem 412 unless the job is at that version; 0
         means that the job must not exist. `format_` is "compose" if `data` was converted from a
         compose file. `origin` is described in cube.model.origin. `adopt` names the volumes of the
-        Compose `project` to take over. `upgrade` allows a major upgrade of PostgreSQL.
+        Compose `project` to take over. `upgrade` allows a major upgrade of PostgreSQL. `pull` asks
+        for the images that the job's external tags have now.
         """
         headers = {"Content-Type": content_type, **_precondition(expected_version)}
         query = given(format=format_, origin=origin, project=project, adopt=",".join(adopt))
         query |= given(upgrade="1" if upgrade else "", trust_roles=trust_roles, commit=commit)
-        query |= given(notes=",".join(note_ids))
+        query |= given(notes=",".join(note_ids), pull="1" if pull else "")
         return self._write("POST", "/v1/jobs", JobChanged, data, headers, query)
 
     def update(
@@ -321,6 +323,7 @@ class Client(DnsClient, NotificationClient, VolumeClient):
         is_update: bool = False,
         image: str = "",
         project: str = "",
+        pull: bool = False,
     ) -> JobPlanView:
         """Return the changes that `submit` would make, or that `update` would make if `image` is given.
 
@@ -328,7 +331,7 @@ class Client(DnsClient, NotificationClient, VolumeClient):
         `project` is set if `data` was converted from a compose file.
         """
         query = given(stored=",".join(stored), edit="1" if is_update else "", image=image)
-        query |= given(project=project)
+        query |= given(project=project, pull="1" if pull else "")
         return self._plan("/v1/jobs/plan", JobPlanView, data, content_type, query)
 
     def prepare_job(
@@ -342,6 +345,7 @@ class Client(DnsClient, NotificationClient, VolumeClient):
         inputs_changed: bool = False,
         stored: Sequence[str] = (),
         image: str = "",
+        pull: bool = False,
     ) -> PreparedJob:
         """Return what to ask before submitting a job.
 
@@ -349,7 +353,7 @@ class Client(DnsClient, NotificationClient, VolumeClient):
         `image`, the job is an edit that names this image, as in `update`.
         """
         query = given(origin=origin, project=project, inputs_changed="1" if inputs_changed else "")
-        query |= given(format=format_, stored=",".join(stored))
+        query |= given(format=format_, stored=",".join(stored), pull="1" if pull else "")
         query |= given(edit="1" if image else "", image=image)
         return self._plan("/v1/jobs/prepare", PreparedJob, data, content_type, query)
 

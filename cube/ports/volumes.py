@@ -262,6 +262,14 @@ class LocalVolumes(Protocol):
         """
         ...
 
+    async def pinned_archive(self, digest: str, app: str) -> AsyncIterator[bytes] | None:
+        """Return an archive of the image with this digest, or None if it is not on this node.
+
+        With `app`, the image counts only if that application has proved its access to it here.
+        This method and the archive may also raise DriverFailed.
+        """
+        ...
+
     async def upload(self, operation_id: str, chunks: AsyncIterator[bytes]) -> None:
         """Pass an archive to an import on this node, and return when that has stopped reading."""
         ...

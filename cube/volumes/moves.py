@@ -6,6 +6,8 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
+from msgspec.structs import replace
+
 from cube.asyncutil.timeouts import within
 from cube.data.protection.failovers import can_switch_over, is_out_of_reach
 from cube.data.protection.standby_tasks import database_task
@@ -188,7 +190,15 @@ async def pull_images(pull_image: PullImage, state: ClusterState, volume_set: Vo
     ]
     async with pulling():
         for task in needed or tasks:
-            await pull_image(state, task)
+            try:
+                await pull_image(state, task)
+            except DriverFailed as error:
+                # The image may have died with its node, and a deploy may have chosen another since.
+                job = state.jobs[task.job_id]
+                is_replaced = task.version != job.version and task.group in job.spec.groups
+                if error.transient or task.state is not TaskState.LOST or not is_replaced:
+                    raise
+                await pull_image(state, replace(task, version=job.version))
 
 
 @contextlib.asynccontextmanager

@@ -15,6 +15,7 @@ import msgspec
 from cube.drivers.docker import networks
 from cube.drivers.docker.driver import DockerDriver, DockerSettings
 from cube.drivers.docker.engine import transport
+from cube.drivers.docker.engine.settings import OwnRegistry
 from cube.host.system_clock import SystemClock
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.job import DockerOptions
@@ -66,7 +67,13 @@ class DockerRig:
     # generous timeout to allow for a heavily loaded machine; starting a task normally takes 0.3 s
     patience_s = 60.0
 
-    def __init__(self, host: str, settings: DockerSettings | None = None) -> None:
+    def __init__(
+        self,
+        host: str,
+        settings: DockerSettings | None = None,
+        registry: OwnRegistry = OwnRegistry(),  # noqa: B008 - frozen
+    ) -> None:
+        self._own_registry = registry
         self.host = host
         self.cluster_id = ClusterId(f"test-{secrets.token_hex(4)}")
         self.node_id = NodeId(f"node-{secrets.token_hex(4)}")
@@ -115,7 +122,9 @@ class DockerRig:
         self.client.close()
 
     def _new_driver(self) -> DockerDriver:
-        return DockerDriver(self.cluster_id, self.node_id, self.settings, SystemClock())
+        return DockerDriver(
+            self.cluster_id, self.node_id, self.settings, SystemClock(), registry=self._own_registry
+        )
 
     def containers(self, task_id: TaskId | None = None) -> list[dict[str, Any]]:
         """Return the engine's containers that belong to this test harness's cluster."""

@@ -135,7 +135,10 @@ def _layer(content: str, origin: str) -> bytes:
 
 
 @contextlib.contextmanager
-def registry() -> Iterator[Registry]:
+def registry(same: Registry | None = None) -> Iterator[Registry]:
+    """Serve a new registry, or the `same` one again in another network namespace."""
+    port = int(same.address.rpartition(":")[2]) if same else 0
+
     class Answer(http.server.BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
         # containerd tries TLS first, and falls back only if the error has a status line.
@@ -161,9 +164,9 @@ def registry() -> Iterator[Registry]:
         def log_message(self, *_: object) -> None:
             pass
 
-    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Answer) as server:
+    with http.server.ThreadingHTTPServer(("127.0.0.1", port), Answer) as server:
         server.daemon_threads = True
-        served = Registry(f"127.0.0.1:{server.server_port}")
+        served = same or Registry(f"127.0.0.1:{server.server_port}")
         thread = threading.Thread(target=server.serve_forever, daemon=True)
         thread.start()
         try:

@@ -73,6 +73,9 @@ class FakeLocalVolumes:
 
         return None if unless else chunks()
 
+    async def pinned_archive(self, digest: str, app: str) -> AsyncIterator[bytes] | None:
+        return await self.image_archive(digest, app)
+
     async def upload(self, operation_id: str, chunks: AsyncIterator[bytes]) -> None:
         self.uploads[operation_id] = b"".join([chunk async for chunk in chunks])
 

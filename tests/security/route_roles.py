@@ -195,6 +195,7 @@ POST /v1/internal/cluster_key
 GET /v1/internal/blobs/{digest}
 GET /v1/internal/blobs/{digest}/size
 GET /v1/internal/tasks/{task}/image
+GET /v1/internal/images/{digest}
 POST /v1/internal/blobs/{digest}/source
 POST /v1/internal/blobs/{digest}/hold
 GET /v1/internal/snapshots

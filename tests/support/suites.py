@@ -155,6 +155,7 @@ FEATURES = {
     "running the build that was deployed": (
         "tests/e2e/jobs/test_deploys.py::test_image_changes_only_through_a_deploy_that_built_it_or_a_push"
     ),
+    "keeping an external image": "tests/faults/test_external_images.py",
     "changed passwords": "tests/e2e/jobs/test_database_passwords.py",
     "building images": "tests/faults/test_own_images.py::test_image_built_from_source_runs_on_every_host",
     "the single file": (

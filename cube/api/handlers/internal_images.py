@@ -5,6 +5,7 @@ fetches the rest from another node and verifies the hash of the whole blob.
 """
 
 import logging
+from collections.abc import AsyncIterator
 from http import HTTPStatus
 
 from aiohttp import web
@@ -20,6 +21,7 @@ from cube.data.volumes.sets import set_or_alone, tasks_of_set
 from cube.model.ids import TaskId
 from cube.model.images.references import canonical
 from cube.model.images.repository import BLOB_DIGEST
+from cube.model.storage.requests import StartMove
 from cube.ports.blob_parts import (
     BLOB_BYTES,
     BlobServer,
@@ -80,7 +82,7 @@ async def send(call: Call) -> web.StreamResponse:
 
 
 async def send_task_image(call: Call) -> web.StreamResponse:
-    """Stream a task's image to the node that has the standby of its volumes, unless that has it.
+    """Stream a task's image to a node that is to get its volumes, unless that has the image.
 
     With `compare`, answer 204 instead of sending the image.
     """
@@ -89,19 +91,40 @@ async def send_task_image(call: Call) -> web.StreamResponse:
     task = state.tasks.get(TaskId(call.path("task")))
     group = None if task is None else state.group_of(task)
     is_node = call.identity.kind is CallerKind.NODE
+    requests = (operation.request for operation in state.storage.active())
+    receivers = [(one.key, one.target) for one in state.storage.standbys]
+    receivers += [(one.key, one.target) for one in requests if isinstance(one, StartMove)]
     is_wanted = any(
-        task in tasks_of_set(state, set_or_alone(state, here, one.volume))
-        for one in state.storage.standbys
-        if one.source == here and (not is_node or call.actor == f"node:{one.target}")
+        task in tasks_of_set(state, set_or_alone(state, here, volume))
+        for (source, volume), target in receivers
+        if source == here and (not is_node or call.actor == f"node:{target}")
     )
     if group is None or not group.image or not is_wanted or call.api.volumes is None:
-        raise Problem("not_found", "no such task on this node has a standby on the calling node")
+        raise Problem("not_found", "the calling node gets the volumes of no such task on this node")
     have = call.query.get("have", "")
     archive = await call.api.volumes.image_archive(canonical(group.image), have)
     if archive is None:
         return web.Response(status=HTTPStatus.NOT_MODIFIED)
     if flag(call.query, "compare"):
         return web.Response(status=HTTPStatus.NO_CONTENT)
+    return await _send_archive(call, archive)
+
+
+async def send_pinned(call: Call) -> web.StreamResponse:
+    """Stream an image that a job is pinned to, for a node to which no registry delivers it."""
+    digest = call.path("digest")
+    app = call.query.get("app", "")
+    entries = (entry for job in call.state.jobs.values() for entry in job.versions)
+    is_used = any(digest == known for entry in entries for _, known in entry.known_images())
+    archive = None
+    if is_used and call.api.volumes is not None and (not app or app in call.state.apps):
+        archive = await call.api.volumes.pinned_archive(digest, app)
+    if archive is None:
+        raise Problem("not_found", "this node has no job's image with this digest")
+    return await _send_archive(call, archive)
+
+
+async def _send_archive(call: Call, archive: AsyncIterator[bytes]) -> web.StreamResponse:
     response = web.StreamResponse()
     response.content_type = "application/x-tar"
     return await relay(call, response, archive, follow=False)

@@ -107,6 +107,8 @@ QUERIES: Mapping[str, tuple[str, Schema]] = {
         "Submit a compose file even if some of its variables have no value.",
         _FLAG,
     ),
+    "pull": ("Look up the tags of all external images, whatever their pull policy.", _FLAG),
+    "images": ("Also look up these images of the job: `NAME,NAME`.", _TEXT),
     "upgrade": ("Upgrade a PostgreSQL database if its image has a newer major version.", _FLAG),
     "trust_roles": ("Let that upgrade run these roles' functions: `NAME,NAME`.", _TEXT),
     "adopt": ("Take over these volumes from Docker Compose: `NAME,NAME`.", _TEXT),

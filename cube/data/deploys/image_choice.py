@@ -2,17 +2,117 @@
 
 A tag is shared by all projects and moves with every push, so it does not identify a project's build.
 A deploy that builds an image therefore names it by its digest. One that could have built it, but has
-not, keeps the running image, unless a user has pushed the tag. Only other images follow their tags.
+not, keeps the running image, unless a user has pushed the tag. Other images of the cluster's own store
+follow their tags.
+
+An external image keeps the digest that the job last had for its name, whichever group used it, until
+a deploy looks its tag up. The nodes' own tags therefore matter only for a name that is new to the job.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import NamedTuple
 
-from cube.model.cluster import Job, JobVersion
+from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.commands import SubmitJob
+from cube.model.images.references import canonical, digest_in
 from cube.model.images.repository import Repositories, is_published, resolve_tag, short
+from cube.model.job import GroupSpec, JobSpec
+from cube.model.levels import LEVEL_0_8
 from cube.model.spelling import Spelling
+from cube.model.storage.volumes import retired_id
 
 ROLLED_BACK_MAX = 128  # digests per job; the oldest are forgotten
+
+
+class LastUse(NamedTuple):
+    """The digest that a job last had for an external image, and whether it was pinned."""
+
+    digest: str
+    is_pinned: bool = False
+
+
+def last_uses(state: ClusterState, spec: JobSpec) -> dict[str, LastUse]:
+    """Return the last use of each of the spec's external images by the job of that name."""
+    job = state.job_named(spec.name)
+    used = {group.image for group in spec.groups.values()} - {""}
+    history = [_of_removed_job(state, spec.name), *map(_external, job.versions if job else ())]
+    found: dict[str, LastUse] = {}
+    for uses in history:
+        respelled = {canonical(image): uses[image] for image in sorted(uses)}
+        for image in sorted(used):
+            if use := uses.get(image) or respelled.get(canonical(image)):
+                found[image] = use
+    return found
+
+
+def _external(entry: JobVersion) -> dict[str, LastUse]:
+    stored = set(entry.pinned) - set(entry.looked_up)
+    return {
+        image: LastUse(digest, image in entry.pinned)
+        for image, digest in entry.digests.items()
+        if image not in stored
+    }
+
+
+def _of_removed_job(state: ClusterState, name: str) -> dict[str, LastUse]:
+    """Return the images that last ran on the volumes which a job of this name has left."""
+    volumes = state.volumes.get(retired_id(name), {}).values()
+    references = sorted(volume.image for volume in volumes if volume.image)
+    return {one.partition("@")[0]: LastUse(digest_in(one)) for one in references}
+
+
+def tags_to_look_up(state: ClusterState, spec: JobSpec, pulled: Collection[str]) -> dict[str, str]:
+    """Return the external images whose tags a deploy follows, each with a group that uses it.
+
+    `pulled` holds the images whose newest digest the user has asked for.
+    """
+    job = state.job_named(spec.name)
+    running = {} if job is None else job.versions[-1].digests
+    known = last_uses(state, spec)
+
+    def is_followed(group: GroupSpec) -> bool:
+        image = group.image
+        if not image or digest_in(image) or resolve_tag(state.repositories, image):
+            return False
+        if group.docker.pull == "always":
+            return image in known or image in running or image in pulled
+        # A registry's image of the same name may have nothing to do with these.
+        is_own = group.docker.pull == "never" or image in running
+        return image in pulled and (image in known or not is_own)
+
+    return {group.image: name for name, group in sorted(spec.groups.items()) if is_followed(group)}
+
+
+def pins_of_deploy(state: ClusterState, body: SubmitJob) -> dict[str, str]:
+    """Return the digests that are fixed for the submitted version, by image name."""
+    job = state.job_named(body.spec.name)
+    found = pins(state.repositories, body, None if job is None else job.versions[-1])
+    if state.level < LEVEL_0_8:
+        return found
+    last = last_uses(state, body.spec)
+    kept = {image: use.digest for image, use in last.items() if use.is_pinned}
+    followed = {group.image for group in body.spec.groups.values()}.difference(body.same_images)
+    moved = {
+        image: digest
+        for image, digest in body.tags.items()
+        if image in followed and digest != last.get(image, LastUse("")).digest
+    }
+    return dict(sorted((kept | moved | found).items()))
+
+
+def moved_tags(before: JobVersion, after: JobVersion) -> dict[str, tuple[str, str]]:
+    """Return the old and the new digest of each image that keeps its name but is another.
+
+    The old digest is empty if it is unknown.
+    """
+    old = {
+        group.image: before.digests.get(group.image, "") for group in before.spec.groups.values()
+    }
+    return {
+        image: (old[image], digest)
+        for image, digest in sorted(after.digests.items())
+        if old.get(image, digest) != digest and not before.same_digest(after, image)
+    }
 
 
 def pins(repositories: Repositories, body: SubmitJob, newest: JobVersion | None) -> dict[str, str]:

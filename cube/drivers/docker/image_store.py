@@ -11,7 +11,7 @@ from cube.drivers.docker.engine.engine import CONNECT_S, Client
 from cube.drivers.docker.engine.failures import explain, shorten
 from cube.drivers.docker.labels import KEPT_PREFIX, LABEL_TASK_NAME, Raw
 from cube.model.errors import DriverFailed
-from cube.model.images.references import ImageSeen, canonical, repository
+from cube.model.images.references import ImageSeen, canonical, digest_named, repository
 
 USERS_MAX = 5  # maximum number of containers listed per image; a few examples are enough
 REMOVE_TIMEOUT_S = (
@@ -65,7 +65,7 @@ def name_by_digest(client: Client, digest: str, *, id_is_digest: bool) -> str:
     `id_is_digest` holds in the containerd store, where an image may have lost its names.
     """
     listed: list[Mapping[str, Any]] = client.images()
-    names = (name for image in listed for name in names_of(image) if name.endswith(f"@{digest}"))
+    names = (name for image in listed for name in names_of(image) if digest_named(name) == digest)
     name = min(names, default="")
     return digest if not name and id_is_digest and inspect(client, digest) else name
 

@@ -13,10 +13,14 @@ The containerd store also gives a digest to an image that was built, loaded, com
 here, and does not say where an image came from. Its digest therefore counts only once it has been
 pulled. That downloads nothing, and leaves a name with the digest, as any pull does in the old store.
 
+A tag never stands in for a digest. If the registry does not deliver a digest, the image is copied from
+another node, and tagged with its digest, which the engine's old store does not keep.
+
 An image on the engine may have been pulled with another login, or built locally. A job that belongs
 to an application may therefore use an image from an external registry only after that registry has
 granted access to the job's own login. The grant is recorded as a tag under PROOFS, so that restarts
-do not need the registry. Kubernetes does the same (KEP-2535).
+do not need the registry. Kubernetes does the same (KEP-2535). Such a job gets a copy only from a node
+that has that tag.
 """
 
 import asyncio
@@ -34,7 +38,7 @@ import docker.utils
 import msgspec
 import requests
 
-from cube.drivers.docker import image_store
+from cube.drivers.docker import archives, image_store
 from cube.drivers.docker.arrivals import Arrivals
 from cube.drivers.docker.engine.connection import STREAM_ERRORS, Connection, open_stream
 from cube.drivers.docker.engine.engine import CONNECT_S, Client, Engine, describe
@@ -54,8 +58,15 @@ from cube.model.diagnostics.refusals import IMAGE_ABSENT, IMAGE_PLATFORM, LOW_DI
 from cube.model.errors import DriverFailed
 from cube.model.images.manifests import Platform
 from cube.model.images.platforms import Processor, mismatch, normalized, processor_of, runs_on
-from cube.model.images.references import ImagePulled, canonical, digest_in, is_digest, pinned
-from cube.model.images.repository import PLATFORMS_MAX
+from cube.model.images.references import (
+    ImagePulled,
+    canonical,
+    copy_name,
+    digest_in,
+    is_digest,
+    pinned,
+)
+from cube.model.images.repository import PLATFORMS_MAX, short
 from cube.model.launch import Launch
 from cube.model.parsing.addresses import split_address
 from cube.model.security.apps import NODE_IMAGES
@@ -74,11 +85,16 @@ TAG_LOOKUP_TIMEOUT_S = 10.0
 # a task is waiting, although its image is here and may be one that no registry has
 CONFIRM_TIMEOUT_S = 5.0
 MISSING = "image_missing"  # error code for an image that is neither local nor in its registry
-_NOT_FOUND = (MISSING, IMAGE_ABSENT)
+# The failures after which an image is copied from another node.
+_NOT_DELIVERED = (
+    MISSING,
+    IMAGE_ABSENT,
+    "image_denied",
+    "pull_failed",
+    "pull_refused",
+    "pull_timeout",
+)
 POLICIES = ("missing", "always", "never")
-# If a pinned digest no longer exists, the tag is resolved instead. This table maps each pull policy
-# to the policies to try in that case, in order.
-_FALLBACK_POLICIES = {"missing": ("always", "never"), "always": ("always",), "never": ("never",)}
 # a reserved domain (RFC 2606), so no pull can create an image with this name
 PROOFS = "cube.invalid"
 DIGEST_LINE = b'"status":"Digest: '  # marks the digest in a pull's progress output
@@ -151,13 +167,13 @@ class Images:
     async def ensure(self, launch: Launch) -> str:
         """Pull the launch spec's image if the pull policy requires it, and return its digest.
 
-        The result is empty if the image did not come from a registry. It differs from the digest in
-        the launch spec if that digest is no longer available. Raise DriverFailed on failure.
+        The result is empty if the image did not come from a registry. Raise DriverFailed on failure.
         Cancelling the call aborts the pull.
         """
         processor = processor_of(await self._engine.facts())
         _check_platform(launch, (), processor)
         await self.arrivals.review()
+        await self._forget_if_removed(launch)
         try:
             digest = await self._ensure_any(launch)
         except DriverFailed as failure:
@@ -174,6 +190,14 @@ class Images:
             await self.arrivals.settle(local.id)
         return digest
 
+    async def _forget_if_removed(self, launch: Launch) -> None:
+        """Notice a prune now, because a standby may have no way to get the image later."""
+        known = self._present.get(pinned(launch.image, launch.image_digest))
+        if known and not await self._engine.call(
+            partial(image_store.inspect, reference=known.name)
+        ):
+            self.forget(launch)
+
     async def _offered(self, launch: Launch) -> tuple[str, ...]:
         """Return the platforms that the registry has for the launch spec's image, or () if unknown."""
         digest = launch.image_digest or digest_in(launch.image)
@@ -187,36 +211,44 @@ class Images:
             return ()
 
     async def _ensure_any(self, launch: Launch) -> str:
-        """Make the image available, or the tag's current image if the pinned one is gone."""
+        """Make the image available, from another node if its registry does not deliver its digest."""
+        digest = launch.image_digest or digest_in(launch.image)
         try:
             return await self._ensure_permitted(launch)
         except DriverFailed as failure:
-            # Never substitute another image if the image name itself includes a digest.
-            if failure.code not in _NOT_FOUND or not launch.image_digest or digest_in(launch.image):
+            is_external = digest and not self._source_of(launch.image, digest)
+            if failure.code not in _NOT_DELIVERED or not is_external or launch.low_disk:
                 raise
-            return await self._fall_back_to_tag(launch, failure)
+            refusal = failure
+        app = launch.app if launch.must_prove_access else ""
+        try:
+            async with self._pulls:
+                # Another task may have copied the same image during the wait.
+                found = None if app else await self._find(pinned(launch.image, digest))
+                if found is None or not found.is_for(normalized(launch.docker.platform)):
+                    await self.arrivals.fetch(copy_name(digest), partial(self._copy, digest, app))
+        except DriverFailed as failure:
+            raise _not_available(launch, refusal, failure) from None
+        return digest
 
-    async def _fall_back_to_tag(self, launch: Launch, failure: DriverFailed) -> str:
-        """Resolve the image by tag, because its pinned digest is no longer available.
-
-        Depending on the pull policy, the tag is looked up in the registry, on this node, or both.
-        """
-        for policy in _FALLBACK_POLICIES[launch.docker.pull]:
+    async def _copy(self, digest: str, app: str) -> None:
+        """Load the image from the first node that has it, or raise DriverFailed."""
+        worst = DriverFailed(MISSING, "no other node has it", transient=False)
+        ids, _ = await self._engine.call(image_store.ids_by_name)
+        for archive in self._registry.archives(digest, app):
             try:
-                digest = await self._ensure_permitted(_by_tag(launch, policy))
-            except DriverFailed as other:
-                if other.code not in _NOT_FOUND:
-                    # the image may still exist, for example if the registry is just not responding
-                    raise
-            else:
-                log.warning(
-                    "docker_digest_gone image=%s digest=%s instead=%s",
-                    launch.image,
-                    launch.image_digest,
-                    digest,
-                )
-                return digest
-        raise failure
+                async with contextlib.aclosing(archive):
+                    image_id = await archives.load(self._engine, archive)
+            except DriverFailed as failure:
+                worst = failure if failure.transient else worst
+                continue
+            if image_id:
+                log.info("docker_image_copied digest=%s", digest)
+                await self._tag(image_id, copy_name(digest), was_here=image_id in ids)
+                if app:
+                    await self._tag(image_id, _proof(app, digest))
+                return
+        raise worst
 
     async def _ensure_permitted(self, launch: Launch) -> str:
         """Make the image available by calling _ensure().
@@ -284,7 +316,7 @@ class Images:
         return digest_in(reference) or granted_digest
 
     async def _ensure(self, launch: Launch) -> str:
-        """Make the image available using the launch spec's digest, without falling back to the tag."""
+        """Make the image available from this node or from its registry."""
         image = launch.image
         policy = launch.docker.pull
         if policy not in POLICIES:
@@ -316,7 +348,7 @@ class Images:
                 transient=False,
             )
         if launch.low_disk:
-            return await self._without_pull(launch, reference, source)
+            return await self._without_pull(launch, reference)
         async with self._pulls:
             # Another task may have pulled the same image during the wait.
             found = await self._find(reference) if may_use_local else None
@@ -374,14 +406,12 @@ class Images:
             )
         return True
 
-    async def _without_pull(self, launch: Launch, reference: str, source: str) -> str:
+    async def _without_pull(self, launch: Launch, reference: str) -> str:
         """Return the registry's digest for the image if that is here already, or raise DriverFailed."""
-        try:
-            digest = "" if source else await self.digest_of(reference, launch.login)
-        except DriverFailed as failure:
-            if failure.code == MISSING and launch.image_digest:
-                raise  # the caller falls back to the tag
-            digest = ""
+        digest = ""
+        if not digest_in(reference):
+            with contextlib.suppress(DriverFailed):
+                digest = await self.digest_of(reference, launch.login)
         found = await self._find(pinned(launch.image, digest)) if digest else None
         if found is not None and found.is_for(normalized(launch.docker.platform)):
             return digest
@@ -495,7 +525,7 @@ class Images:
                 )
         return pulled
 
-    async def _tag(self, name: str, image: str) -> None:
+    async def _tag(self, name: str, image: str, *, was_here: bool = True) -> None:
         """Tag the local image `name` as `image`, and report the new name to on_pulled."""
 
         def tag(client: Client) -> str:
@@ -505,7 +535,7 @@ class Images:
             return str(inspected["Id"]) if inspected else ""
 
         image_id = await self._engine.call(tag)
-        self.on_pulled(ImagePulled(id=image_id, name=canonical(image), was_here=True))
+        self.on_pulled(ImagePulled(id=image_id, name=canonical(image), was_here=was_here))
 
     async def _unreachable(self, pull: Pull) -> DriverFailed:
         """Return an error that explains why the engine could not reach this node's registry."""
@@ -551,10 +581,36 @@ def _check_platform(launch: Launch, platforms: Iterable[str], processor: Process
         raise DriverFailed(IMAGE_PLATFORM, f"cannot run {launch.image}: {why}", transient=False)
 
 
-def _by_tag(launch: Launch, policy: str) -> Launch:
-    """Return a copy of the launch spec with no pinned digest and with the given pull policy."""
-    options = msgspec.structs.replace(launch.docker, pull=policy)
-    return msgspec.structs.replace(launch, image_digest="", docker=options)
+def _not_available(launch: Launch, refusal: DriverFailed, copy: DriverFailed) -> DriverFailed:
+    """Return the error for a digest that neither its registry nor another node has delivered."""
+    if copy.transient:
+        return DriverFailed(refusal.code, f"{copy.message}; {refusal.message}", transient=True)
+    if refusal.code != MISSING or digest_in(launch.image):
+        return refusal
+    return DriverFailed(
+        MISSING,
+        f"{launch.image} is pinned to {short(launch.image_digest)}, which neither its registry nor "
+        "another node has; to run the image that the tag has now, deploy with cube run --pull "
+        f"({refusal.message})",
+        transient=False,
+    )
+
+
+async def id_of(engine: Engine, digest: str, app: str) -> str:
+    """Return the id of the image with this digest, or "" if it is not on the engine.
+
+    With `app`, the image counts only if that application has proved its access to it here.
+    """
+    id_is_digest = await engine.has_containerd_store()
+
+    def ask(client: Client) -> str:
+        name = _proof(app, digest)
+        if not app:
+            name = image_store.name_by_digest(client, digest, id_is_digest=id_is_digest)
+        found = image_store.inspect(client, name) if name else None
+        return str(found["Id"]) if found else ""
+
+    return await engine.call(ask)
 
 
 def _proof(app: str, digest: str) -> str:

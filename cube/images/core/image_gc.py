@@ -17,7 +17,14 @@ import msgspec
 
 from cube.images.core.disk import CLEAR_PERCENT
 from cube.model.diagnostics.node_gc import DiskSpace, ImageVerdict
-from cube.model.images.references import ImagePulled, ImageSeen, canonical, digest_in, repository
+from cube.model.images.references import (
+    ImagePulled,
+    ImageSeen,
+    canonical,
+    digest_in,
+    digest_named,
+    repository,
+)
 from cube.model.units import format_duration
 
 # maximum number of images tracked per node; images beyond this limit are never removed
@@ -191,7 +198,7 @@ def _references(names: Sequence[str]) -> set[str]:
     Digests are needed because the local name of an image from the cluster's registry differs from
     its name in the job.
     """
-    return {canonical(name) for name in names} | ({digest_in(name) for name in names} - {""})
+    return {canonical(name) for name in names} | ({digest_named(name) for name in names} - {""})
 
 
 def _foreign_name(names: Sequence[str], ours: Sequence[str]) -> str:

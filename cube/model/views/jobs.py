@@ -80,6 +80,8 @@ class JobView(msgspec.Struct, frozen=True, kw_only=True):
     runs: tuple[RunView, ...] = ()
     # images in the job spec that are stored in the cluster's own registry
     cluster_images: tuple[str, ...] = ()
+    # the previous version's digest, if it had one, of each image that has changed under its name
+    replaced_digests: dict[str, str] = {}
     preview: bool = False
     # the variables and files that a compose file was deployed with; job listings omit it
     checkout: Checkout | msgspec.UnsetType = msgspec.UNSET

@@ -1,8 +1,8 @@
 """Pin each version of a job to the image digests that it runs.
 
-A tag can be moved to another image at any time. A version therefore records the first digest that a
-node reports for the tag. That digest is then used on every node, in every slot and after every
-restart. Only a submission resolves the tag again, and not for groups whose tasks keep running.
+A tag can be moved to another image at any time. A job therefore records the first digest that a node
+reports for the tag. That digest is then used on every node, in every slot, after every restart and
+in later versions.
 
 An image in the cluster's own registry is pinned when the job is submitted, before any node runs it.
 An external image is also pinned on submission if its registry was queried and returned a digest that
@@ -13,7 +13,7 @@ from collections.abc import Mapping
 
 import msgspec
 
-from cube.data.deploys.image_choice import commit_of, kept_digests, pins
+from cube.data.deploys.image_choice import commit_of, kept_digests, last_uses, pins, pins_of_deploy
 from cube.model.cluster import Job, JobVersion
 from cube.model.commands import SubmitJob
 from cube.model.ids import JobId
@@ -33,12 +33,17 @@ def with_pins(entry: JobVersion, found: dict[str, str]) -> JobVersion:
 def of_submission(draft: Draft, job: Job | None, body: SubmitJob, entry: JobVersion) -> JobVersion:
     """Return the submitted version with its digests, and with the commit that they came from."""
     newest = None if job is None else job.versions[-1]
-    entry = with_pins(entry, pins(draft.repositories, body, newest))
+    entry = with_pins(entry, pins_of_deploy(draft.base, body))
     if draft.level < LEVEL_0_7:
         return entry
     digests = kept_digests(draft.repositories, body, newest) | entry.digests
     commit = commit_of(body, entry.pins, () if job is None else job.versions)
-    return msgspec.structs.replace(entry, digests=digests, commit=commit)
+    entry = msgspec.structs.replace(entry, digests=digests, commit=commit)
+    if draft.level < LEVEL_0_8:
+        return entry
+    last = {image: use.digest for image, use in last_uses(draft.base, body.spec).items()}
+    external = looked_up(draft, entry.pins)
+    return msgspec.structs.replace(entry, digests=last | digests, looked_up=external)
 
 
 def missing_build(draft: Draft, body: SubmitJob) -> Rejected | None:
@@ -83,6 +88,9 @@ def record(draft: Draft, task: Task) -> None:
     job = draft.job(task.job_id)
     if job is None or not is_digest(task.image_digest):
         return
+    if draft.level >= LEVEL_0_8:
+        _record_in_all_versions(draft, job, task)
+        return
     known = {
         entry.version: _with_digest(entry, task.group, task.image_digest)
         for entry in job.versions
@@ -103,6 +111,26 @@ def record(draft: Draft, task: Task) -> None:
             for entry in parent.versions
         )
         draft.put_job(msgspec.structs.replace(parent, versions=versions), "")
+
+
+def _record_in_all_versions(draft: Draft, job: Job, task: Task) -> None:
+    entry = job.entry_of(task.version)
+    group = job.group_of(task)
+    if entry is None or group is None or not group.image or digest_in(group.image):
+        return
+    image = group.image
+    digest = entry.digests.get(image, task.image_digest)
+
+    def with_digest(other: JobVersion) -> JobVersion:
+        if image in other.digests or all(one.image != image for one in other.spec.groups.values()):
+            return other
+        return msgspec.structs.replace(other, digests={**other.digests, image: digest})
+
+    # Later runs must use the same image. But an upgrade's version is not the parent's yet.
+    parent = draft.job(job.parent) if job.parent and not task.is_upgrade else None
+    for one in filter(None, (job, parent)):
+        if (versions := tuple(map(with_digest, one.versions))) != one.versions:
+            draft.put_job(msgspec.structs.replace(one, versions=versions), "")
 
 
 def _with_digest(entry: JobVersion, group: str, digest: str) -> JobVersion:

@@ -6,7 +6,6 @@ import json
 import secrets
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
-from typing import Any
 
 import docker.errors
 import msgspec
@@ -16,14 +15,16 @@ from cube.images.core.image_gc import ImageMemory
 from cube.model.errors import DriverFailed
 from cube.model.images.references import ImagePulled
 from cube.model.job import DockerOptions
-from cube.model.launch import Launch
 from cube.ports.images import ImageStore
-from tests.contract.docker_rig import IMAGE, DockerRig, shell
-from tests.contract.driver_cases import ended, new_task_id, read, text
+from tests.contract.docker_rig import IMAGE, DockerRig
+from tests.contract.driver_cases import new_task_id
 from tests.contract.image_cases import ImageContract
+from tests.contract.image_launches import app_launch, launch_with_image, run_and_read
 from tests.e2e.registry import NATIVE, Registry, registry
 
 pytestmark = pytest.mark.docker
+
+GONE = "sha256:" + 64 * "0"
 
 
 @pytest.fixture
@@ -99,23 +100,6 @@ class TestImages(ImageContract):
     """The image contract tests, run against a test registry."""
 
 
-def launch_with_image(rig: DockerRig, image: str, **changes: Any) -> Launch:
-    docker_options = DockerOptions(pull=changes.pop("pull", "missing"))
-    launch = shell(rig.launch(new_task_id()), "cat /version")
-    return msgspec.structs.replace(launch, image=image, docker=docker_options, **changes)
-
-
-async def run_and_read(rig: DockerRig, launch: Launch) -> tuple[str, str]:
-    """Run a task from the launch spec.
-
-    Return the digest of the prepared image and the version that the image prints.
-    """
-    digest = await rig.driver.prepare(launch)
-    await rig.driver.start(msgspec.structs.replace(launch, image_digest=digest))
-    await ended(rig, launch.task_id)
-    return digest, text(await read(rig, launch.task_id))
-
-
 async def test_cached_image_tag_is_updated_from_registry_only_when_pull_policy_is_always(
     rig: DockerRig, store: Registry
 ) -> None:
@@ -184,38 +168,42 @@ async def test_driver_on_a_low_disk_uses_the_images_that_it_has_and_pulls_none(
     first = store.push("app", "1", "one")
     await rig.driver.prepare(launch_with_image(rig, image))
     assert await prepared() == await prepared(pull="always") == first
-    assert await prepared(image_digest=f"sha256:{'0' * 64}") == first  # a digest that is gone
     second = store.push("app", "1", "two")
-    for changes in ({"pull": "always"}, {"image_digest": second}):
+    for changes in ({"pull": "always"}, {"image_digest": second}, {"image_digest": GONE}):
         with pytest.raises(DriverFailed, match="onto a nearly full disk: full") as failed:
             await prepared(**changes)
         assert failed.value.code == "low_disk"
 
 
-async def test_driver_falls_back_to_tag_when_pinned_digest_was_deleted(
-    rig: DockerRig, store: Registry
+@pytest.mark.parametrize(
+    ("pull", "code", "advice"),
+    [
+        ("missing", "image_missing", "cube run --pull"),
+        ("always", "image_missing", "cube run --pull"),
+        ("never", "image_absent", "docker pull"),
+    ],
+)
+async def test_tag_never_stands_in_for_a_deleted_digest(
+    rig: DockerRig, store: Registry, pull: str, code: str, advice: str
 ) -> None:
     image = f"{store.address}/app:1"
     first = store.push("app", "1", "one")
-    second = store.push("app", "1", "two")
+    store.push("app", "1", "two")
     store.forget("app", first)
+    rig.client.pull(image)
+    with pytest.raises(DriverFailed, match=advice) as failed:
+        await rig.driver.prepare(launch_with_image(rig, image, image_digest=first, pull=pull))
+    assert (failed.value.code, failed.value.transient) == (code, False)
 
-    async def prepared(pull: str, image: str = image, digest: str = first) -> str:
-        return await rig.driver.prepare(
-            launch_with_image(rig, image, image_digest=digest, pull=pull)
-        )
 
-    assert await prepared("missing") == await prepared("always") == second
-    # Remove the tag from the registry, so that it exists only on the node.
-    store.forget("app", "1")
-    assert await prepared("missing") == await prepared("never") == second
-    for pull, name, digest in (("always", image, first), ("missing", f"{image}@{first}", "")):
-        with pytest.raises(DriverFailed, match="app:1"):
-            await prepared(pull, name, digest)
-    remove_images(rig, store)
-    with pytest.raises(DriverFailed, match="app:1") as failed:
-        await prepared("missing")
-    assert failed.value.code == "image_missing"
+async def test_prepare_pulls_a_pinned_image_again_after_a_prune(
+    rig: DockerRig, store: Registry
+) -> None:
+    image, digest = f"{store.address}/app:1", store.push("app", "1", "one")
+    for _ in range(2):
+        remove_images(rig, store)
+        await rig.driver.prepare(launch_with_image(rig, image, image_digest=digest))
+    assert rig.client.inspect_image(f"{store.address}/app@{digest}")
 
 
 async def test_tag_is_resolved_to_digest_without_pulling(rig: DockerRig, store: Registry) -> None:
@@ -275,9 +263,8 @@ async def test_digest_in_image_reference_takes_precedence_over_tag(
     store.push("app", "1", "two")
     for image in (f"{store.address}/app@{first}", f"{store.address}/app:1@{first}"):
         assert await run_and_read(rig, launch_with_image(rig, image)) == (first, "one")
-    gone = "sha256:" + 64 * "0"
-    with pytest.raises(DriverFailed, match=gone) as failed:
-        await rig.driver.prepare(launch_with_image(rig, f"{store.address}/app@{gone}"))
+    with pytest.raises(DriverFailed, match=GONE) as failed:
+        await rig.driver.prepare(launch_with_image(rig, f"{store.address}/app@{GONE}"))
     assert failed.value.code == "image_missing"
 
 
@@ -450,10 +437,6 @@ async def test_image_listing_includes_tasks_whose_containers_use_each_image(
     assert await user() == f"{launch.task_name}.cube-{launch.task_id}-1"
     await image_rig.driver.remove(launch.task_id, keep_logs=True)
     assert await user() == f"cube-logs-{launch.task_id}-1 (output of {launch.task_name})"
-
-
-def app_launch(rig: DockerRig, app: str, image: str, **changes: Any) -> Launch:
-    return launch_with_image(rig, image, app=app, must_prove_access=True, **changes)
 
 
 async def test_application_cannot_run_cached_private_image_without_valid_login(

@@ -8,11 +8,12 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
+from cube.drivers.docker.archives import save
 from cube.drivers.docker.arrivals import Arrivals
 from cube.drivers.docker.engine.engine import Engine
 from cube.drivers.docker.engine.settings import DockerSettings
 from cube.model.errors import DriverFailed
-from cube.volumes.adapters.image_copies import ImageCopier, fingerprint, save
+from cube.volumes.adapters.image_copies import ImageCopier, fingerprint
 from tests.contract.private_engine import private_engine
 from tests.faults.networked import SERVER, add_server
 from tests.support.programs import require

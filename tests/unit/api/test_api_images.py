@@ -4,14 +4,18 @@ from typing import Any
 
 import pytest
 
+from cube.api.security.auth import Access
 from cube.jobfile.render import render
 from cube.model import commands as c
 from cube.model.images.repository import Blob, PushedImage
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.outcome import Done, StoredAccepted
 from cube.model.security.apps import NODE_IMAGES, AppAction, ChangeApp
+from cube.model.security.trust import TokenRole, secret_hash
 from cube.model.storage.stored_values import StoredKind
+from tests.fakes.local_volumes import FakeLocalVolumes
 from tests.fakes.served import Served, read, served
+from tests.support.api.auth import SECRET, bearer
 from tests.support.builders import TERM, Machine, World, job_spec
 
 Json = Any
@@ -277,3 +281,101 @@ async def test_tag_lookup_is_anonymous_unless_the_app_may_use_node_credentials()
         assert await is_anonymous()
         world.do(ChangeApp("shop", AppAction.GRANT, (NODE_IMAGES,)))
         assert not await is_anonymous()
+
+
+def running_job(image: str, pull: str) -> World:
+    """Return a cluster whose node n2 runs ONE as this image."""
+    world = World()
+    world.submit(job_spec("shop", web=external(image, pull)))
+    [task] = world.assign("shop", "web", (0,), "n2")
+    world.report(task, TaskState.PREPARING, image_digest=ONE)
+    return world
+
+
+def external(image: str, pull: str = "missing") -> dict[str, object]:
+    return FOLLOWED | {"image": image, "docker": {"pull": pull}}
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "name", "query", "shown"),
+    [
+        ("missing", "missing", "web", "", ""),
+        ("missing", "missing", "renamed", "", ""),
+        ("always", "missing", "web", "", ""),
+        ("never", "never", "web", "", ""),
+        ("missing", "always", "web", "", "groups.web.image"),
+        ("always", "always", "renamed", "", "images.app:latest"),
+        ("missing", "missing", "web", "?pull=1", "groups.web.image"),
+        ("never", "never", "web", "?pull=1", "groups.web.image"),
+        ("missing", "missing", "web", "?edit=1", ""),
+        ("always", "always", "web", "?edit=1", ""),
+        ("missing", "missing", "web", "?edit=1&image=app:latest", "groups.web.image"),
+    ],
+)
+async def test_deploy_changes_an_image_exactly_if_its_plan_shows_that(
+    before: str, after: str, name: str, query: str, shown: str
+) -> None:
+    image = "app:latest"
+    world = running_job(image, before)
+    groups: Json = {name: external(image, after) | {"env": {"TZ": "UTC"}}}
+    spec = job_spec("shop", **groups)
+    async with served(world, "n1") as one, served(world, "n2") as two:
+        two.local_tasks.tags = {image: TWO}
+        plan = await submit(one, spec, f"/v1/jobs/plan{query}")
+        await submit(one, spec, f"/v1/jobs{query}")
+        job: Json = await one.get("/v1/jobs/shop")
+    change = {"path": shown, "old": f"{image}@{ONE}", "new": f"{image}@{TWO}"}
+    assert [one for one in plan["changes"] if "@" in str(one["new"])] == ([change] if shown else [])
+    assert job["digests"] == {image: TWO if shown else ONE}
+    assert job["replaced_digests"] == ({image: ONE} if shown else {})
+
+
+@pytest.mark.parametrize(("pull", "query"), [("always", ""), ("missing", "?pull=1")])
+async def test_tag_that_the_job_returns_to_is_looked_up_on_submission(
+    pull: str, query: str
+) -> None:
+    world = running_job("app:1", pull)
+    world.submit(job_spec("shop", web=external("app:2", pull)))
+    spec = job_spec("shop", web=external("app:1", pull))
+    async with served(world, "n1") as api:
+        api.local_tasks.tags = {"app:1": TWO}
+        await submit(api, spec, f"/v1/jobs/plan{query}")
+        assert api.local_tasks.tags_asked == []
+        await submit(api, spec, f"/v1/jobs{query}")
+        job: Json = await api.get("/v1/jobs/shop")
+        assert job["digests"] == {"app:1": TWO}
+
+
+@pytest.mark.parametrize("is_tag_removed", [False, True])
+async def test_pull_does_not_look_for_the_clusters_own_images_elsewhere(
+    is_tag_removed: bool,
+) -> None:
+    world = with_shop()
+    if is_tag_removed:
+        push(world, TWO, "other")
+        assert world.do(c.RemoveImage("shop/web", "1")) == Done()
+    async with served(world) as api:
+        await submit(api, job_spec("shop", web=WEB), "/v1/jobs?pull=1")
+        assert api.local_tasks.tags_asked == []
+
+
+@pytest.mark.parametrize("is_granted", [False, True])
+async def test_applications_pull_sends_only_a_login_that_it_may_use(is_granted: bool) -> None:
+    world = World()
+    world.do(c.StoreVersion(StoredKind.SECRET, "login", b"sealed", 1, 32 * b"."))
+    world.do(c.CreateToken("0000000a", secret_hash(SECRET), TokenRole.DEPLOYER, app="shop"))
+    if is_granted:
+        world.do(ChangeApp("shop", AppAction.GRANT, ("secret=login",)))
+    spec = render(job_spec("shop", web=FOLLOWED))
+    async with served(world, access=Access(tokens=True)) as api:
+        await api.client.post("/v1/jobs?pull=1", json=spec, headers=bearer("0000000a"))
+        assert api.local_tasks.tags_asked == [("r.test/web:1", "login", False)] * is_granted
+
+
+async def test_node_sends_other_nodes_only_images_that_a_job_is_pinned_to() -> None:
+    async with served(running_job("app:1", "missing")) as api:
+        api.shared.volumes = FakeLocalVolumes()
+        async with api.client.get(f"/v1/internal/images/{ONE}") as response:
+            assert await response.read() == ONE.encode()
+        for path in TWO, f"{ONE}?app=nobody":
+            await api.problem("GET", f"/v1/internal/images/{path}", 404)

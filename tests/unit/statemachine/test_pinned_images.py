@@ -14,7 +14,7 @@ from cube.model.cluster import Job
 from cube.model.deployment import DeploymentAction
 from cube.model.ids import JobId
 from cube.model.images.repository import Blob, PushedImage
-from cube.model.job import DockerOptions, DriverName, JobSpec, SecretRef
+from cube.model.job import DockerOptions, DriverName, JobSpec, MountSpec, MountType, SecretRef
 from cube.model.levels import OLDEST_LEVEL
 from cube.model.outcome import Done, JobAccepted, Outcome
 from cube.model.storage.stored_values import StoredKind
@@ -269,7 +269,6 @@ def resubmit(machine: Machine, spec: JobSpec, digest: str = "", **changes: Any) 
 def test_resubmitting_a_job_creates_a_new_version_if_its_image_tag_has_a_new_digest() -> None:
     machine = Machine("a")
     machine.submit(external_job())
-    assert not resubmit(machine, external_job(), TWO), "what has not run yet is not old"
     running(machine, ONE)
     assert not resubmit(machine, external_job(), ONE)
     assert resubmit(machine, external_job(), TWO)
@@ -293,17 +292,27 @@ def test_group_restart_keeps_the_image_that_its_tasks_run() -> None:
     assert shop(machine).versions[-1].digests == {EXTERNAL: ONE}
 
 
-def test_spec_change_but_no_restart_makes_nodes_resolve_the_image_tag_again() -> None:
-    machine = Machine("a")
-    machine.submit(external_job())
-    running(machine, ONE)
-    resubmit(machine, external_job(), TWO)
-    machine.do(c.RestartJob("shop"))
-    assert shop(machine).versions[-1].digests == {EXTERNAL: TWO}
-    running(machine, TWO)
-    resubmit(machine, external_job(), THREE)
-    assert resubmit(machine, external_job("missing"))
+def test_full_name_does_not_inherit_the_digest_of_a_cluster_image() -> None:
+    machine = submitted()
+    machine.submit(spec(image=f"docker.io/{WEB}"))
     assert shop(machine).versions[-1].digests == {}
+
+
+def test_major_upgrade_deploys_the_image_that_its_check_has_run() -> None:
+    machine = Machine("a")
+
+    def deploy(image: str) -> Outcome:
+        mounts = (MountSpec(MountType.VOLUME, "/var/lib/postgresql/data", "data"),)
+        database = group(image=image, driver=DriverName.DOCKER, mounts=mounts)
+        spec = job("shop", {"db": database})
+        return machine.do(c.SubmitJob(spec, JobId("shop"), new_major=c.NewMajor.UPGRADE))
+
+    deploy("postgres:16")
+    machine.place("shop", "db", (0, "a", ()))
+    deploy(EXTERNAL)
+    [check] = [task for task in machine.state.tasks.values() if task.is_upgrade]
+    machine.report(check.id, "running", image_digest=TWO)
+    assert machine.state.jobs[check.job_id].versions[0].digests == {EXTERNAL: TWO}
 
 
 def test_rollback_pins_an_external_image_to_the_digest_that_the_older_version_ran() -> None:

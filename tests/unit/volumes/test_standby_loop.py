@@ -315,14 +315,14 @@ async def test_silent_home_neither_shows_nor_disproves_a_different_image(
         await fetch_image(AsyncMock(), copy, rounds.machine.state, rounds.machine.live("db")[0])
 
 
-@pytest.mark.parametrize(("pulled", "copies"), [("sha256:a", 0), ("sha256:b", 1), ("", 1)])
+@pytest.mark.parametrize(("digest", "copies"), [("sha256:a", 0), ("", 1)])
 @virtual
-async def test_image_is_compared_if_its_tag_stands_in_for_its_digest(
-    pulled: str, copies: int, monkeypatch: pytest.MonkeyPatch
+async def test_image_is_copied_by_its_tag_only_if_it_has_no_digest(
+    digest: str, copies: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     machine, copy = Rounds().machine, AsyncMock()
-    monkeypatch.setattr(ClusterState, "digest_for", lambda *_: "sha256:a")
-    await fetch_image(AsyncMock(return_value=pulled), copy, machine.state, machine.live("db")[0])
+    monkeypatch.setattr(ClusterState, "digest_for", lambda *_: digest)
+    await fetch_image(AsyncMock(), copy, machine.state, machine.live("db")[0])
     assert copy.await_count == copies
 
 

@@ -23,7 +23,7 @@ from cube.api.lookup import find_node
 from cube.api.security.viewer_scope import hidden_spec
 from cube.data.deploys.checkout_changes import emptied_variables
 from cube.data.deploys.database_accounts import account_changes
-from cube.data.deploys.image_choice import pins, revived_builds
+from cube.data.deploys.image_choice import moved_tags, pins_of_deploy, revived_builds
 from cube.data.deploys.major_upgrades import image_changes
 from cube.data.recovery.project_backups import risks_of_copy
 from cube.data.volumes.claims import all_volumes, records_named
@@ -34,7 +34,7 @@ from cube.model.checkouts import Checkout
 from cube.model.cluster import ClusterState, Job, JobVersion, Node
 from cube.model.diagnostics.dry_run import DryRun, GroupEffect, JobEffect, Move
 from cube.model.ids import JobId
-from cube.model.images.references import digest_in, pinned
+from cube.model.images.references import pinned
 from cube.model.job import GROUPS_MAX, MOUNTS_MAX, JobSpec
 from cube.model.outcome import JobAccepted, Rejected
 from cube.model.proxy_trust import is_operator
@@ -170,7 +170,7 @@ async def _rolled_back(call: Call, read: ReadJob) -> tuple[str, ...]:
 def _revived_builds(state: ClusterState, command: commands.SubmitJob) -> tuple[str, ...]:
     if (job := state.job_named(command.spec.name)) is None:
         return ()
-    return tuple(revived_builds(job, pins(state.repositories, command, job.versions[-1])))
+    return tuple(revived_builds(job, pins_of_deploy(state, command)))
 
 
 def _replacement(
@@ -287,7 +287,7 @@ def _job_plan(
     changes = (
         *(ChangeView(change.path, change.old, change.new) for change in fields),
         *_newer_values(state, old, spec),
-        *_newer_images(state, old, found.submitted),
+        *_newer_images(old, found.submitted),
     )
     return JobPlanView(
         name=spec.name,
@@ -317,21 +317,18 @@ def _with_compose_key(change: ChangeView, spelling: Spelling) -> ChangeView:
     return change if key == change.path else msgspec.structs.replace(change, compose_key=key)
 
 
-def _newer_images(state: ClusterState, old: Job | None, new: JobVersion) -> tuple[ChangeView, ...]:
-    """Return a change for each group whose image tag is unchanged but now points to a new digest."""
+def _newer_images(old: Job | None, new: JobVersion) -> Iterator[ChangeView]:
+    """Yield the changes of the images whose names stay the same."""
     if old is None:
-        return ()
-    found = []
-    before = old.versions[-1]
-    images = (*render.cluster_images(state, new), *new.looked_up)
-    for name, group in sorted(new.spec.groups.items()):
-        image = group.image
-        was = before.digests.get(image, "")
-        now = new.digests.get(image, "")
-        is_kept = name in old.spec.groups and old.spec.groups[name].image == image
-        if is_kept and image in images and now != was and not digest_in(image):
-            found.append(ChangeView(f"groups.{name}.image", pinned(image, was), pinned(image, now)))
-    return tuple(found)
+        return
+    for image, (was, now) in moved_tags(old.versions[-1], new).items():
+        paths = [
+            f"groups.{name}.image"
+            for name, group in sorted(new.spec.groups.items())
+            if name in old.spec.groups and old.spec.groups[name].image == group.image == image
+        ]
+        for path in paths or [f"images.{image}"]:
+            yield ChangeView(path, pinned(image, was), pinned(image, now))
 
 
 def _newer_values(state: ClusterState, old: Job | None, spec: JobSpec) -> tuple[ChangeView, ...]:

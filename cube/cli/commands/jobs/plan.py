@@ -60,6 +60,7 @@ _ACTIONS = ("drain", "lose")
 @command("plan")
 @click.argument("words", nargs=-1, metavar="FILE|- | drain NODE | lose [NODE]")
 @job_files
+@click.option("--pull", is_flag=True, help="Preview `cube run --pull`.")
 @click.option(
     "--deadline", metavar="TIME", default="5m", help="Deadline for the drain, such as 10m."
 )
@@ -72,6 +73,7 @@ def plan(
     format_: str | None,
     profiles: tuple[str, ...],
     project: str | None,
+    pull: bool,
     deadline: str,
 ) -> None:
     """Preview a compose file, a job file, a drain or the loss of a node. Nothing is changed.
@@ -105,9 +107,8 @@ def plan(
         )
     if words and words[0].isalpha() and not filenames and not os.path.exists(words[0]):
         _reject_mistyped_action(words)
-    ctx.exit(
-        _plan_job(settings, resolve_job_files(words, filenames, format_, profiles, "plan", project))
-    )
+    files = resolve_job_files(words, filenames, format_, profiles, "plan", project)
+    ctx.exit(_plan_job(settings, files, pull=pull))
 
 
 def _reject_mistyped_action(words: Sequence[str]) -> None:
@@ -125,27 +126,28 @@ class FilePlan(NamedTuple):
     needs_consent: bool
 
 
-def plan_files(client: Client, files: JobFiles) -> FilePlan:
+def plan_files(client: Client, files: JobFiles, *, pull: bool = False) -> FilePlan:
     read = read_job(files, client)
     # The plan reports Docker Compose's data itself, even if it cannot be taken over.
-    new = submission_of(files, read, is_built=bool(read.builds))._replace(project="")
+    new = submission_of(files, read, is_built=bool(read.builds))._replace(project="", pull=pull)
     _, values, loss, _ = review(client, new)
     view = client.plan_job(
-        read.data, read.content_type, plan_to_store(values), project=read.project
+        read.data, read.content_type, plan_to_store(values), project=read.project, pull=pull
     )
     warnings = (*view.warnings, *(loss.sentences if loss else ()))
     notes = [*read.notes, *(clean(f"warning: {warning}") for warning in warnings)]
     return FilePlan(read, view, notes, bool(loss or view.adopts))
 
 
-def _plan_job(settings: Settings, files: JobFiles) -> int:
-    read, view, notes, needs_consent = plan_files(settings.client, files)
+def _plan_job(settings: Settings, files: JobFiles, *, pull: bool) -> int:
+    read, view, notes, needs_consent = plan_files(settings.client, files, pull=pull)
     if read.builds:
         services = ", ".join(name for item in read.builds for name in item.services)
         built = f"cube run --build also replaces {services} if the build produces a different image"
         notes = [f"not in this plan: {built}", *notes] if view.version else notes
     options = "--yes " if needs_consent else ""
     options += "--build " if read.builds else ""
+    options += "--pull " if pull else ""
     apply_command = f"cube run {options}--check-version {view.version} {files.words()}"
     spelling = read.spec.spelling(read.format_) if read.spec else JOB_FILE
     code = _show(settings, view, apply_command, spelling, read.spec)

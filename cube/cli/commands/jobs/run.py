@@ -48,6 +48,7 @@ from cube.cli.waiting.rollout import Watch
 from cube.cli.waiting.watching import display, retry_during_outages
 from cube.client.client import Client
 from cube.model.diagnostics.explain import Obstacle
+from cube.model.images.repository import short
 from cube.model.origin import COMMAND, note_id
 from cube.model.views.dry_runs import PreparedJob
 from cube.model.views.jobs import JobChanged, JobView
@@ -61,6 +62,9 @@ from cube.model.views.jobs import JobChanged, JobView
     "is_built",
     is_flag=True,
     help="First build and push the images of services that have `build`.",
+)
+@click.option(
+    "--pull", is_flag=True, help="Update to the images that the tags have in their registries."
 )
 @click.option("--image", metavar="IMAGE", help="Run this image, without a file.")
 @click.option("--name", metavar="NAME", help="Job name, for use with --image or CMD.")
@@ -89,6 +93,7 @@ def run_command(
     profiles: tuple[str, ...],
     project: str | None,
     is_built: bool,
+    pull: bool,
     image: str | None,
     name: str | None,
     count: int,
@@ -118,7 +123,7 @@ def run_command(
         new, directory = _submission_from_options(
             client, image, after, name, count, publish, env, resources
         )
-        new = new._replace(trust_roles=trusted)
+        new = new._replace(trust_roles=trusted, pull=pull)
         again = "the same command with --yes"
     else:
         _check_file_alone(
@@ -136,9 +141,10 @@ def run_command(
         if read.content_type == FORMATS["json"] and _is_book_task(read.data) and not is_built:
             _run_book_task(settings, client, read.data)
             return
-        new = submission_of(files, read, is_built=is_built)._replace(trust_roles=trusted)
+        new = submission_of(files, read, is_built=is_built)._replace(trust_roles=trusted, pull=pull)
         trust = "".join(f"--trust-roles {shlex.quote(roles)} " for roles in trust_roles)
-        again = f"cube run --yes {trust}{'--build ' if is_built else ''}{files.words()}"
+        images = ("--build " if is_built else "") + ("--pull " if pull else "")
+        again = f"cube run --yes {trust}{images}{files.words()}"
         prepare = functools.partial(_prepare, settings, files, read, new, again, yes=yes)
     consent = None if yes else functools.partial(ask, again=again, notes=new.notes)
     with _on_failure(new.notes):
@@ -372,6 +378,8 @@ def _watch(
         note(f"{changed.name} v{changed.version} {verb}{how}")
         if view.cluster_images and (view.version == 1 or not spelling.is_compose):
             note(from_cluster(view.cluster_images))
+        for image, was in view.replaced_digests.items() if is_new else ():
+            note(clean(f"image {image}: {short(was) or 'unknown'} → {short(view.digests[image])}"))
     if view.type == "cron" and (changed.changed or not detach):
         # A cron job runs on its schedule, so there is nothing to wait for.
         _print_result(settings, client, view, next_run(view))

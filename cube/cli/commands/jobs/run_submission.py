@@ -61,6 +61,7 @@ class Submission(NamedTuple):
     commit: str = ""
     notes: tuple[str, ...] = ()  # see ReadJob
     has_digests: bool = False  # the images have been built
+    pull: bool = False
 
     def with_digests(self, digests: Mapping[str, str]) -> Submission:
         """Return the submission with the digests of the images that were built for it."""
@@ -135,6 +136,7 @@ def review(client: Client, new: Submission) -> Review:
         format_=new.format_,
         inputs_changed=new.is_built or bool(changed),
         stored=sorted(changed, reverse=True)[:STORED_NAMED_MAX],
+        pull=new.pull,
     )
     job = found.job
     mistaken = found.signs_of_other_job
@@ -345,6 +347,7 @@ def submit(
             trust_roles=new.trust_roles,
             commit=new.commit,
             note_ids=new.note_ids,
+            pull=new.pull,
         )
 
     changed = retry_on_conflict(read_and_write, expected)
@@ -376,6 +379,7 @@ def offer_upgrade(
         trust_roles=new.trust_roles,
         commit=new.commit,
         note_ids=new.note_ids,
+        pull=new.pull,
     )
 
 

@@ -1,6 +1,6 @@
 """A node's Docker Engine settings, taken from [drivers.docker] and [logs]."""
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
 from dataclasses import dataclass, field
 
 import msgspec
@@ -52,6 +52,10 @@ class OwnRegistry:
     address, so the engine does not require TLS. `repository_of` maps an image and a digest to a
     repository name (see ClusterState.repository_of). `password` lets the engine read every image in
     the registry. `image_at` looks up a repository and a digest, and `read` streams a blob.
+
+    `archives` takes an external image's digest, and an application that must have proved its access
+    or "". It returns a stream of the image from each other node that may have it. A stream starts
+    when it is read, and may raise DriverFailed, which is transient unless the node lacks the image.
     """
 
     address: Callable[[], str] = lambda: ""
@@ -59,3 +63,4 @@ class OwnRegistry:
     password: str = field(default="", repr=False)
     image_at: Callable[[str, str], PushedImage | None] = lambda repository, digest: None
     read: Callable[[str], AsyncIterator[bytes]] | None = None
+    archives: Callable[[str, str], Iterable[AsyncGenerator[bytes]]] = lambda digest, app: ()
