@@ -23,6 +23,7 @@ from tests.simulation.year.team import LOOKS, Typist
 from tests.simulation.year.terminal import Result, Terminal, suggestions
 
 HOSTS = 3
+EVENTS = 4
 AFTER_COMMAND_S = 15.0  # for old tasks to stop once a command has ended
 RECOVERY_S = 120.0  # after anything that no command waits for
 AGENT_DOWN_S = 5.0
@@ -280,5 +281,5 @@ class Judge:
 def play_releases(seed: int, steps: Sequence[Step] | None = None) -> RunResult:
     """Judge these steps, or else those that the seed draws."""
     return play_with_terminal(
-        seed, lambda *given: Judge(*given).live(steps or draw(seed, undoes_passwords=True))
+        seed, lambda *given: Judge(*given).live(steps or draw(seed, EVENTS, undoes_passwords=True))
     )

@@ -260,12 +260,11 @@ def _restore(change: Change) -> Iterator[str]:
     one_shots = [run for run in change.runs if run.service in ("migrate", "hook")]
     known = ("migrate", "hook") if target.has_hook else ("migrate",)
     migrations = [run for run in one_shots if run.app != target.app or run.service not in known]
+    own = (run for run in migrations if run.app == undone.app)
+    effective = [run for run in own if 0 < run.found_schema < undone.app.schema]
     if not change.restore:
-        runs = migrations if change.is_rollback else change.started
-        own = (run for run in runs if run.app == undone.app)
-        has_migrated = any(0 < run.found_schema < undone.app.schema for run in own)
-        is_applied = change.step.outcome.schema >= undone.app.schema
-        if has_migrated and is_applied and target.is_protected:
+        is_news = effective and (change.is_rollback or effective[-1].started_s >= change.began_s)
+        if is_news and target.is_protected:
             yield "rule 7: a migration has changed the schema, but no restore is offered"
         return
     if re.search(r"\brun this\b|\bmust\b", result.output) or not re.search(
@@ -288,6 +287,8 @@ def _restore(change: Change) -> Iterator[str]:
     # A migration first writes a second after its start.
     if not any(-early_ms <= at_ms - run.started_ms < 1_000 for run in migrations):
         yield "rule 7: the restore does not go back to the start of a migration"
+    elif effective and at_ms >= effective[-1].started_ms + 1_000:
+        yield "rule 7: the restore would keep the changes of the migration"
 
 
 def _listed(answers: frozenset[int | Trouble]) -> str:

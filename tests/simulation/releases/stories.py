@@ -49,8 +49,8 @@ def database_and_more_replicas() -> Story:
 
 
 def retry_after_the_migration() -> Story:
-    story = Story(Release(is_protected=True, replicas=2))
-    return story.deploy(app=story.new_app(Build.CRASHES)).retry()
+    story = Story(Release(is_protected=True, has_hook=True))
+    return story.deploy(app=story.new_app(Build.HOOK_NEEDS_REPAIR)).retry()
 
 
 def rollback_of_the_database_and_a_hook() -> Story:

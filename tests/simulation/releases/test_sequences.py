@@ -10,9 +10,11 @@ STORIES = (
     "new-password",
     "silent-build-with-uploads",
     "mistyped-check",
+    "variable-after-a-failover",
     "rollback-of-a-variable",
     "rollback-of-static-files",
     "database-and-more-replicas",
+    "rollback-of-the-database-and-a-hook",
 )
 
 
