@@ -55,7 +55,7 @@ class Team:
             check=False,
         )
         print(f"$ cube {' '.join(args)}\n{done.stdout}")
-        assert done.returncode == code
+        assert done.returncode == code, f"cube {' '.join(args)} exited with {done.returncode}"
         return done.stdout
 
     def request(self, port: int, method: str, path: str) -> tuple[int, str]:

@@ -98,6 +98,17 @@ class Networked(FaultCluster):
                 if str(one["Labels"].get(TASK_LABEL)).startswith(f"{name}.")
             ]
 
+    def pull_plug(self, agent: Agent) -> None:
+        """Take the host off the network first, or its kernel would close connections politely."""
+        self.network.set_plugged(agent.number, False)
+        agent.kill()
+        self.network.crash(agent.number)
+
+    def power_on(self, agent: Agent) -> None:
+        self.network.set_plugged(agent.number, True)
+        self.network.start_engine(agent.number)
+        self.wait_ready(self.start(agent))
+
     def run(self, host: int, *command: str) -> str:
         done = subprocess.run(
             self.network.wrap(host, list(command)), capture_output=True, text=True, check=False

@@ -123,6 +123,7 @@ FEATURES = {
     ),
     "systemd": "tests/faults/test_systemd.py",
     "parity with Docker Compose": "tests/faults/test_compose_differential.py",
+    "releases beside Docker Compose": "tests/faults/releases/test_real_releases.py",
     "keeping data": (
         "tests/e2e/jobs/test_anonymous_volumes.py::test_upgrade_keeps_the_volume_of_a_running_task"
     ),

@@ -201,16 +201,10 @@ class Bank:
         return found
 
     def pull_plug(self, agent: Agent) -> None:
-        """Take the host off the network first, or its kernel would close connections politely."""
-        self.team.cluster.network.set_plugged(agent.number, False)
-        agent.kill()
-        self.team.cluster.network.crash(agent.number)
+        self.team.cluster.pull_plug(agent)
 
     def power_on(self, agent: Agent) -> None:
-        cluster = self.team.cluster
-        cluster.network.set_plugged(agent.number, True)
-        cluster.network.start_engine(agent.number)
-        cluster.wait_ready(cluster.start(agent))
+        self.team.cluster.power_on(agent)
 
 
 @contextlib.contextmanager

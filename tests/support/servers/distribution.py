@@ -53,13 +53,13 @@ class Distribution:
 
 
 @contextlib.contextmanager
-def distribution(home: Path) -> Iterator[Distribution]:
+def distribution(home: Path, port: int = 0) -> Iterator[Distribution]:
     """Start a registry and yield it once it responds.
 
     Skip the test if `docker-registry` is not installed.
     """
     require(*PROGRAMS)
-    [port] = free_ports(1)
+    port = port or free_ports(1)[0]
     registry = Distribution(home, port)
     config = home / "registry.yml"
     config.write_text(_CONFIG.format(root=registry.root, port=port))
