@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection
 from cube.model.diagnostics.refusals import VOLUME_MISSING
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
+from cube.model.images.references import digest_in
 from cube.model.job import MountType
 from cube.model.launch import Launch
 from cube.model.lifecycle import NodeStatus
@@ -269,6 +270,10 @@ class Engine(Driver):
             expected = max(copy.expected, Contents.EMPTY if copy.must_exist else Contents.ABSENT)
             if self._look_into(copy.engine_name).contents < expected:
                 raise DriverFailed(VOLUME_MISSING, f"{name} has no data", transient=False)
+
+    async def digest_of(self, image: str, login: str, *, is_anonymous: bool = False) -> str:
+        """Look an image up in a registry, which keeps the digests that a tag has had."""
+        return digest_in(image) or await super().digest_of(image, login)
 
     def _run(self, launch: Launch) -> FakeAttempt:
         attempt = super()._run(launch)
