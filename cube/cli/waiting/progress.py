@@ -197,6 +197,7 @@ class ServiceLines(Lines):
         self._spelling = spelling
         self._earlier: dict[str, set[str]] = {}  # the tasks of each group that were ready at first
         self._printed: set[tuple[str, str]] = set()
+        self._versions: dict[str, int] = {}  # the newest that each group has shown
 
     def _print_changes(self, tasks: Sequence[TaskView], behind: Container[str]) -> None:
         groups: dict[str, list[TaskView]] = {}
@@ -204,6 +205,10 @@ class ServiceLines(Lines):
             groups.setdefault(self._spelling.service(task.group), []).append(task)
         width = max(map(len, groups), default=0)
         for name, own in groups.items():
+            version = max(task.version for task in own)
+            self._versions[name] = max(version, self._versions.get(name, 0))
+            if version < self._versions[name] and all(task.state == "completed" for task in own):
+                continue  # after a rollback, a one-shot service shows an earlier run
             ready = {task.id for task in own if steps_of(task) == BAR_WIDTH}
             step, why = _service_step(own, self._earlier.setdefault(name, ready), behind)
             if step and (name, step) not in self._printed:

@@ -38,7 +38,7 @@ from cube.cli.waiting.failures import (
     why_failed,
 )
 from cube.cli.waiting.progress import Display, Lines, Notice, steps_of
-from cube.cli.waiting.unhealthy import UnhealthyTasks, outlook
+from cube.cli.waiting.unhealthy import Outlook, UnhealthyTasks, outlook_of
 from cube.client.client import Client
 from cube.client.clustertime import now
 from cube.client.errors import ApiProblem
@@ -342,7 +342,7 @@ class Watch:
         at = time.monotonic()
         unplaced = sum(map(is_unplaceable, tasks)) or self._poll_unplaced_slots(tasks, at)
         self._report_failing(job, tasks, at)
-        self._unhealthy.report(self._all_tasks, job.version, *self._outlook(job, at))
+        self._unhealthy.report(self._all_tasks, job.version, self._outlook(job, at))
         if not unplaced:
             self._unplaced_since = None
         elif self._unplaced_since is None:
@@ -371,15 +371,14 @@ class Watch:
             what = f"{self._job} v{job.version} has made no progress for"
             raise self._failed(f"{what} {format_duration(round(stall_limit_s * 1000))}", tasks)
 
-    def _outlook(self, job: JobView, at: float) -> tuple[str, str]:
-        """Say how long a task may take to become healthy, and return that with a way to give up."""
+    def _outlook(self, job: JobView, at: float) -> Outlook:
         if self._awaited is not None and self._awaited.status == "running":
-            return outlook(self._awaited)
+            return outlook_of(self._awaited)
         left_s = self._best_at + NO_PROGRESS_S + stop_s(job) - at
         if self._timeout_s is not None:
             left_s = min(left_s, self._started_at + self._timeout_s - at)
         limit = format_duration(max(1, round(left_s)) * 1000)
-        return f"this command waits up to {limit}; press Ctrl-C to stop watching", ""
+        return Outlook(f"this command waits up to {limit}; press Ctrl-C to stop watching")
 
     def _is_overdue(self) -> bool:
         if self._due_at is None:
@@ -424,7 +423,8 @@ class Watch:
             [hint, *_] = self._hint(failed, f"cube logs {self._job}").split("\n")
             what = f"tasks of {self._job} are failing:\n{self._describe_failures(failed)}"
             retries = f"Cube will keep trying. next: {hint}"
-            self._display.notice(Notice(f"{what}\n{retries}", *self._outlook(job, at)))
+            outlook = self._outlook(job, at)
+            self._display.notice(Notice(f"{what}\n{retries}", outlook.wait, outlook.hint))
 
     def _timed_out(self, unplaced: int, tasks: Sequence[TaskView]) -> CommandError:
         assert self._timeout_s is not None

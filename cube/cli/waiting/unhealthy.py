@@ -3,6 +3,7 @@
 import enum
 import time
 from collections.abc import Iterable
+from typing import NamedTuple
 
 from cube.cli.exits import clean
 from cube.cli.job_state import serves
@@ -26,16 +27,27 @@ class _Cause(enum.Enum):
 _PATIENCE_S = {_Cause.CHECK: 1.0, _Cause.PORT: 10.0, _Cause.SLOW_START: 40.0}
 
 
+class Outlook(NamedTuple):
+    """How long a wait may last, and the command that ends it. See Notice."""
+
+    wait: str
+    hint: str = ""
+    has_deadline: bool = True
+
+
 class UnhealthyTasks:
-    """A reporter that gives one notice for each cause in each group of a version."""
+    """A reporter that gives one notice for each cause in each group of a version.
+
+    A notice without a deadline, as during a migration, is repeated once there is one.
+    """
 
     def __init__(self, display: Display) -> None:
         self._display = display
         self._since: dict[tuple[str, _Cause], float] = {}  # by task id
-        self._reported: set[tuple[int, str, _Cause]] = set()
+        self._had_deadline: dict[tuple[int, str, _Cause], bool] = {}  # of each notice
 
-    def report(self, tasks: Iterable[TaskView], version: int, wait: str, hint: str) -> None:
-        """Report the version's tasks that do not serve. `wait` and `hint` are as from `outlook`."""
+    def report(self, tasks: Iterable[TaskView], version: int, outlook: Outlook) -> None:
+        """Report the version's tasks that do not serve."""
         at = time.monotonic()
         troubled = {
             (task.id, _cause_of(task)): task
@@ -46,9 +58,11 @@ class UnhealthyTasks:
         self._since = {key: self._since.get(key, at) for key in troubled}
         for (id_, cause), task in troubled.items():
             is_due = at - self._since[id_, cause] >= _PATIENCE_S[cause]
-            if is_due and (version, task.group, cause) not in self._reported:
-                self._reported.add((version, task.group, cause))
-                self._display.notice(Notice(_describe(task, cause), wait, hint))
+            key = version, task.group, cause
+            had_deadline = self._had_deadline.get(key)
+            if is_due and not had_deadline and had_deadline != outlook.has_deadline:
+                self._had_deadline[key] = outlook.has_deadline
+                self._display.notice(Notice(_describe(task, cause), outlook.wait, outlook.hint))
 
 
 def _cause_of(task: TaskView) -> _Cause:
@@ -63,9 +77,9 @@ def _describe(task: TaskView, cause: _Cause) -> str:
     return f"{task.name} is {state}: {why or 'its health checks have not passed'}"
 
 
-def outlook(deployment: DeploymentView) -> tuple[str, str]:
-    """Say how long a deployment in progress waits, and return that with the command that ends it."""
+def outlook_of(deployment: DeploymentView) -> Outlook:
     due_at = deployment.deadline_at
     wait = f"Cube waits up to {until(due_at)}" if due_at else "Cube keeps waiting"
     back = f" and go back to v{deployment.falls_back_to}" if deployment.falls_back_to else ""
-    return f"{wait}; to give up now{back}", f"cube deployment fail {deployment.id}"
+    hint = f"cube deployment fail {deployment.id}"
+    return Outlook(f"{wait}; to give up now{back}", hint, has_deadline=due_at is not None)

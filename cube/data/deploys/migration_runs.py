@@ -40,6 +40,26 @@ def migrations_after(state: ClusterState, job: Job, version: int) -> list[Task]:
     ]
 
 
+def earlier_attempts(state: ClusterState, job: Job, task: Task, version: int) -> list[Task]:
+    """Return the runs of the task's migration that a rollback to `version` has already left behind.
+
+    If a build is deployed again after that rollback, its first run has made the changes.
+    """
+    name = task.group
+    last, target = job.entry_of(task.version), job.entry_of(version)
+    if last is None or target is None or not target.is_rollback:
+        return []
+    target_rank = rank_of(target, name) if name in target.spec.groups else None
+    versions = {
+        entry.version
+        for entry in job.versions
+        if entry.version < version and name in entry.spec.groups
+        if _program(entry, name) == _program(last, name) and (rank := rank_of(entry, name))
+        if (rank > target_rank if target_rank else not entry.stable)
+    }
+    return [run for run in _runs(state, job) if run.group == name and run.version in versions]
+
+
 def _runs(state: ClusterState, job: Job) -> Iterator[Task]:
     """Yield the migrations' tasks that may have run, unless a restore has undone them."""
     for task in state.tasks_of_job(job.id):

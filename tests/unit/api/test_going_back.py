@@ -320,6 +320,14 @@ def test_restore_skips_the_migrations_during_which_nothing_was_committed() -> No
     assert cluster.advice().endswith(f"--at {rfc3339(cluster.runs[2].created_at_ms)}")
 
 
+@pytest.mark.parametrize("first", [1, 0], ids=["changed", "added"])
+def test_restore_after_a_retry_goes_back_to_the_first_run_of_that_migration(first: int) -> None:
+    cluster = Migrating(release(first))
+    for tag in 2, 3, 3:
+        cluster.deploy(release(tag, fails=True))
+    assert cluster.advice(5).endswith(f"--at {rfc3339(cluster.runs[-2].created_at_ms)}")
+
+
 def test_forgotten_migration_is_not_cleared_by_a_later_one() -> None:
     cluster = Migrating()
     cluster.do(c.ChangeSettings(finished_per_slot=1))

@@ -15,7 +15,7 @@ from cube.cli.output import Style, age, listing, note, out, print_json_result, r
 from cube.cli.waiting.failures import failure_hints, last_output, note_data_advice, why_failed
 from cube.cli.waiting.progress import Display
 from cube.cli.waiting.rollout import POLL_S
-from cube.cli.waiting.unhealthy import UnhealthyTasks, outlook
+from cube.cli.waiting.unhealthy import UnhealthyTasks, outlook_of
 from cube.cli.waiting.watching import retry_during_outages
 from cube.model.views.jobs import DeploymentView, JobVersionView
 
@@ -204,7 +204,7 @@ def deployment_watch(settings: Settings, name: str) -> None:
             break
         is_waiting = any(group.healthy < group.placed for group in view.groups.values())
         tasks = client.tasks(view.job) if is_waiting and view.status == "running" else []
-        unhealthy.report(tasks, view.version, *outlook(view))
+        unhealthy.report(tasks, view.version, outlook_of(view))
         if settings.timeout_s is not None and time.monotonic() - started_at > settings.timeout_s:
             raise CommandError(TIMED_OUT, f"timed out: {view.id} is still {view.status}")
         time.sleep(POLL_S)

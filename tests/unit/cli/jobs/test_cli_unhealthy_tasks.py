@@ -10,11 +10,12 @@ from unittest.mock import Mock, patch
 import pytest
 
 from cube.cli.waiting import unhealthy
-from cube.cli.waiting.progress import Display, Notice
+from cube.cli.waiting.progress import Display, Notice, ServiceLines
 from cube.model import commands as c
 from cube.model.closed_ports import ClosedPort
 from cube.model.job import CheckSpec, CheckType, OnCheckFailure, UpdatePolicy
 from cube.model.lifecycle import Health
+from cube.model.spelling import COMPOSE_FILE
 from tests.fakes.clock import FakeTime
 from tests.fakes.scheduler_cluster import Cluster, web
 from tests.fakes.served import served
@@ -147,9 +148,29 @@ def test_each_lasting_cause_is_reported_once(monkeypatch: pytest.MonkeyPatch) ->
     ]
     for seconds, status in stages:
         for _ in range(seconds):
-            reporter.report([old, task("a", **status), task("b", **status)], 2, "", "")
+            reporter.report(
+                [old, task("a", **status), task("b", **status)], 2, unhealthy.Outlook("")
+            )
             clock.sleep(1)
     assert [call.args[0].message for call in display.notice.call_args_list] == [
         "j.g.0 is not healthy yet: its health checks have not passed",
         "j.g.0 is not healthy yet: check ping: 1?",
     ]
+
+
+def test_notice_without_a_deadline_is_repeated_with_one(notices: list[Notice]) -> None:
+    reporter = unhealthy.UnhealthyTasks(Display())
+    for wait, has_deadline in ("a", False), ("b", False), ("c", True), ("d", False), ("e", True):
+        reporter.report(
+            [task("t", health="unhealthy")], 2, unhealthy.Outlook(wait, "", has_deadline)
+        )
+    assert [notice.wait for notice in notices] == ["a", "c"]
+
+
+def test_failed_migration_is_not_done_when_its_rollback_shows_the_earlier_run(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    display = ServiceLines(COMPOSE_FILE)
+    display.update([task("new", state="starting")])
+    display.update([task("old", version=1, state="completed")])
+    assert capsys.readouterr().err == "  g  starting on n1\n"
