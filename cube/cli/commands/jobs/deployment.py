@@ -59,7 +59,7 @@ def rollback(
     """Roll a job back to VERSION, or to its last healthy version.
 
     The old spec is deployed as a new version. The data stays as it is. If a migration may have
-    changed it, Cube also offers a restore, and says what that would lose.
+    changed it, Cube also offers a restore, and shows what that would lose.
     """
     number = None if version is None else version_number(version, job_name)
     client = settings.client
