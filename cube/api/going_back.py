@@ -5,7 +5,6 @@ from collections.abc import Iterator, Sequence
 from cube.api.call import Call
 from cube.api.render import rfc3339
 from cube.data.deploys.migration_runs import (
-    earlier_attempts,
     is_new_migration,
     migrations_after,
     started_after_ms,
@@ -61,7 +60,7 @@ def rollback_advice(state: ClusterState, job: Job, version: int) -> str:
         if any(record.created_at_ms < placed_ms for record in found.records)
     ]
     databases = [found for found in sets if _has_database(state, job, found)]
-    starts = {found: _starts_ms(state, job, version, tasks, found) for found in databases or sets}
+    starts = {found: _starts_ms(job, version, tasks, found) for found in databases or sets}
     changed = [found for found in starts if starts[found]]
     if not changed:
         return ""
@@ -81,15 +80,14 @@ def rollback_advice(state: ClusterState, job: Job, version: int) -> str:
 
 
 def _starts_ms(
-    state: ClusterState, job: Job, version: int, tasks: Sequence[Task], volume_set: VolumeSet
+    job: Job, version: int, tasks: Sequence[Task], volume_set: VolumeSet
 ) -> dict[str, int]:
     """Map each group that may have changed the set to the latest time before its first write."""
     tasks = [task for task in tasks if may_have_changed(job, task, volume_set.records)]
     starts = [
-        (started_after_ms(run), run.group)
+        (started_after_ms(task), task.group)
         for task in tasks
         if not _reading(task, volume_set).is_unchanged
-        for run in (task, *earlier_attempts(state, job, task, version))
     ]
     # The record of an earlier task may be gone, but that task was no older than its version.
     starts += [

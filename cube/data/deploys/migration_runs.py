@@ -36,28 +36,28 @@ def migrations_after(state: ClusterState, job: Job, version: int) -> list[Task]:
     return [
         task
         for task in _runs(state, job)
-        if task.version > version and is_new_migration(job, task.group, task.version, version)
+        if task.version > version or _is_deployed_again(job, task, version)
+        if is_new_migration(job, task.group, task.version, version)
     ]
 
 
-def earlier_attempts(state: ClusterState, job: Job, task: Task, version: int) -> list[Task]:
-    """Return the runs of the task's migration that a rollback to `version` has already left behind.
+def _is_deployed_again(job: Job, task: Task, version: int) -> bool:
+    """Return True if `version` has rolled the task's build back, and a later one has retried it.
 
-    If a build is deployed again after that rollback, its first run has made the changes.
+    The retry finds the changes already made, so only the first run shows when that happened.
     """
     name = task.group
-    last, target = job.entry_of(task.version), job.entry_of(version)
-    if last is None or target is None or not target.is_rollback:
-        return []
+    own, target = job.entry_of(task.version), job.entry_of(version)
+    if own is None or target is None or not target.is_rollback:
+        return False
+    rank = rank_of(own, name)
     target_rank = rank_of(target, name) if name in target.spec.groups else None
-    versions = {
-        entry.version
+    was_rolled_back = rank > target_rank if rank and target_rank else not own.stable
+    return was_rolled_back and any(
+        _program(entry, name) == _program(own, name)
         for entry in job.versions
-        if entry.version < version and name in entry.spec.groups
-        if _program(entry, name) == _program(last, name) and (rank := rank_of(entry, name))
-        if (rank > target_rank if target_rank else not entry.stable)
-    }
-    return [run for run in _runs(state, job) if run.group == name and run.version in versions]
+        if entry.version > version and name in entry.spec.groups
+    )
 
 
 def _runs(state: ClusterState, job: Job) -> Iterator[Task]:
