@@ -44,7 +44,7 @@ def _of_password(state: ClusterState, task: Task, group: GroupSpec) -> Iterator[
     for login in rotated_logins(state, task)[:1]:
         account = replace(login.account, user="USER")  # viewers may not read variables
         command, statement = manual_change(group, account, account)
-        detail = f"{why}; set it by hand, with the database's user for USER"
+        detail = f"{why}; set it manually, with the database's user for USER"
         detail += statement and f", by entering {statement}"
         yield PasswordNotSet(
             task.job, task.name, f"cube exec {task.name} -- {command}", detail=detail

@@ -49,7 +49,7 @@ Value = str | tuple[str, int]  # a variable's text, or the key and version of wh
 
 PASSWORD_PROBLEMS = {
     PasswordStatus.IN_USE: "the other services have only its previous password",
-    PasswordStatus.NO_ANSWER: "the server does not answer its image's client program",
+    PasswordStatus.NO_ANSWER: "the server is not responding to its image's client program",
     PasswordStatus.NO_LOGIN: "the server accepts none of the passwords that Cube knows",
     PasswordStatus.REFUSED: "the server has refused it",
 }

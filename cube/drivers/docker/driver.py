@@ -7,7 +7,6 @@ and never blocks. The other modules of the package do the blocking work.
 import asyncio
 import contextlib
 import logging
-import time
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence, Set
 from functools import partial
@@ -32,7 +31,6 @@ from cube.drivers.docker.labels import (
     Found,
     IsAdopted,
     NodeLabels,
-    Raw,
     gone,
     network_names,
     observe_listed,
@@ -164,6 +162,7 @@ class DockerDriver:
         self._wakeup = asyncio.Event()
         self._is_listening = asyncio.Event()
         self._edits = EditFinder()
+        self._writes = writes.Writes(lambda: self._engine, self._labels)
         self._on_pulled: Callable[[ImagePulled], None] = lambda _: None
         self._on_doubt: Callable[[], None] = lambda: None
         self._ghosts: set[Identity] = set()  # as of the last call of _expose_ghosts()
@@ -655,17 +654,10 @@ class DockerDriver:
         return await self._engine.call(partial(self._edits.unchanged, names=names, running=running))
 
     async def written_bytes(self, task_id: TaskId, attempt: int) -> int | None:
-        inspected = await self._running(task_id, attempt)
-        return await asyncio.to_thread(writes.written_bytes, inspected)
+        return await self._writes.written_bytes(task_id, attempt)
 
     async def has_changed_data(self, task_id: TaskId, attempt: int, within_ms: int) -> bool | None:
-        inspected = await self._running(task_id, attempt)
-        since_ns = time.time_ns() - within_ms * 1_000_000
-        return await asyncio.to_thread(writes.has_changed_since, inspected, since_ns)
-
-    async def _running(self, task_id: TaskId, attempt: int) -> Raw:
-        labels = self._labels
-        return await self._engine.call(lambda c: containers.running(c, labels, task_id, attempt))
+        return await self._writes.has_changed_data(task_id, attempt, within_ms)
 
     def report_pulls(self, on_pulled: Callable[[ImagePulled], None]) -> None:
         """Register a callback for completed image pulls. See cube.ports.images.ImageStore."""

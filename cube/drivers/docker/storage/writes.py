@@ -1,21 +1,46 @@
-"""Implement cube.ports.volumes.WriteInspector for an engine on this host. The functions block."""
+"""See what a container writes, if its engine is on this host. The functions block."""
 
+import asyncio
 import contextlib
 import os
 import stat
 import time
+from collections.abc import Callable
 
 import psutil
 
+from cube.drivers.docker import containers
 from cube.drivers.docker.cgroups import cgroup_directories
-from cube.drivers.docker.labels import Raw
+from cube.drivers.docker.engine.engine import Engine
+from cube.drivers.docker.labels import NodeLabels, Raw
 from cube.host.trees import DIRECTORY, walk
+from cube.model.ids import TaskId
 from cube.model.storage.volumes import is_common_host_path
 
 WALK_S_MAX = 20  # for all of a container's mounts
 
 
-def written_bytes(inspected: Raw) -> int | None:
+class Writes:
+    """The implementation of cube.ports.volumes.WriteInspector."""
+
+    def __init__(self, engine: Callable[[], Engine], labels: NodeLabels) -> None:
+        self._engine = engine
+        self._labels = labels
+
+    async def written_bytes(self, task_id: TaskId, attempt: int) -> int | None:
+        return await asyncio.to_thread(_written_bytes, await self._running(task_id, attempt))
+
+    async def has_changed_data(self, task_id: TaskId, attempt: int, within_ms: int) -> bool | None:
+        inspected = await self._running(task_id, attempt)
+        since_ns = time.time_ns() - within_ms * 1_000_000
+        return await asyncio.to_thread(has_changed_since, inspected, since_ns)
+
+    async def _running(self, task_id: TaskId, attempt: int) -> Raw:
+        labels = self._labels
+        return await self._engine().call(lambda c: containers.running(c, labels, task_id, attempt))
+
+
+def _written_bytes(inspected: Raw) -> int | None:
     """Return how much a container's program and its children have written to any disk.
 
     Health checks are not its children. Unlike the counters of cgroup v1, these include writes that

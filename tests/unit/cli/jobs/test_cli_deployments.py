@@ -16,7 +16,7 @@ from cube.cli.waiting.rollout import Watch
 from cube.model.views.jobs import DeploymentGroupView, DeploymentView, GroupCounts, JobView
 from cube.model.views.tasks import TaskView
 from tests.fakes.clock import FakeTime
-from tests.support.cli.deployments import JOB
+from tests.support.cli.deployments import JOB, task
 
 SERVING_JOB = msgspec.structs.replace(
     JOB, groups={"g": GroupCounts(1)}, spec={"groups": {"g": {"update": {"min_healthy": 10.0}}}}
@@ -63,38 +63,6 @@ class Agent:
 @pytest.fixture(autouse=True)
 def no_pause(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rollout, "POLL_S", 0)
-
-
-def task(id_: str, **changes: Any) -> TaskView:
-    found = TaskView(
-        id=id_,
-        name="j.g.0",
-        job="j",
-        group="g",
-        slot=0,
-        version=2,
-        attempt=1,
-        node_id="a",
-        node_name="n1",
-        state="running",
-        desired="run",
-        health=None,
-        driver="process",
-        image=None,
-        handle="1",
-        address="127.0.0.1",
-        ports={},
-        restarts=0,
-        exit_code=None,
-        oom_killed=False,
-        reason="",
-        message="",
-        created_at=None,
-        started_at=None,
-        finished_at=None,
-        history=(),
-    )
-    return msgspec.structs.replace(found, **changes)
 
 
 def watch(agent: Agent, job: JobView = JOB) -> Watch:

@@ -19,9 +19,9 @@ from cube.model.spelling import COMPOSE_FILE
 from tests.fakes.clock import FakeTime
 from tests.fakes.scheduler_cluster import Cluster, web
 from tests.fakes.served import served
+from tests.support.cli.deployments import task
 from tests.support.command_line import Done, cube
 from tests.support.waiting import until
-from tests.unit.cli.jobs.test_cli_deployments import task
 
 CHECKED = {
     "checks": (
