@@ -44,6 +44,7 @@ _SLOW_FILES = (
     "tests/unit/worker/core/test_worker_lifecycle.py",
     "tests/unit/worker/core/test_worker_outages.py",
     "tests/unit/scheduler/test_ordinary_days.py",
+    "tests/unit/scheduler/test_releases.py",
     "tests/unit/scheduler/test_crash_loops.py",
     "tests/unit/sites/test_record_loop.py",
     "tests/unit/sites/test_floating_address.py",
