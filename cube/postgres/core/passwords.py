@@ -16,13 +16,15 @@ from urllib.parse import unquote
 from cube.data.deploys.database_accounts import Login, Value, logins_of, rotated_logins
 from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.ids import TaskId
-from cube.model.job import SecretRef
+from cube.model.job import PortSpec, SecretRef
 from cube.model.network.addressing import MeshKind, task_address
 from cube.model.storage.stored_values import StoredKind, StoredRef, refs_in_tasks
 from cube.model.storage.volumes import AccountKind
 from cube.model.task import Task
 
 POSTGRES_PORT = 5432
+# A task that is open to strangers at any other port may be a relay to the database.
+WEB_PORTS = frozenset({80, 443, 3000, 4000, 5000, 8000, 8080, 8443})
 SHORT_ID_CHARS = 12  # an engine's own networks resolve this much of a container's id
 
 Read = Callable[[str, int], str]  # see StoredValues.text_of
@@ -141,11 +143,16 @@ class _Account:
         # Connections from these addresses may come from somebody who was not given the password.
         is_shared = any(group.partner == task.group for group in spec.groups.values())
         ports = spec.groups[task.group].ports.values()
-        if is_shared or any(POSTGRES_PORT in (one.target, one.host, one.publish) for one in ports):
+        if is_shared or any(map(_may_relay, ports)):
             return ""
         if task.number and node.number:
             return task_address(self._state.settings.network.range, node.number, task.number)
         return task.handle[:SHORT_ID_CHARS] if node.facts.mesh.kind is MeshKind.ENGINE else ""
+
+
+def _may_relay(port: PortSpec) -> bool:
+    is_public = bool(port.publish or port.host or port.any_host)
+    return port.service_number == POSTGRES_PORT or (is_public and port.target not in WEB_PORTS)
 
 
 def _values(entry: JobVersion, name: str) -> Iterator[tuple[str, Value]]:

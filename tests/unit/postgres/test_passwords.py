@@ -72,6 +72,8 @@ def test_address_that_others_can_connect_from_is_not_admitted() -> None:
         return services(
             password,
             relay=client(password, ports=["5432:5432"]),
+            tunnel=client(password, ports=["15432:7000"]),
+            direct=client(password, ports=["8081:8000"]),
             shared=client(password),
             sidecar=service("vpn", network_mode="service:shared"),
         )
@@ -83,7 +85,10 @@ def test_address_that_others_can_connect_from_is_not_admitted() -> None:
     network = replace(cluster.state.settings.network, range="10.212.0.0/14")
     state = replace(cluster.state, settings=replace(cluster.state.settings, network=network))
     cluster.state = replace(state, tasks=state.tasks.update(tasks), nodes=state.nodes.update(nodes))
-    assert {tasks[one.task_id].group for one in wanted(cluster).clients if one.host} == {"web"}
+    assert {tasks[one.task_id].group for one in wanted(cluster).clients if one.host} == {
+        "web",
+        "direct",
+    }
 
 
 def test_server_keeps_the_password_that_all_its_clients_still_have() -> None:
