@@ -405,5 +405,6 @@ def _explained_state(task: TaskView) -> str:
 def _why(task: TaskView) -> str:
     has_useful_message = task.state in ("pending", "preparing", "failed", "rejected", "lost")
     if has_useful_message or task.health == "unhealthy" or task.reason == PORT_CLOSED:
-        return f": {clean(task.message or task.reason)}" if task.message or task.reason else ""
+        text = " ".join((task.message or task.reason).split())  # a check may print several lines
+        return f": {clean(text)}" if text else ""
     return ""
