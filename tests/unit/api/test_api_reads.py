@@ -69,7 +69,7 @@ async def test_task_node_and_job_responses_have_the_documented_fields() -> None:
         assert set(job) == {
             "name", "type", "version", "status", "spec", "groups", "created_at", "modified_index",
             "format", "digests", "next_run_at", "runs", "origin", "edits", "cluster_images",
-            "services",
+            "services", "replaced_digests",
             "preview", "schedules",
         }  # fmt: skip
         assert job["status"] == "running" and job["spec"]["groups"]["web"]["count"] == 1

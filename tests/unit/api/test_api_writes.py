@@ -49,6 +49,7 @@ async def test_submitting_a_job_creates_it_and_resubmitting_updates_it_only_if_c
         assert created == {
             "name": "hello", "version": 1, "changed": True, "deployment_id": "hello.v1",
             "index": api.world.state.index, "warnings": [], "operation_id": None, "known_notes": [],
+            "data_advice": "",
         }  # fmt: skip
         again = await submit(api, 200)
         assert (again["version"], again["changed"]) == (1, False)

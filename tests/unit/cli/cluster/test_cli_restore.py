@@ -21,7 +21,7 @@ from cube.model.dns import DnsSettings
 from cube.model.encoding.saved_state import signed
 from cube.model.errors import TooOld
 from cube.model.ids import ClusterId, JobId
-from cube.model.levels import LEVEL, OLDEST_LEVEL
+from cube.model.levels import LEVEL, LEVEL_0_7, OLDEST_LEVEL
 from cube.model.network.addressing import NetworkSettings
 from cube.model.network.ingress import IngressSettings
 from cube.model.security.trust import NodeKeys, TokenRole, parse_api_token, secret_matches
@@ -135,7 +135,7 @@ def test_drill_has_a_closed_network_at_a_level_that_supports_it(tmp_path: Path, 
     options = ("--data-dir", tmp_path / "data", "--keys", keys_file(tmp_path / "k"), "--insecure")
     assert "network_outbound=on" in cube_alone("cluster", "restore", file, *options, "--drill").err
     state = restored_state(tmp_path / "data")[1]
-    assert (state.settings.network.is_closed, state.level) == (True, LEVEL)
+    assert (state.settings.network.is_closed, state.level) == (True, max(level, LEVEL_0_7))
 
 
 def test_real_restore_has_a_way_out_even_if_a_drill_saved_the_state(tmp_path: Path) -> None:
