@@ -9,6 +9,7 @@ from typing import Self
 
 import msgspec
 
+from cube.data.deploys.database_accounts import rotated_logins
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.deployment import DeploymentAction, DeploymentStatus, DeploymentStep
@@ -18,6 +19,7 @@ from cube.model.job import JobType
 from cube.model.lifecycle import Desired, Health, NodeStatus, TaskState
 from cube.model.next_images import wanted_pull
 from cube.model.outcome import Done, Outcome, PlanApplied
+from cube.model.servers import PasswordStatus, RecordServer
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
     FailureCode,
@@ -123,7 +125,7 @@ class Simulation:
                 return
             if self._simulate_reports() or moved or self._move_volumes():
                 continue
-            if self._simulate_pulls(job_ids):
+            if self._simulate_pulls(job_ids) or self._set_passwords(job_ids):
                 continue
             if to_completion and self._complete_one_shots(job_ids):
                 continue
@@ -298,6 +300,20 @@ class Simulation:
             ):
                 return True
         return False
+
+    def _set_passwords(self, job_ids: list[JobId]) -> bool:
+        """Give the running servers their rotated passwords. Return True if any lacked one."""
+        servers = [
+            task
+            for job_id in job_ids
+            if job_id in self.state.volumes
+            for task in self.state.tasks_of_job(job_id)
+            if task.live and task.is_up and task.password is None
+            if rotated_logins(self.state, task)
+        ]
+        for task in servers:
+            self.do(RecordServer(task.id, PasswordStatus.SET))
+        return bool(servers)
 
     def _complete_one_shots(self, job_ids: list[JobId]) -> bool:
         """Complete the running migrations and hooks. Return True if there were any."""

@@ -5,12 +5,13 @@ from msgspec.structs import replace
 
 from cube.api.server_findings import server_findings
 from cube.data.deploys.database_accounts import rotated_logins
+from cube.manager.host_loss import HostLoss
 from cube.model import commands as c
 from cube.model.deployment import DeploymentStatus
 from cube.model.levels import LEVEL_0_7
 from cube.model.servers import PasswordStatus, RecordServer
 from cube.postgres.core.passwords import Wanted, wanted_accounts
-from tests.support.compose_cluster import ComposeCluster, Tree, service
+from tests.support.compose_cluster import VOTERS, ComposeCluster, Tree, service
 from tests.support.volumes.database_servers import (
     client,
     replace_server,
@@ -34,6 +35,15 @@ def test_password_that_no_deploy_has_changed_is_left_alone() -> None:
     changed = services("first")
     changed["db"]["environment"]["TZ"] = "UTC"
     assert not rotated_logins(cluster.state, replace_server(cluster, changed))
+
+
+def test_plan_of_a_rotation_expects_the_password_to_be_set() -> None:
+    cluster = with_data(services("first"))
+    simulation = HostLoss(cluster.state, cluster.now_ms, VOTERS)
+    simulation.do(cluster.command(services("second")))
+    simulation.run([cluster.shop.id], to_completion=True)
+    tasks = simulation.state.tasks_of_job(cluster.shop.id)
+    assert {task.group: task.version for task in tasks if task.live} == {"db": 2, "web": 2}
 
 
 def test_password_is_left_alone_below_its_feature_level() -> None:
