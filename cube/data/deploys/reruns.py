@@ -27,6 +27,7 @@ def has_failed(job: Job, tasks: Iterable[Task]) -> bool:
         is_down(group, task)
         for (name, slot), task in newest.items()
         if (group := job.spec.groups.get(name))
+        if job.same_container(name, task.version, job.version)
         if (slot < group.count or job.spec.is_everywhere(group))
     )
 

@@ -208,6 +208,18 @@ def test_each_deploy_of_a_failed_release_is_attempted(failing, start):
     in_project(scenario)
 
 
+def test_rolled_back_deploy_leaves_no_failure_for_the_old_file_to_attempt():
+    async def scenario(project):
+        for version in (1, 2, 1):
+            services = with_migration(version)
+            services["migrate"]["environment"] |= FAILS if version == 2 else {}
+            project.deploy(**services)
+            await project.watch(30)
+        assert project.statuses == ["successful", "rolled_back", "successful"]
+
+    in_project(scenario)
+
+
 def test_deploying_the_same_file_starts_only_the_replica_that_has_ended():
     async def scenario(project):
         web = versioned(1, restart="no", deploy={"replicas": 2})
