@@ -19,7 +19,15 @@ from cube.data.volumes.claims import volume_reference
 from cube.data.volumes.sets import VolumeSet
 from cube.model.cluster import TIME_OFF_MS, ClusterState, Job
 from cube.model.storage.operations import OperationStep, VolumeData
-from cube.model.storage.requests import StartBackup, StartImport, StartRestore, StartUndo, new_name
+from cube.model.storage.requests import (
+    StartBackup,
+    StartFailover,
+    StartImport,
+    StartMove,
+    StartRestore,
+    StartUndo,
+    new_name,
+)
 from cube.model.task import CommitReading, Task
 from cube.model.units import format_time
 from cube.postgres.core.archive import WINDOW_MS
@@ -150,10 +158,18 @@ def _reachable_ms(state: ClusterState, volume_set: VolumeSet, at_ms: int) -> int
 
     Data that has been replaced has no archive until its next backup has ended.
     """
+    key = volume_set.key
     for operation in reversed(state.storage.operations):
         request = operation.request
-        is_done = operation.step is OperationStep.DONE and operation.step_at_ms <= at_ms
-        if not is_done or new_name(request) or not operation.uses(*volume_set.key):
+        if (
+            operation.step is not OperationStep.DONE
+            or new_name(request)
+            or not operation.uses(*key)
+        ):
+            continue
+        if isinstance(request, StartMove | StartFailover):
+            key = request.key  # the earlier operations name the node that the data came from
+        if operation.step_at_ms > at_ms:
             continue
         if isinstance(request, StartBackup):
             break

@@ -162,11 +162,13 @@ def has_failed_once(task: Task) -> bool:
 
 def _must_publish(job: Job, tasks: Sequence[Task]) -> bool:
     """Return True if the deployment has yet to try to replace the files of the slot's last task."""
-    last = next(task for task in reversed(tasks) if not is_undone(task))
+    last = tasks[-1]
     if job.deployment is None or not job.deployment.is_open:
         return False
     if not publishes_files(job.spec, last.group):
         return False
+    if is_undone(last):
+        return True  # a restore of the database alone leaves its files in place
     if completed_by_itself(last):
         return not job.same_but_restarted(last.group, last.version, job.version)
     return last.version != job.version or not has_failed_once(last)
