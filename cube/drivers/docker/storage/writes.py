@@ -50,10 +50,13 @@ def _written_bytes(inspected: Raw) -> int | None:
         return None  # the pid is another host's
     try:
         program = psutil.Process(inspected["State"]["Pid"])
-        processes = [program, *program.children(recursive=True)]
-        return sum(process.io_counters().write_bytes for process in processes)
+        total_bytes = program.io_counters().write_bytes
+        for child in program.children(recursive=True):
+            with contextlib.suppress(psutil.NoSuchProcess):  # its parent inherits its count
+                total_bytes += child.io_counters().write_bytes
     except psutil.Error:
         return None
+    return total_bytes
 
 
 def has_changed_since(inspected: Raw, since_ns: int) -> bool | None:
