@@ -1,4 +1,4 @@
-"""What a node has learned about the database server in one of its tasks."""
+"""A node's reports about the database server in one of its tasks."""
 
 import enum
 

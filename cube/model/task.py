@@ -80,7 +80,7 @@ class Saving(enum.StrEnum):
 
 
 class CommitReading(msgspec.Struct, frozen=True, gc=False):
-    """What the PostgreSQL server in a volume showed after a migration had ended.
+    """A reading of the PostgreSQL server in a volume, taken after a migration has ended.
 
     `is_unchanged` is True if nobody had committed a write since the migration's start.
     `clock_behind_ms` is how far the server's clock lagged cluster time at most, if that is known.

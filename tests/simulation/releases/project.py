@@ -26,7 +26,7 @@ UPGRADE_S = 70  # see Build.UPGRADES_SLOWLY
 
 
 class Build(enum.Enum):
-    """What is special about a build. A repair is a row in the database with the build's number."""
+    """The kinds of build. A repair is a row in the database with the build's number."""
 
     GOOD = "a good build"
     CRASHES = "a build that crashes"

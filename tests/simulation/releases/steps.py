@@ -27,7 +27,7 @@ class Action(enum.Enum):
 
 @dataclasses.dataclass(frozen=True)
 class Outcome:
-    """What runs after a step. Visitors get the static files of the same release."""
+    """The result of a step. Visitors get the static files of the same release."""
 
     release: Release
     schema: int

@@ -299,7 +299,7 @@ def test_deadline_is_that_of_the_service_that_is_not_healthy(slow, status):
 
 
 class Disk:
-    """What a node sees of a new task's writes, and of the changes to its volume."""
+    """A fake view of a new task's writes, and of the changes to its volume."""
 
     def __init__(self, project, *, task_writes, volume_changes):
         self.task_writes = task_writes
