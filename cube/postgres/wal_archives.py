@@ -41,7 +41,7 @@ MEMORY_BYTES_MAX = 2 * archive.PIECE_BYTES
 # Copy up to $2 bytes of each of the files $3... in the directory $1. Only their contents leave the
 # task's volume. The server reuses its oldest file first, so that must still exist afterwards.
 _STAGE = f"""
-cd "$1" || exit
+rm -f {_WAL}/* && cd "$1" || exit
 bytes_max=$2
 shift 2
 require() {{ [ -e "$1" ] || {{ echo 'the server has already removed the WAL' >&2; exit 1; }}; }}
@@ -78,8 +78,13 @@ class NodeArchives:
     @contextlib.asynccontextmanager
     async def _store(self, name: str) -> AsyncIterator[_Store]:
         # Without a cache, restic would download an index file for every earlier upload each time.
-        async with self.databases.staging().empty() as cache:
-            yield _Store(self, name, ToolMount(cache, SCRATCH.lstrip("/"), True, parent=""))
+        staging = self.databases.staging()
+        async with staging.empty() as cache, staging.empty(memory_bytes=MEMORY_BYTES_MAX) as memory:
+            # Docker does not flush a volume's options, and cannot start if a power cut tears them.
+            mounts = (ToolMount(cache, "data"),)
+            flush = Tool(purpose=Purpose.FLUSH, argv=("sync", "-f", _DATA), mounts=mounts)
+            await self.databases.toolbox().run(flush, timeout_s=UPLOAD_TIMEOUT_S)
+            yield _Store(self, name, ToolMount(cache, SCRATCH.lstrip("/"), True, parent=""), memory)
 
     async def _start_backup(self, name: str) -> bool:
         node_id = self.databases.node.id
@@ -196,10 +201,11 @@ def _users(state: ClusterState, request: StartRestore, name: str) -> Iterator[tu
 class _Store:
     """The implementation of cube.postgres.archive_loop.WalStore."""
 
-    def __init__(self, archives: NodeArchives, name: str, cache: ToolMount) -> None:
+    def __init__(self, archives: NodeArchives, name: str, cache: ToolMount, memory: str) -> None:
         self._repository = archives.repository
         self._name = name
         self._cache = cache
+        self._memory = memory  # a Docker volume
         self._databases = databases = archives.databases
         self._volume = databases.node.state.storage.data_of(databases.node.id, name).engine_name
         self._path = ""  # of the data directory in the volume
@@ -247,10 +253,11 @@ class _Store:
         """Yield a Docker volume with copies of these files in pg_wal, which no task can change."""
         databases = self._databases
         size_bytes = len(files) * self._segment_bytes
-        memory_bytes = size_bytes if size_bytes <= MEMORY_BYTES_MAX else 0
-        if not memory_bytes:
-            await check_space(databases.disk(), size_bytes)
-        async with databases.staging().empty(memory_bytes=memory_bytes) as volume:
+        async with contextlib.AsyncExitStack() as stack:
+            volume = self._memory
+            if size_bytes > MEMORY_BYTES_MAX:
+                await check_space(databases.disk(), size_bytes)
+                volume = await stack.enter_async_context(databases.staging().empty())
             mounts = ToolMount(self._volume, "data"), ToolMount(volume, "wal", is_writable=True)
             async with open_shell(databases.toolbox(), Purpose.STAGE_WAL, mounts, ()) as shell:
                 arguments = f"{_DATA}/{self._path}/pg_wal", str(self._segment_bytes), *files

@@ -4,7 +4,7 @@ import asyncio
 import json
 import os
 from pathlib import Path
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
@@ -44,15 +44,16 @@ def plant_wal(directory: Path) -> list[str]:
     return ["01", "02", "03", "04"]
 
 
-async def upload(node: BackupRig, restic: Restic, volume: str, files: list[str]) -> None:
+async def upload(node: BackupRig, restic: Restic, volume: str, *pieces: list[str]) -> None:
     databases = Mock(toolbox=lambda: node.toolbox, disk=lambda: node.disk)
     databases.staging = lambda: node.staging
     databases.node.state.storage.data_of.return_value.engine_name = volume
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(wal_archives, "_owner_tag", lambda *_: "owner")
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(wal_archives, "_owner_tag", lambda *_: "owner")
         async with wal_archives.NodeArchives(databases, lambda: restic)._store("db") as store:
             store._segment_bytes = SEGMENT_BYTES
-            await store.upload(PIECE, files)
+            for files in pieces:
+                await store.upload(PIECE, files)
 
 
 @pytest.mark.parametrize("is_backlog", [False, True])
@@ -71,6 +72,20 @@ async def test_upload_stores_only_regular_files_and_needs_disk_space_only_for_a_
     _, *entries = map(json.loads, (await restic.run("ls", "--json", "latest")).splitlines())
     assert [(entry["path"], entry.get("size")) for entry in entries] == [("/01", SEGMENT_BYTES)]
     assert await node.disk.names() == [volume]
+
+
+async def test_later_upload_creates_no_volume_and_stores_only_its_own_files(
+    node: BackupRig, restic: Restic
+) -> None:
+    """A power cut may tear the options of a new volume, and Docker then refuses to start."""
+    volume = await node.new_volume()
+    plant_wal(node.path(volume) / "pg_wal")
+    (node.path(volume) / "pg_wal/05").write_text("wal")
+    with patch.object(node.staging, "empty", wraps=node.staging.empty) as empty:
+        await upload(node, restic, volume, ["01"], ["05"])
+    assert sum("memory_bytes" in call.kwargs for call in empty.call_args_list) == 1
+    _, *entries = map(json.loads, (await restic.run("ls", "--json", "latest")).splitlines())
+    assert [entry["path"] for entry in entries] == ["/05"]
 
 
 async def test_upload_fails_when_the_server_has_removed_a_file(
