@@ -31,7 +31,7 @@ from cube.model.storage.requests import (
 from cube.model.task import CommitReading, Task
 from cube.model.units import format_time
 from cube.postgres.core.archive import WINDOW_MS
-from cube.scheduler.restart import has_run_once
+from cube.scheduler.completions import has_run_once
 
 READING_WAIT_MS = 5_000  # how long after a migration's end an answer may wait for its readings
 
@@ -217,6 +217,6 @@ def rewind_warnings(state: ClusterState, job: Job, effect: Rewind) -> Iterator[s
             )
         else:
             yield (
-                f"the changes that {job.name}/{name} has made since then are undone, and services "
-                "that depend on it restart"
+                f"any changes that {job.name}/{name} has made to this data since then are undone, "
+                "and services that depend on it restart"
             )

@@ -34,6 +34,7 @@ from cube.model.job import GroupSpec, JobType
 from cube.model.lifecycle import PARTITIONED, Desired, Health, TaskState
 from cube.model.reasons import DATA_REPLACED, StopReason, TaskReason
 from cube.model.task import Task
+from cube.scheduler.completions import completed_by_itself, has_run_once
 from cube.scheduler.failures import (
     FAILED_STATES,
     FLAP_FAILURES_MIN,
@@ -43,7 +44,7 @@ from cube.scheduler.failures import (
     is_failure,
     last_run_ms,
 )
-from cube.scheduler.restart import Next, completed_by_itself, has_quit, has_run_once, slot_history
+from cube.scheduler.restart import Next, has_quit, slot_history
 from cube.sites.core.failing_sites import failing_groups
 
 EMPTY_SLOTS_MAX = 50  # a job with more is trimmed before it is examined

@@ -23,8 +23,9 @@ from cube.model.task import Task
 from cube.model.task_ids import JobTaskIds
 from cube.model.views.jobs import GroupCounts
 from cube.scheduler import dependencies, filters
+from cube.scheduler.completions import up_to_date
 from cube.scheduler.precheck import tally_if_one_task_per_slot
-from cube.scheduler.restart import Next, has_quit, slot_history, up_to_date
+from cube.scheduler.restart import Next, has_quit, slot_history
 
 SUMMARIES_MAX = 2_000  # maximum number of jobs whose summaries are cached
 # maximum number of jobs whose slots are cached; clients rarely watch more jobs at once

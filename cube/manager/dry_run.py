@@ -17,7 +17,7 @@ from cube.model.ids import JobId
 from cube.model.levels import usable
 from cube.model.outcome import JobAccepted, Rejected, RejectReason
 from cube.model.task import Task
-from cube.scheduler.restart import completed_by_itself
+from cube.scheduler.completions import completed_by_itself
 from cube.scheduler.why.explain import explain, explain_job
 
 NEW_JOB = JobId("dry-run")  # cannot collide with a real job id, since those are random

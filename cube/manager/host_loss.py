@@ -45,10 +45,10 @@ from cube.model.storage.requests import OperationKind
 from cube.model.storage.standbys import RecordStandbyRound, Standby, StandbyCopy
 from cube.model.storage.streams import RecordStream, StreamStep
 from cube.model.task import Task
+from cube.scheduler.completions import is_undone
 from cube.scheduler.failovers import failover_outlook, next_step
 from cube.scheduler.liveness import BRAKE_WINDOW_MS, NODE_GRACE_MS, is_mass_failure
 from cube.scheduler.reconcile import reconcile
-from cube.scheduler.restart import is_undone
 from cube.scheduler.standbys import next_change
 from cube.scheduler.work import WaitCause
 

@@ -28,11 +28,11 @@ from cube.model.storage.operations import (
 )
 from cube.model.storage.requests import OperationKind, StartVolumeOperation
 from cube.model.task import Task
+from cube.scheduler.completions import up_to_date
 from cube.scheduler.move_targets import running_batch_task
 from cube.scheduler.plan import Scheduler
 from cube.scheduler.precheck import draining_nodes
 from cube.scheduler.reconcile import reconcile
-from cube.scheduler.restart import up_to_date
 from cube.scheduler.volume_drains import possible_moves
 from cube.scheduler.work import WaitCause
 from cube.statemachine.apply import apply

@@ -19,6 +19,7 @@ from cube.model.units import whole_number
 
 # number of deployments retained per job, which equals the number of versions retained
 DEPLOYMENTS_MAX = 10
+FAILED_MANUALLY = "failed manually"  # the message of a deployment that a user has given up
 
 
 class DeploymentStatus(enum.StrEnum):

@@ -18,9 +18,9 @@ from cube.model.spelling import Spelling
 from cube.model.task import Task
 from cube.model.task_ids import JobTaskIds
 from cube.scheduler import filters
+from cube.scheduler.completions import completed_by_itself, has_run_once, up_to_date
 from cube.scheduler.failures import FAILED_STATES, status_message
 from cube.scheduler.ports import WARNINGS_MAX
-from cube.scheduler.restart import completed_by_itself, has_run_once, up_to_date
 
 CACHED_JOBS_MAX = 16  # number of jobs whose tasks are cached by group
 

@@ -20,17 +20,13 @@ from cube.model.task import Task
 from cube.model.units import format_duration
 from cube.scheduler import dependencies, filters
 from cube.scheduler.closed_ports import misdirected
+from cube.scheduler.completions import completed_by_itself, has_failed_once, up_to_date
 from cube.scheduler.failures import FAILED_STATES, crash_loop_ms, failures_of, status_message
 from cube.scheduler.group_pass import GroupPass
 from cube.scheduler.handover import Writers
 from cube.scheduler.pulls import awaited_pulls
 from cube.scheduler.removed_groups import has_place
-from cube.scheduler.restart import (
-    REJECTING_NODES_MAX,
-    completed_by_itself,
-    has_failed_once,
-    up_to_date,
-)
+from cube.scheduler.restart import REJECTING_NODES_MAX
 from cube.scheduler.watch import mounts_data
 from cube.scheduler.work import WaitCause, WorkDraft
 

@@ -17,7 +17,7 @@ from cube.model.lifecycle import LOOP_CRASHES_MIN, NO_FAILURES, TaskState
 from cube.model.reasons import OOM_KILLED, TaskReason, task_reason_of
 from cube.model.task import HistoryEntry, Task
 from cube.model.units import format_duration
-from cube.scheduler.restart import up_to_date
+from cube.scheduler.completions import up_to_date
 
 FAILED_STATES = frozenset({TaskState.FAILED, TaskState.REJECTED})
 # A group avoids a node after failing on it this many times within `FAILING_WINDOW_MS` (as in Docker

@@ -16,17 +16,11 @@ from cube.model.reasons import StopReason, stop_reason_of
 from cube.model.storage.volumes import volumes_of
 from cube.model.task import Task
 from cube.scheduler import cron, dependencies, pacing, peers, rollout, singleton
+from cube.scheduler.completions import is_optional, up_to_date
 from cube.scheduler.failures import last_resorts
 from cube.scheduler.misplaced import MisplacedTasks
 from cube.scheduler.removed_groups import has_place
-from cube.scheduler.restart import (
-    Next,
-    SlotHistory,
-    awaiting_address,
-    is_optional,
-    slot_history,
-    up_to_date,
-)
+from cube.scheduler.restart import Next, SlotHistory, awaiting_address, slot_history
 from cube.scheduler.rollout import Backlog, StepAction
 from cube.scheduler.slots import Slot, reap_surplus
 from cube.scheduler.watch import GroupWatch

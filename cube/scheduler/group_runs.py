@@ -9,9 +9,9 @@ from cube.model.cron_runs import RunStatus
 from cube.model.reasons import StopReason
 from cube.model.task import Task
 from cube.scheduler import cron, dependencies
+from cube.scheduler.completions import completed_by_itself
 from cube.scheduler.locality import format_locations, local_volumes
 from cube.scheduler.one_offs import node_for, reconcile_one_off
-from cube.scheduler.restart import completed_by_itself
 from cube.scheduler.work import WorkDraft
 
 WAITING_POLL_MS = 2_000  # what a run waits for concerns other jobs, so no event wakes it

@@ -24,8 +24,8 @@ from cube.model.storage.requests import OperationKind
 from cube.model.storage.volumes import Volume
 from cube.model.task import Task
 from cube.scheduler import filters
+from cube.scheduler.completions import up_to_date
 from cube.scheduler.locality import local_volumes
-from cube.scheduler.restart import up_to_date
 from cube.scheduler.rollout import settled_at_ms
 from cube.scheduler.work import Member, Peers, WaitCause, Waiting, WorkDraft
 

@@ -16,6 +16,7 @@ from cube.model.previews import room_for
 from cube.model.reasons import StopReason
 from cube.model.task import Task
 from cube.scheduler import cron, filters, peers, removed_groups, rollout
+from cube.scheduler.completions import up_to_date
 from cube.scheduler.deployments import evaluate_deployment
 from cube.scheduler.failures import last_resorts
 from cube.scheduler.group_pass import NEW, GroupPass, Vacancy, count_by_node, placed_reason
@@ -25,7 +26,6 @@ from cube.scheduler.low_disks import stay_on_low_disks
 from cube.scheduler.one_offs import reconcile_one_off
 from cube.scheduler.projects import pin_to_project
 from cube.scheduler.pulls import wait_for_images
-from cube.scheduler.restart import up_to_date
 from cube.scheduler.restores import wait_for_restore
 from cube.scheduler.slots import Slot, reap_surplus, reap_unwanted_slot, slots_of
 from cube.scheduler.volume_drains import spare_moving_tasks

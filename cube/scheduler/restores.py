@@ -12,7 +12,7 @@ from cube.model.storage.operations import OperationStep
 from cube.model.storage.requests import StartImport, StartRestore, StartUndo, new_name
 from cube.model.task import Task
 from cube.scheduler import dependencies
-from cube.scheduler.restart import completed_by_itself, has_run_once, is_undone
+from cube.scheduler.completions import completed_by_itself, has_run_once, is_undone
 from cube.scheduler.work import WaitCause, Waiting, WorkDraft
 
 

@@ -6,8 +6,8 @@ A crash loop must not grow the cluster state or fill the nodes' disks.
 from collections.abc import Sequence
 
 from cube.model.task import Task
+from cube.scheduler.completions import completed_by_itself, is_undone
 from cube.scheduler.failures import FAILING_WINDOW_MS, failed_since
-from cube.scheduler.restart import completed_by_itself, is_undone
 from cube.scheduler.work import WorkDraft
 
 # keep enough failed tasks to detect two failing nodes, with five failures on each

@@ -22,10 +22,10 @@ from cube.model.resources import NOTHING, Resources
 from cube.model.storage.volumes import Volume
 from cube.model.task import Task
 from cube.scheduler import filters, rollout
+from cube.scheduler.completions import up_to_date
 from cube.scheduler.locality import local_volumes
 from cube.scheduler.placement.preempt import giving_way
 from cube.scheduler.removed_groups import has_place
-from cube.scheduler.restart import up_to_date
 from cube.scheduler.work import Blocked, Successor, WorkDraft
 
 

@@ -28,7 +28,7 @@ from cube.model.job import GroupSpec, MountType
 from cube.model.lifecycle import Health, TaskState
 from cube.model.reasons import TaskReason
 from cube.model.task import Task
-from cube.scheduler.restart import up_to_date
+from cube.scheduler.completions import up_to_date
 from cube.scheduler.rollout import settled_at_ms
 
 PROVEN_WATCH_MS = 6_000

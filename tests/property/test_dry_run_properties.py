@@ -22,7 +22,7 @@ from cube.model.job import (
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done, JobAccepted
 from cube.model.task import Task
-from cube.scheduler.restart import completed_by_itself
+from cube.scheduler.completions import completed_by_itself
 from cube.scheduler.why.explain import explain
 from tests.support.examples import examples
 from tests.support.properties.dry_run import (

@@ -108,7 +108,7 @@ def account_changes(state: ClusterState, spec: JobSpec, uses: Uses) -> Iterator[
             effect = "clients outside this project will need it too"
             if new.kind is AccountKind.MONGO:
                 effect = "each client is locked out until it has been replaced"
-            yield f"{name} gets {what}; Cube sets it in the server, and {effect}"
+            yield f"{name} gets {what}; Cube sets it in the server while this version runs, and {effect}"
             continue
         command, statement = manual_change(group, old, new)
         yield (

@@ -2,8 +2,8 @@
 
 A tag is shared by all projects and moves with every push, so it does not identify a project's build.
 A deploy that builds an image therefore names it by its digest. One that could have built it, but has
-not, keeps the running image, unless a user has pushed the tag. Other images of the cluster's own store
-follow their tags.
+not, keeps the running image, unless a user has pushed the tag, or it repeats a deploy that has just
+failed. Other images of the cluster's own store follow their tags.
 
 An external image keeps the digest that the job last had for its name, whichever group used it, until
 a deploy looks its tag up. The nodes' own tags therefore matter only for a name that is new to the job.
@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.commands import SubmitJob
+from cube.model.deployment import FAILED_MANUALLY
 from cube.model.images.references import canonical, digest_in
 from cube.model.images.repository import Repositories, is_published, resolve_tag, short
 from cube.model.job import GroupSpec, JobSpec
@@ -97,7 +98,28 @@ def pins_of_deploy(state: ClusterState, body: SubmitJob) -> dict[str, str]:
         for image, digest in body.tags.items()
         if image in followed and digest != last.get(image, LastUse("")).digest
     }
-    return dict(sorted((kept | moved | found).items()))
+    retried = {
+        image: digest
+        for image, digest in failed_pins(state, body.spec).items()
+        if image in _unbuilt_images(body) and resolve_tag(state.repositories, image) == digest
+    }
+    return dict(sorted((kept | moved | found | retried).items()))
+
+
+def failed_pins(state: ClusterState, spec: JobSpec) -> dict[str, str]:
+    """Return the pinned images of the version that Cube has just rolled back, if it had this spec.
+
+    Deploying that spec is another attempt, for example after a repair of the data.
+    """
+    job = state.job_named(spec.name)
+    if job is None or job.deployment is None:
+        return {}
+    version = job.deployment.rolls_back
+    failed = job.entry_of(version)
+    is_given_up = any(
+        one.version == version and one.message == FAILED_MANUALLY for one in job.deployments
+    )
+    return failed.pins if failed and failed.spec == spec and not is_given_up else {}
 
 
 def moved_tags(before: JobVersion, after: JobVersion) -> dict[str, tuple[str, str]]:
@@ -196,14 +218,14 @@ def revived_builds(job: Job, digests: Mapping[str, str]) -> Iterator[str]:
             yield f"{image} ({short(digest)}) is the build of v{version}, which was rolled back"
 
 
-def ignored_builds(
-    repositories: Repositories, body: SubmitJob, newest: JobVersion | None, spelling: Spelling
-) -> Iterator[str]:
+def ignored_builds(state: ClusterState, body: SubmitJob, spelling: Spelling) -> Iterator[str]:
     """Yield a warning for each image that is kept, although a deploy has built it again since."""
-    kept = kept_digests(repositories, body, newest)
+    job = state.job_named(body.spec.name)
+    kept = kept_digests(state.repositories, body, None if job is None else job.versions[-1])
+    chosen = kept | pins_of_deploy(state, body)
     groups = {group.image: name for name, group in sorted(body.spec.groups.items(), reverse=True)}
     for image in sorted(kept.keys() & body.builds.keys()):
-        if resolve_tag(repositories, image) not in ("", kept[image]):
+        if resolve_tag(state.repositories, image) not in ("", chosen[image]):
             yield (
                 f"{spelling.group(groups[image], 'image')}: keeps its image, although {image} now "
                 "names another build; to deploy the code in this directory, add --build"

@@ -24,9 +24,10 @@ def describe_change(job: Job, version: JobVersion) -> str:
     names_by_change: dict[str, list[str]] = {}
     for change, name in _changes(before, version):
         names_by_change.setdefault(change, []).append(job.spelling.service(name))
-    return "; ".join(
+    summary = "; ".join(
         f"{change} {listed(names, NAMES_SHOWN_MAX)}" for change, names in names_by_change.items()
     )
+    return summary or "deployed again"
 
 
 def _changes(before: JobVersion, after: JobVersion) -> Iterator[tuple[str, str]]:

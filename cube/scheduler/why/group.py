@@ -9,8 +9,8 @@ from cube.model.lifecycle import TaskState
 from cube.model.task import Task
 from cube.model.units import plural
 from cube.scheduler.advice import advice
+from cube.scheduler.completions import up_to_date
 from cube.scheduler.failures import FAILED_STATES, failures_of
-from cube.scheduler.restart import up_to_date
 from cube.scheduler.slots import Slot, slots_of
 
 LAST = -1  # special version number that stands for the version of a slot's newest finished task

@@ -17,11 +17,11 @@ from cube.model.reasons import StopReason, TaskReason, task_reason_of
 from cube.model.spelling import Spelling
 from cube.model.task import PULLING, Task
 from cube.model.units import exact_size, listed
+from cube.scheduler.completions import up_to_date
 from cube.scheduler.failures import current_failure, failures_of, flaps, restart_cause
 from cube.scheduler.filters import describe_nodes
 from cube.scheduler.locality import local_volumes
 from cube.scheduler.move_targets import best_target
-from cube.scheduler.restart import up_to_date
 from cube.scheduler.why import empty_slots
 from cube.scheduler.why.group import FAILURES_MAX, GroupView, task_count
 from cube.scheduler.why.volumes import holding_move

@@ -19,6 +19,7 @@ from cube.model import commands as c
 from cube.model.cluster import Job, JobVersion
 from cube.model.deployment import (
     DEPLOYMENTS_MAX,
+    FAILED_MANUALLY,
     Deployment,
     DeploymentAction,
     DeploymentStatus,
@@ -345,7 +346,7 @@ def steer(draft: Draft, body: c.SteerDeployment) -> Outcome:
             resumed = msgspec.structs.replace(deployment, clock_at_ms=draft.now_ms)
             job = _with_status(draft, job, resumed, DeploymentStatus.RUNNING, "")
         case DeploymentAction.FAIL:
-            job = _with_status(draft, job, deployment, DeploymentStatus.FAILED, "failed manually")
+            job = _with_status(draft, job, deployment, DeploymentStatus.FAILED, FAILED_MANUALLY)
             job = _roll_back(draft, job, deployment) or job
     draft.put_job(job, "")
     return Done()

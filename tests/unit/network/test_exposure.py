@@ -15,8 +15,8 @@ from cube.model.ids import NodeId
 from cube.model.job import DockerOptions, GroupSpec, JobSpec, PortSpec, Protocol
 from cube.model.network.addressing import Mesh
 from cube.model.spelling import JOB_FILE
+from cube.scheduler.completions import up_to_date
 from cube.scheduler.ports import warnings
-from cube.scheduler.restart import up_to_date
 from cube.sites.core.proxy_config import SitePlanner
 from tests.fakes.mesh_cluster import MeshCluster, address, container, mesh_facts
 from tests.support.builders import job

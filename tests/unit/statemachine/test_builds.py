@@ -1,5 +1,7 @@
 """Tests that a project runs the image that it built, whatever happens to the image's tag."""
 
+from unittest.mock import patch
+
 import pytest
 
 from cube.data.deploys.image_choice import ignored_builds, pins, revived_builds
@@ -83,8 +85,7 @@ def test_deploy_without_a_build_keeps_the_image_and_its_commit(shop: Shop) -> No
     shop.push(OTHER, is_build=True)  # staging's
     shop.deploy(commit="ccccccc", LOG="debug")
     assert shop.image_and_commit() == (GOOD, "aaaaaaa")
-    newest = shop.state.jobs[JobId("shop")].versions[-1]
-    [warning] = ignored_builds(shop.state.repositories, shop.command(), newest, JOB_FILE)
+    [warning] = ignored_builds(shop.state, shop.command(), JOB_FILE)
     assert "--build" in warning
 
 
@@ -126,6 +127,35 @@ def test_build_of_a_failed_deployment_counts_as_rolled_back(shop: Shop) -> None:
     shop.do(shop.command(BAD))
     shop.do(c.SteerDeployment("shop", 2, DeploymentAction.FAIL))
     assert shop.questions(BAD) != []
+
+
+def fail_a_build(shop: Shop) -> None:
+    shop.push(BAD, is_build=True)
+    shop.do(shop.command(BAD, "bbbbbbb"))
+    with patch.object(shop, "is_broken", lambda task: shop.state.digest_for(task) == BAD):
+        shop.roll()
+    assert shop.image_and_commit() == (GOOD, "aaaaaaa")
+
+
+def test_deploy_without_a_build_attempts_the_build_that_has_just_failed(shop: Shop) -> None:
+    fail_a_build(shop)
+    assert not list(ignored_builds(shop.state, shop.command(), JOB_FILE))
+    shop.deploy()
+    assert shop.image_and_commit() == (BAD, "bbbbbbb")
+
+
+def test_edit_after_a_failed_build_keeps_the_running_image(shop: Shop) -> None:
+    fail_a_build(shop)
+    shop.deploy(LOG="debug")
+    assert shop.image_and_commit() == (GOOD, "aaaaaaa")
+
+
+def test_build_that_a_user_gave_up_is_not_attempted_again(shop: Shop) -> None:
+    shop.push(BAD, is_build=True)
+    shop.do(shop.command(BAD))
+    shop.do(c.SteerDeployment("shop", 2, DeploymentAction.FAIL))
+    shop.deploy()
+    assert shop.image_and_commit() == (GOOD, "aaaaaaa")
 
 
 def test_rollback_of_a_setting_or_of_a_rollback_rejects_no_good_build(shop: Shop) -> None:

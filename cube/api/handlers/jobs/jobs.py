@@ -199,8 +199,7 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
         new_major=_new_major(call),
         trusted_roles=tuple(call.query.get("trust_roles", "").replace(",", " ").split()),
     )
-    running = previous.versions[-1] if previous else None
-    notes = (*notes, *ignored_builds(call.state.repositories, body, running, spelling))
+    notes = (*notes, *ignored_builds(call.state, body, spelling))
     logins.check_job(call, spec, spelling)
     taken = await take_over(call, await find_compose_data(call, spec, project), body)
     proposed = await call.propose(body, data)

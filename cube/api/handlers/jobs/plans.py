@@ -23,7 +23,7 @@ from cube.api.lookup import find_node
 from cube.api.security.viewer_scope import hidden_spec
 from cube.data.deploys.checkout_changes import emptied_variables
 from cube.data.deploys.database_accounts import account_changes
-from cube.data.deploys.image_choice import moved_tags, pins_of_deploy, revived_builds
+from cube.data.deploys.image_choice import failed_pins, moved_tags, pins_of_deploy, revived_builds
 from cube.data.deploys.major_upgrades import image_changes
 from cube.data.recovery.project_backups import risks_of_copy
 from cube.data.volumes.claims import all_volumes, records_named
@@ -170,7 +170,9 @@ async def _rolled_back(call: Call, read: ReadJob) -> tuple[str, ...]:
 def _revived_builds(state: ClusterState, command: commands.SubmitJob) -> tuple[str, ...]:
     if (job := state.job_named(command.spec.name)) is None:
         return ()
-    return tuple(revived_builds(job, pins_of_deploy(state, command)))
+    retried = failed_pins(state, command.spec)
+    untried = pins_of_deploy(state, command).items() - retried.items()
+    return tuple(revived_builds(job, dict(untried)))
 
 
 def _replacement(

@@ -6,7 +6,8 @@ from cube.model.ids import TaskId
 from cube.model.job import JobType, RestartCondition, RestartPolicy
 from cube.model.launch import Observation, RunState
 from cube.model.lifecycle import INTERRUPTED, TaskState
-from cube.scheduler.restart import completed_by_itself, retry_at_ms
+from cube.scheduler.completions import completed_by_itself
+from cube.scheduler.restart import retry_at_ms
 from cube.worker.core.adopt import local_of
 from cube.worker.core.endings import cause_of
 from cube.worker.core.inputs import AssignedTask
