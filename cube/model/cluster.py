@@ -18,7 +18,7 @@ from cube.model.dns import DnsName
 from cube.model.ids import ClusterId, CommandId, JobId, NodeId, TaskId
 from cube.model.images.platforms import Processor, processor_of
 from cube.model.images.references import digest_in
-from cube.model.images.repository import Repository, split_own
+from cube.model.images.repository import Repository, hub_name, split_own
 from cube.model.job import (
     DriverName,
     GroupSpec,
@@ -287,6 +287,7 @@ class JobVersion(msgspec.Struct, frozen=True):
     - `checkout`: the variables and files that a compose file was deployed with, if they are known.
     - `is_rollback`: True if it restores a stable version, whose one-shot groups have already run.
     - `migration_ranks`: the rank of each one-shot group; versions from Cube 0.6 have none.
+    - `level`: the cluster's feature level when the spec was submitted; 0 if it was below 9.
     """
 
     version: int
@@ -310,6 +311,7 @@ class JobVersion(msgspec.Struct, frozen=True):
     commit: str = ""
     notes: tuple[str, ...] = ()
     migration_ranks: dict[str, MigrationRank] = {}
+    level: int = 0
 
     @property
     def pins(self) -> dict[str, str]:
@@ -693,6 +695,11 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
         name = self.repository_of(group.image, digest) if digest else ""
         pushed = self.repositories[name].image(digest) if name else None
         return entry.platforms.get(group.image, ()) if pushed is None else pushed.platforms
+
+    def is_own_name(self, image: str) -> bool:
+        """Return True if the cluster has had such an image, whose name a stranger may own elsewhere."""
+        name = hub_name(image)
+        return bool(name) and (name in self.repositories or name in self.trust.former_images)
 
     def repository_of(self, image: str, digest: str) -> str:
         """Return the name of the cluster's own repository that `image` refers to.

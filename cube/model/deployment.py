@@ -19,7 +19,6 @@ from cube.model.units import whole_number
 
 # number of deployments retained per job, which equals the number of versions retained
 DEPLOYMENTS_MAX = 10
-FAILED_MANUALLY = "failed manually"  # the message of a deployment that a user has given up
 
 
 class DeploymentStatus(enum.StrEnum):
@@ -66,6 +65,7 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     cause: Prose = ""
     resumes: bool = False
     is_confirmed: bool = False
+    is_given_up: bool = False  # a user has failed it
     reconfigures: bool = False
 
     @property

@@ -124,6 +124,7 @@ class MountType(enum.StrEnum):
     FILES = "files"  # see cube.model.storage.bundles
 
 
+PRE_START = "-pre-start-"  # between the names of a service and of its hook's number
 NETWORK_FS_TYPES = ("nfs", "nfs4", "cifs", "smb3", "ceph")
 
 
@@ -417,6 +418,8 @@ class DockerOptions(msgspec.Struct, frozen=True):
     volumes: tuple[str, ...] = ()  # paths that count as VOLUMEs of the image
     metadata: bool = False  # may reach the cloud's metadata (cube.model.network.egress)
     platform: str = ""  # the image's variant to run, in an emulator if necessary
+    log_file_bytes: int = 0  # the limits of the container's log; 0 uses the node's
+    log_files: int = 0
 
 
 class CronSpec(msgspec.Struct, frozen=True):

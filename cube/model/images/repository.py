@@ -10,7 +10,7 @@ from typing import Protocol
 
 import msgspec
 
-from cube.model.images.references import DEFAULT_REGISTRY, PATH_PART, digest_in
+from cube.model.images.references import DEFAULT_REGISTRY, PATH_PART, digest_in, split_registry
 
 REPOSITORY = re.compile(rf"{PATH_PART}(?:/{PATH_PART})*")
 REPOSITORY_CHARS_MAX = 255
@@ -114,6 +114,12 @@ def resolve_tag(repositories: Repositories, image: str) -> str:
     own = None if digest_in(image) else split_own(image)
     repository = None if own is None else repositories.get(own[0])
     return "" if own is None or repository is None else repository.tags.get(own[1], "")
+
+
+def hub_name(image: str) -> str:
+    """Return the repository of an image that names neither a registry nor a digest, or ""."""
+    own = None if digest_in(image) else split_own(image)
+    return own[0] if own and not split_registry(own[0])[0] else ""
 
 
 def is_published(repositories: Repositories, image: str) -> bool:

@@ -61,6 +61,7 @@ class IngressSettings(msgspec.Struct, frozen=True):
     address: str = ""
     dashboard_site: str = ""  # the host name at which the proxies serve the dashboard
     dns: DnsSettings = DnsSettings()
+    balanced: tuple[str, ...] = ()  # names that the user says lead to a balancer of all nodes
 
     @property
     def source(self) -> str:

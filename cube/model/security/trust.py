@@ -127,6 +127,7 @@ class TrustState(msgspec.Struct, frozen=True, kw_only=True):
     # A theft was reported during a rotation, so the thief may have that rotation's keys too. The
     # leader begins another rotation when that one ends.
     is_rotation_due: bool = False
+    former_images: tuple[str, ...] = ()  # emptied repositories; see ClusterState.is_own_name
 
     def __repr__(self) -> str:
         return f"TrustState({len(self.tokens)} tokens, {len(self.gossip_keys)} gossip keys)"

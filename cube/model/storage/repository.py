@@ -108,6 +108,12 @@ def address_error(address: str) -> str:
     return ""
 
 
+def directory_of(address: str) -> str:
+    """Return the path of a repository that is a directory on the hosts, or ""."""
+    path = address.removeprefix("local:")
+    return path if path.startswith("/") else ""
+
+
 def is_credential_key(key: str) -> bool:
     is_rclone = _RCLONE_KEY.fullmatch(key) is not None and not key.endswith(_RCLONE_UNSAFE)
     return is_rclone or key in CREDENTIAL_KEYS

@@ -172,6 +172,7 @@ class SettingsView(msgspec.Struct, frozen=True):
     dashboard_site: str = ""  # the host name of the dashboard; empty if it has none
     network_outbound: bool = True  # False in a drill, whose tasks reach nothing outside the cluster
     losses: dict[str, str] = {}  # by setting: what protected data would lose if it were turned off
+    ingress_balanced: str = ""  # comma-separated names that lead to a load balancer of all nodes
 
 
 class SettingsChanged(msgspec.Struct, frozen=True):

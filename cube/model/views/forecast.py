@@ -33,12 +33,16 @@ class SharedHostView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SiteForecastView(msgspec.Struct, frozen=True):
-    """A site's host name that keeps leading to the lost host. If it `is_down`, it leads nowhere else."""
+    """A site's host name that keeps leading to the lost host. If it `is_down`, it leads nowhere else.
+
+    If it `is_unknown`, Cube cannot tell where it leads.
+    """
 
     name: str
     is_down: bool
     reason: str
     fix: str = ""
+    is_unknown: bool = False
 
 
 class JobForecastView(msgspec.Struct, frozen=True, kw_only=True):
@@ -57,7 +61,7 @@ class JobForecastView(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def survives(self) -> bool:
-        loses_site = any(one.is_down for one in self.sites)
+        loses_site = any(one.is_down or one.is_unknown for one in self.sites)
         return not (self.outcome == STAYS_DOWN or self.loses_majority or loses_site)
 
 
@@ -93,7 +97,7 @@ class ProjectView(msgspec.Struct, frozen=True):
 class ForecastView(msgspec.Struct, frozen=True, kw_only=True):
     """The effects of losing any one host. `verdict` sums them up in one line.
 
-    `survives` is true if every host was checked, and no job would stay down, or lose a site or a
+    `survives` is true if every host and site was checked, and no job would stay down, or lose a site or a
     majority of its peers. `unchecked` names the hosts that would have taken too long to check.
     `projects` has a verdict on each job that keeps data.
     """

@@ -171,6 +171,7 @@ class VolumeView(msgspec.Struct, frozen=True, kw_only=True):
     save_period: float = 0.0
     copied_from: tuple[str, ...] = ()
     label: str = ""
+    backups_on_host: bool = False  # the repository seems to be on the volume's own host
 
     @property
     def is_standby_newest(self) -> bool:

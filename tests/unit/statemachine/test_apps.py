@@ -59,7 +59,7 @@ FIELDS: dict[Any, tuple[str, str]] = {
         device_cgroup_rules pid ipc uts cgroup userns_mode ulimits post_start pre_stop metadata""",
         """init cap_drop shm_size_bytes memory_swap_bytes read_only dns extra_hosts hostname pull
         tty stdin_open group_add dns_opt dns_search domainname healthcheck new_privileges volumes
-        platform""",
+        platform log_file_bytes log_files""",
     ),
     s.PortSpec: ("host any_host publish count protocol", "target address"),
     s.MountSpec: (
