@@ -8,7 +8,7 @@ import copy
 from collections.abc import Container
 
 from cube.compose.section import ComposeSection, GroupDraft, Reading, is_process
-from cube.model.job import NAME_CHARS_MAX, PIDS_MAX, GroupSpec
+from cube.model.job import NAME_CHARS_MAX, PIDS_MAX, PRE_START, GroupSpec
 from cube.model.units import format_duration
 
 # What a pre_start hook takes from its service. Docker Compose 5.5 passes on neither the user nor the
@@ -87,7 +87,7 @@ def add_pre_start_groups(
     keys = {key: tree.get(key) for key in ("pre_start", "x-cube")}
     section = ComposeSection(reading, at, "service", keys)
     for number, (path, item) in enumerate(section.items("pre_start"), 1):
-        suffix = f"-pre-start-{number}"
+        suffix = f"{PRE_START}{number}"
         group = GroupDraft(reading, name[: NAME_CHARS_MAX - len(suffix)].rstrip("-") + suffix)
         if is_process(section):
             reading.errors.add(

@@ -48,9 +48,9 @@ def is_undone(task: Task) -> bool:
 def has_run_once(job: Job, tasks: Iterable[Task], version: int = 0) -> bool:
     """Return True if the slot's one-shot task need not run for `version` (0 for the newest).
 
-    A rollback tries again if the files in a volume may be another release's, or if the records of
-    the earlier runs are gone. It goes on if that attempt fails, because the same program may be a
-    migration that refuses the newer schema.
+    After a rollback, it is tried again if the files in a volume may be another release's, if its
+    dependency is replaced, or if the records of the earlier runs are gone. The deployment goes on
+    if that attempt fails, because the program may be a migration that refuses the newer schema.
     """
     tasks = sorted(tasks, key=lambda task: (task.fence, task.created_at_ms))
     version = version or job.version
@@ -59,7 +59,7 @@ def has_run_once(job: Job, tasks: Iterable[Task], version: int = 0) -> bool:
         return any(_has_failed_in_rollback(job, task, version) for task in tasks)
     if not _has_migrated(job, completed, version):
         return False
-    return version != job.version or not _must_publish(job, tasks)
+    return version != job.version or not _must_try(job, tasks)
 
 
 def is_optional(job: Job, ended: Sequence[Task]) -> bool:
@@ -84,12 +84,13 @@ def has_failed_once(task: Task) -> bool:
     return has_ended or task.attempt > 1 or task.stop_reason is StopReason.UPDATE
 
 
-def _must_publish(job: Job, tasks: Sequence[Task]) -> bool:
-    """Return True if the deployment has yet to try to replace the files of the slot's last task."""
+def _must_try(job: Job, tasks: Sequence[Task]) -> bool:
+    """Return True if the deployment has yet to try a task that the slot's last one may stand for."""
     last = tasks[-1]
     if job.deployment is None or not job.deployment.is_open:
         return False
-    if not publishes_files(job.spec, last.group):
+    is_restarted = job.versions[-1].group_restarts.get(last.group) == job.version
+    if not (is_restarted or publishes_files(job.spec, last.group)):
         return False
     if is_undone(last):
         return True  # a restore of the database alone leaves its files in place

@@ -38,7 +38,30 @@ def unmet(
         for name in group.depends_on
     )
     found = [(name, problem) for name, problem in problems if problem is not None]
+    if group.one_shot and not found:
+        found = _unmet_behind_one_shots(state, job, group)
     return found if found or is_any_version else unmet_changes(state, job, group)
+
+
+def _unmet_behind_one_shots(
+    state: ClusterState, job: Job, group: GroupSpec
+) -> list[tuple[str, str]]:
+    """Return the unmet conditions of the completed one-shot groups that the group depends on.
+
+    A group that runs again without them, as after a restore, still needs their database.
+    """
+    groups = job.spec.groups
+    names = list(group.depends_on)
+    for name in names:  # the list grows meanwhile
+        passed = groups.get(_local_group_name(job.spec, name))
+        if passed is None or not passed.one_shot:
+            continue
+        for entry in passed.depends_on:
+            if problem := _problem(state, job, passed, entry, is_any_version=True):
+                return [(entry, problem)]
+            if entry not in names:
+                names.append(entry)
+    return []
 
 
 def unmet_changes(state: ClusterState, job: Job, group: GroupSpec) -> list[tuple[str, str]]:

@@ -10,7 +10,7 @@ from cube.data.recovery.migrations import dependents_of
 from cube.data.specs.database_servers import servers_in
 from cube.model.cluster import Job
 from cube.model.deployment import DeploymentStatus
-from cube.model.job import GroupSpec, JobSpec, JobType
+from cube.model.job import PRE_START, GroupSpec, JobSpec, JobType
 from cube.model.lifecycle import Desired, TaskState
 from cube.model.storage.volumes import written_by
 from cube.model.task import Task
@@ -52,7 +52,13 @@ def restarted_groups(job: Job, before: int) -> set[str]:
         return set()
     kept = {name for name in groups if job.same_container(name, before, job.version)}
     changed = [name for name in groups if not job.same_but_restarted(name, before, job.version)]
-    one_shots = {name for name in dependents_of(job.spec, changed) if groups[name].one_shot}
+    # As under Docker Compose, a hook runs only for a new container of its service.
+    awaited = {other for name in changed for other in groups[name].depends_on}
+    one_shots = {
+        name
+        for name in dependents_of(job.spec, changed)
+        if groups[name].one_shot and (PRE_START not in name or name in awaited)
+    }
     followers = {
         name
         for name, group in groups.items()

@@ -19,7 +19,6 @@ from cube.model import commands as c
 from cube.model.cluster import Job, JobVersion
 from cube.model.deployment import (
     DEPLOYMENTS_MAX,
-    FAILED_MANUALLY,
     Deployment,
     DeploymentAction,
     DeploymentStatus,
@@ -346,7 +345,8 @@ def steer(draft: Draft, body: c.SteerDeployment) -> Outcome:
             resumed = msgspec.structs.replace(deployment, clock_at_ms=draft.now_ms)
             job = _with_status(draft, job, resumed, DeploymentStatus.RUNNING, "")
         case DeploymentAction.FAIL:
-            job = _with_status(draft, job, deployment, DeploymentStatus.FAILED, FAILED_MANUALLY)
+            failed = msgspec.structs.replace(deployment, is_given_up=draft.level >= LEVEL_0_8)
+            job = _with_status(draft, job, failed, DeploymentStatus.FAILED, "failed manually")
             job = _roll_back(draft, job, deployment) or job
     draft.put_job(job, "")
     return Done()

@@ -52,6 +52,18 @@ def shop(db=1, migrate=1, web=1, db_env=None, condition=HEALTHY):
 # The order of a deploy
 
 
+def test_hook_runs_again_only_with_a_new_container_of_its_service():
+    cluster = ComposeCluster()
+
+    def restarted(db, command):
+        web = service("web", command=command, depends_on=["db"], pre_start=[{"command": "true"}])
+        cluster.do(cluster.command({"db": service(db), "web": web}))
+        return list(cluster.shop.versions[-1].group_restarts)
+
+    assert restarted("db:1", "serve") == restarted("db:2", "serve") == []
+    assert restarted("db:3", "serve --fast") == ["web-pre-start-1"]
+
+
 @pytest.mark.parametrize("migrate", [1, 2])
 @pytest.mark.parametrize("is_stopped", [False, True])
 def test_migration_waits_for_the_new_database_and_runs_even_if_unchanged(migrate, is_stopped):
@@ -216,6 +228,22 @@ def test_rolled_back_deploy_leaves_no_failure_for_the_old_file_to_attempt():
             project.deploy(**services)
             await project.watch(30)
         assert project.statuses == ["successful", "rolled_back", "successful"]
+
+    in_project(scenario)
+
+
+def test_migration_that_a_rollback_skipped_is_tried_on_a_new_database():
+    async def scenario(project):
+        project.deploy(**shop())
+        await project.watch(30)
+        project.deploy(**shop(migrate=2))
+        await project.watch(30)
+        project.states.do(c.RollBackJob("shop"))
+        await project.watch(30)
+        project.deploy(**shop(db=2))
+        await project.watch(MINUTE_S)
+        assert project.ran()[-2:] == ["db2", "migrate1"]
+        assert project.statuses[-1] == "successful"
 
     in_project(scenario)
 
