@@ -343,11 +343,11 @@ class Assembly:
             root.value[key] = merged_include(found, here, is_services=key == "services")
 
     def _report_unused_key(self, key: str, found: YamlNode) -> None:
-        if key in ("name", "x-cube"):
-            weight = Weight.QUIET if key == "name" else Weight.WARNING
-            self._reading.note(
-                found.at, "has no effect in an included file; move it to the main file", weight
-            )
+        problem = "has no effect in an included file"
+        if key == "name":
+            self._reading.note(found.at, problem, Weight.QUIET)
+        elif key == "x-cube":  # it may ask for protection
+            self._errors.add(found.at, problem, "move it to the main file")
         elif key != "version" and not key.startswith("x-"):
             self._errors.add(
                 found.at, "unknown key", spelling_hint(key, list(SECTIONS["top level"]))

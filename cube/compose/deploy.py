@@ -298,12 +298,10 @@ def read_resources(section: ComposeSection, group: GroupDraft) -> None:
         group.put("resources.pids", PIDS_MAX, origin)
     _gpus(section, reserved, group)
     if (runtime := section.text("runtime")) not in (None, "", "runc", "nvidia"):
-        section.reading.note(
-            section.at("runtime"),
-            f"{shown(runtime)} is ignored, so any isolation that it adds is lost; containers use "
-            "Docker Engine's default runtime, which you can change with default-runtime in "
-            "daemon.json",
-            Weight.DANGER,
+        section.error(
+            "runtime",
+            f"{shown(runtime)} is not supported, because containers use their node's default runtime",
+            "remove it; to keep its isolation, set default-runtime in each node's daemon.json",
         )
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from cube.compose.interpolate import Interpolation, VariableUses
 from cube.model.errors import BadConfig
 from cube.model.job import ENV_MAX
-from cube.model.parsing.tree_reader import Errors, shown
+from cube.model.parsing.tree_reader import Errors
 from cube.model.parsing.tree_text import TEXT_BYTES_MAX, decoded
 
 # limit per dotenv file; equal to the limit on a group's environment variables
@@ -50,7 +50,8 @@ def read_dotenv(
     environment. Values that are not single-quoted may refer to `variables`, to earlier lines and to
     the values of `earlier` files, in this order of precedence. With `is_raw` (format: raw), each
     value is the rest of its line, verbatim. Errors are reported at `path:line`, and so are unset
-    variables, through `note`. `uses` is passed to Interpolation.
+    variables, through `note`. `uses` is passed to Interpolation. No message quotes a line, since it
+    may hold a password.
     """
     variables_read: dict[str, str | None] = {}
     if len(data) > FILE_BYTES_MAX:
@@ -64,7 +65,7 @@ def read_dotenv(
     assigned = dict(earlier or {})
     known = ChainMap(dict(variables or {}), assigned)
     uses = uses or VariableUses()
-    interpolation = Interpolation(errors, known, uses)
+    interpolation = Interpolation(errors, known, uses, is_secret=True)
     position = 0
     number = 1
     counted = 0  # the position up to which `number` has counted lines
@@ -74,9 +75,7 @@ def read_dotenv(
         location = f"{path}:{number}"
         line_end = _end(_LINE, text, position)
         if (match := (_RAW_NAME if is_raw else _NAME).match(text, position)) is None:
-            errors.add(
-                location, f"{shown(text[position:line_end].rstrip())} is not in the form NAME=VALUE"
-            )
+            errors.add(location, "is not in the form NAME=VALUE")
             position = line_end
             continue
         name = match[1]

@@ -8,6 +8,7 @@ import re
 from collections.abc import Callable, Mapping
 
 from cube.model.parsing.tree_reader import Errors, join, shown
+from cube.model.security.redaction import HIDDEN
 
 NESTED_MAX = 8  # maximum nesting depth, as in ${A:-${B:-…}}
 # Length limit for a value that contains variables. It is needed because each nesting level rescans
@@ -57,7 +58,8 @@ class Interpolation:
 
     `variables` is None if there is no environment, as in the API. Unset variables expand to an
     empty string. `unset` maps each unset variable to the paths of the values that use it.
-    `filled` maps each result that contains the values of variables to those variables.
+    `filled` maps each result that contains the values of variables to those variables. If the texts
+    are secret, no message quotes them.
     """
 
     def __init__(
@@ -65,8 +67,11 @@ class Interpolation:
         errors: Errors,
         variables: Mapping[str, str] | None,
         uses: VariableUses | None = None,
+        *,
+        is_secret: bool = False,
     ) -> None:
         self._errors = errors
+        self._is_secret = is_secret
         self._uses = uses or VariableUses()
         self._variables = variables
         self._chars = 0
@@ -115,6 +120,9 @@ class Interpolation:
             more = f" and {len(paths) - 1} more" if len(paths) > 1 else ""
             note(f"{paths[0]}{more}", name)
 
+    def _shown(self, text: str) -> str:
+        return "the value" if self._is_secret else shown(text)
+
     def _substitute(self, path: str, text: str, depth: int) -> str:
         if depth > NESTED_MAX:
             raise _InterpolationError(f"has defaults nested more than {NESTED_MAX} levels deep")
@@ -142,20 +150,27 @@ class Interpolation:
             return "$", start
         if name is None:
             raise _InterpolationError(
-                f"{shown(text)} has no variable name after ${{", "use $$ for a literal dollar sign"
+                f"{self._shown(text)} has no variable name after ${{",
+                "use $$ for a literal dollar sign",
             )
         if not braced:
+            is_unset = self._variables is not None and name[0] not in self._variables
+            follows_word = text[: start - 1][-1:].isalnum()
+            # The $ is then probably a part of a password, and so is the name.
+            if self._is_secret and is_unset and (follows_word or not name[0].isupper()):
+                self.unset.setdefault(HIDDEN, []).append(path)
+                return "", name.end()
             return self._value(path, name[0]), name.end()
         end = _closing_brace(text, start)
         if end < 0:
-            raise _InterpolationError(f"{shown(text)} is missing a closing }}")
+            raise _InterpolationError(f"{self._shown(text)} is missing a closing }}")
         rest = text[name.end() : end]
         if not rest:
             return self._value(path, name[0]), end + 1
         operator = next((candidate for candidate in _OPERATORS if rest.startswith(candidate)), "")
         if not operator:
             raise _InterpolationError(
-                f"{shown('${' + name[0] + rest + '}')} is not a valid variable reference",
+                f"{self._shown('${' + name[0] + rest + '}')} is not a valid variable reference",
                 "accepted: ${VAR} ${VAR:-default} ${VAR-default} ${VAR:?error} ${VAR?error} "
                 "${VAR:+other} ${VAR+other}",
             )

@@ -4,7 +4,8 @@ A test checks the table against the specification's schema, and docs/reference/c
 it.
 
 - HONOURED: the key is supported, and `words` describes what it maps to.
-- NOTED: the key has no effect in Cube. `weight` decides how that is reported.
+- NOTED: the key has no effect in Cube. `weight` decides how that is reported. A key that restricts
+  or keeps something must not be among these.
 - REFUSED: the application cannot work as specified, so the file is rejected. `hint` suggests an
   alternative.
 
@@ -97,8 +98,8 @@ TOP = {
 SERVICE = {
     "annotations": _warned("annotations are not passed to Docker Engine; use labels instead"),
     "attach": _noted("cube run does not attach to containers; use cube logs to see their output"),
-    "blkio_config": _warned(
-        "block I/O limits are not applied; limit disk I/O in the application instead"
+    "blkio_config": _refused(
+        "block I/O limits are not supported", "remove them, and limit disk I/O in the application"
     ),
     "build": _honoured(
         "`cube run --build` builds the image and pushes it to the cluster; without --build, the "
@@ -108,7 +109,9 @@ SERVICE = {
     "cap_add": _honoured("docker.cap_add"),
     "cap_drop": _honoured("docker.cap_drop"),
     "cgroup": _honoured("docker.cgroup: private, host"),
-    "cgroup_parent": _warned("is ignored; limit each service with deploy.resources instead"),
+    "cgroup_parent": _refused(
+        "a parent cgroup is not supported", "remove it, and limit the service with deploy.resources"
+    ),
     "command": _honoured(
         "command; a string is not run by a shell, but is split into words and truncated at `;`, "
         "`&`, `|`, `<` or `>`"
@@ -123,7 +126,7 @@ SERVICE = {
     "cpu_rt_runtime": _warned(_NO_REAL_TIME),
     "cpu_shares": _warned("is ignored; use deploy.resources.reservations.cpus instead", 0, 1024),
     "cpus": _honoured("resources.cpu_max; same as deploy.resources.limits.cpus"),
-    "cpuset": _warned("containers are not pinned to CPUs; use cpus to limit CPU usage"),
+    "cpuset": _refused("containers cannot be pinned to CPUs", "use cpus to limit CPU usage"),
     "credential_spec": _refused(_NO_WINDOWS),
     "depends_on": _honoured(
         "depends_on; applies to the first start, updates and a project's failovers"
@@ -220,7 +223,7 @@ SERVICE = {
         "restart.policy and restart.attempts; defaults to on-failure, or to never if other "
         "services wait for this one to complete"
     ),
-    "runtime": _honoured("nvidia: docker.gpus = all; any other runtime is ignored with a warning"),
+    "runtime": _honoured("nvidia: docker.gpus = all; runc: the default; any other is refused"),
     "scale": _honoured("count; same as deploy.replicas"),
     "secrets": _honoured("mounts of type secret; the default target is /run/secrets/NAME"),
     "security_opt": _honoured(
@@ -230,7 +233,10 @@ SERVICE = {
     "stdin_open": _honoured("docker.stdin_open"),
     "stop_grace_period": _honoured("stop_timeout"),
     "stop_signal": _honoured("stop_signal; defaults to the image's STOPSIGNAL"),
-    "storage_opt": _warned("storage driver options are ignored; set them in daemon.json"),
+    "storage_opt": _refused(
+        "storage driver options are not supported",
+        "remove them, and set storage-opts in daemon.json",
+    ),
     "sysctls": _honoured("docker.sysctls"),
     "tmpfs": _honoured("mounts of type tmpfs"),
     "tty": _honoured("docker.tty"),
@@ -460,12 +466,13 @@ SECTIONS: dict[str, dict[str, Key]] = {
         "working_dir": _honoured("working_dir; defaults to the image's working directory"),
     },
     "logging": {
-        "driver": _warned(
-            "is ignored, and container logs stay on the node; read them with cube logs",
+        "driver": _refused(
+            "a service cannot choose a log driver",
+            "remove logging; to send all logs elsewhere, set log-driver in each node's daemon.json",
             "json-file",
             "local",
         ),
-        "options": _noted("Cube applies its own log size limits"),
+        "options": _honoured("max-size: docker.log_file_size; max-file: docker.log_files"),
     },
     "ports": {
         "app_protocol": _noted("is not used by Cube"),
@@ -489,7 +496,9 @@ SECTIONS: dict[str, dict[str, Key]] = {
         "aliases": _honoured(
             "aliases if the alias is set on all of the service's networks, otherwise network_aliases"
         ),
-        "driver_opts": _honoured(_SINGLE_INTERFACE),
+        "driver_opts": _refused(
+            "options for one interface are not supported", "set kernel parameters with sysctls"
+        ),
         "gw_priority": _honoured(_SINGLE_INTERFACE),
         "interface_name": _warned(
             "is ignored; configure the application to use eth0, the container's only interface",
@@ -548,7 +557,8 @@ SECTIONS: dict[str, dict[str, Key]] = {
             "overlay",
         ),
         "driver_opts": _honoured(
-            "no effect: Cube manages the network. Options that restrict access cause a warning"
+            "host_binding_ipv4 is the default address of published ports; other options that "
+            "restrict access are refused"
         ),
         "enable_ipv4": _noted("containers always have IPv4 addresses", True),
         "enable_ipv6": _warned(

@@ -37,12 +37,15 @@ _EXTERNAL_NETWORKS = (
     "only Cube services can join the network {}; run the other containers with Cube too, or join "
     "the Docker network with network_mode"
 )
-# Options of Docker's bridge driver that limit access, or that a host's firewall rules depend on.
-_BRIDGE_OPTIONS = {
-    "host_binding_ipv4": "specify the address in each ports entry",
-    "enable_icc": "put services that must not reach each other on separate networks",
-    "enable_ip_masquerade": "set internal: true to block internet access",
-    "name": "check any firewall rules that refer to this interface",
+_BRIDGE = "com.docker.network.bridge."
+_FALSE = ("0", "f", "false")  # as Go's ParseBool reads it
+_BLOCK = "set internal: true to cut the services off"
+# Options of Docker's bridge driver, with the values that limit access, and what to do instead.
+_RESTRICTIONS = {
+    "enable_icc": (_FALSE, "put services that must not reach each other on separate networks"),
+    "enable_ip_masquerade": (_FALSE, _BLOCK),
+    "gateway_mode_ipv4": (("routed",), "give each entry of ports an address"),
+    "inhibit_ipv4": (("1", "t", "true"), _BLOCK),
 }
 _BUILTIN_NETWORKS = ("none", "host", "bridge")  # built into every Docker engine
 
@@ -51,12 +54,13 @@ class ComposeNetwork(msgspec.Struct, frozen=True):
     """A network declared in the compose file.
 
     `word` is its name in GroupSpec.networks. If `word` is empty, `mode` is used as
-    DockerOptions.network_mode instead.
+    DockerOptions.network_mode instead. `address` is the default for the ports that are published.
     """
 
     word: str
     mode: str = ""
     is_internal: bool = False
+    address: str = ""
 
 
 class Name(msgspec.Struct, frozen=True):
@@ -105,13 +109,16 @@ class _Port(msgspec.Struct, frozen=True):
         return tree
 
 
-def read_ports(section: ComposeSection, group: GroupDraft) -> None:
+def read_ports(
+    section: ComposeSection, group: GroupDraft, networks: dict[str, ComposeNetwork]
+) -> None:
     ports: list[_Port] = []
+    default_ip = _default_address(section, networks)
     for path, item in section.items(_ports_key(section)):
         if isinstance(item, dict):
-            ports += _read_long_syntax(section, path, item)
+            ports += _read_long_syntax(section, path, item, default_ip)
         else:
-            ports += _read_short_syntax(section, path, as_text(item) or "")
+            ports += _read_short_syntax(section, path, as_text(item) or "", default_ip)
     ports = _expand_ranges(section, _choose_hosts(section, ports))
     if group.get("internal") or _ports_key(section) == "expose":
         ports = _unpublished(section, ports)
@@ -132,6 +139,19 @@ def read_ports(section: ComposeSection, group: GroupDraft) -> None:
         section.reading.put(("groups", group.name, "ports", name), port.tree(mode), port.path)
         for key in ("host", "publish", "address", "count"):
             section.reading.origins[f"groups.{group.name}.ports.{name}.{key}"] = port.path
+
+
+def _default_address(section: ComposeSection, networks: dict[str, ComposeNetwork]) -> str:
+    """Return the address that any of the service's networks gives to ports without one, or ""."""
+    if section.raw("network_mode") or not section.raw("ports"):
+        return ""
+    names = section.raw("networks")
+    joined = [*map(str, names)] if names and isinstance(names, dict | list) else ["default"]
+    addresses = {networks[name].address for name in joined if name in networks} - set(_ANY_ADDRESS)
+    if len(addresses) > 1:
+        hint = "give them the same value"
+        section.error("networks", "these networks differ in host_binding_ipv4", hint)
+    return min(addresses, default="")
 
 
 def _scope(port: _Port) -> str:
@@ -213,7 +233,9 @@ def _ports_key(section: ComposeSection) -> str:
     return "expose" if has_site and not section.raw("ports") else "ports"
 
 
-def _read_short_syntax(section: ComposeSection, path: str, text: str) -> list[_Port]:
+def _read_short_syntax(
+    section: ComposeSection, path: str, text: str, default_ip: str
+) -> list[_Port]:
     """Parse `[[IP:]HOST:]TARGET[/PROTOCOL]`.
 
     HOST and TARGET are single ports, or ranges of the same length.
@@ -224,7 +246,7 @@ def _read_short_syntax(section: ComposeSection, path: str, text: str) -> list[_P
         return []
     head = match["head"] or ""
     host_ip, _, published = head.rpartition(":")
-    address = _address(section, path, host_ip)
+    address = _address(section, path, host_ip or default_ip)
     ports = _ports(section, path, match["target"], published, match["protocol"] or "tcp", "")
     return [msgspec.structs.replace(port, address=address) for port in ports]
 
@@ -254,7 +276,9 @@ def _address(section: ComposeSection, path: str, host_ip: str) -> str:
     return ""
 
 
-def _read_long_syntax(section: ComposeSection, path: str, item: object) -> list[_Port]:
+def _read_long_syntax(
+    section: ComposeSection, path: str, item: object, default_ip: str
+) -> list[_Port]:
     inner = ComposeSection(section.reading, path, "ports", item)
     target = inner.text("target")
     if target is None:
@@ -265,7 +289,7 @@ def _read_long_syntax(section: ComposeSection, path: str, item: object) -> list[
         inner.error("mode", f"{shown(mode)} is not accepted", "accepted: host, ingress")
     name = (inner.text("name") or "").lower()
     published = inner.text("published") or ""
-    address = _address(section, inner.at("host_ip"), inner.text("host_ip") or "")
+    address = _address(section, inner.at("host_ip"), inner.text("host_ip") or default_ip)
     ports = _ports(section, path, target, published, inner.text("protocol") or "tcp", name)
     return [
         msgspec.structs.replace(port, address=address, is_everywhere=mode != "host")
@@ -312,10 +336,11 @@ def read_top_networks(root: ComposeSection, project: str) -> dict[str, ComposeNe
         inner = ComposeSection(root.reading, path, "network", tree)
         given, is_external = inner.name()
         if not is_external:
-            _note_network_options(inner)
+            options = _bridge_options(inner)
             networks[name] = ComposeNetwork(
                 given or (project if name == "default" else f"{project}_{name}"),
                 is_internal=bool(inner.flag("internal")),
+                address=options.get("host_binding_ipv4", ""),
             )
             continue
         word = given or name
@@ -332,15 +357,27 @@ def read_top_networks(root: ComposeSection, project: str) -> dict[str, ComposeNe
     return networks
 
 
-def _note_network_options(network: ComposeSection) -> None:
+def _bridge_options(network: ComposeSection) -> dict[str, str]:
+    """Return the options of Docker's bridge driver by their short names, and report the others."""
     if str(network.raw("enable_ipv4")).lower() == "false":
         sentence = "containers have only IPv4 addresses; configure the services to listen on IPv4"
         network.reading.note(network.at("enable_ipv4"), sentence)
-    options = network.raw("driver_opts")
-    for key, value in options.items() if isinstance(options, dict) else ():
-        advice = _BRIDGE_OPTIONS.get(key.removeprefix("com.docker.network.bridge."))
-        if advice and str(value).lower() not in ("true", "1", "0.0.0.0"):
-            network.reading.note(network.at("driver_opts"), f"{key} is ignored; {advice}")
+    options = {
+        key.removeprefix(_BRIDGE): value or ""
+        for key, value in (network.pairs("driver_opts") or {}).items()
+        if key.startswith(_BRIDGE)
+    }
+    for name, (values, advice) in _RESTRICTIONS.items():
+        if options.get(name, "").lower() in values:
+            network.error(
+                "driver_opts", f"{_BRIDGE}{name} is not supported", f"remove it; {advice}"
+            )
+    if options.get("name"):
+        sentence = (
+            f"{_BRIDGE}name is ignored; check any firewall rules that refer to this interface"
+        )
+        network.reading.note(network.at("driver_opts"), sentence)
+    return options
 
 
 def _translate_default_network(word: str) -> str:

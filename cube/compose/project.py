@@ -73,6 +73,7 @@ class Composed(msgspec.Struct, frozen=True):
     to_store: tuple[ValueToStore, ...] = ()
     builds: tuple[Build, ...] = ()  # sorted in dependency order
     conversions: tuple[str, ...] = ()  # the routes that became sites, as `path: sentence`
+    open_routes: tuple[str, ...] = ()  # those of the sites that have no login or allow list
     # maps each group with converted sites to the ports that it has without them
     routed: dict[str, dict[str, PortSpec]] = {}
     project: str = ""  # the name that Docker Compose has for it
@@ -182,6 +183,7 @@ def parse_project(
         to_store,
         builds,
         tuple(reading.conversions),
+        tuple(sorted(reading.open_routes)),
         routed,
         project,
         uses.assumed | reading.uses.assumed,

@@ -61,6 +61,7 @@ class Reading:
         self.notes: list[Note] = []
         self.uses = VariableUses()
         self.conversions: list[str] = []  # see Composed.conversions
+        self.open_routes: set[str] = set()
         self.services: dict[str, tuple[str, object]] = {}  # the path and tree of every service
         self.groups: dict[str, str] = {}  # maps each active service to its group
         # files that the caller must read before conversion can continue

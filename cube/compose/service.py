@@ -8,6 +8,7 @@ import msgspec
 from cube.compose import deploy, hooks, mounts, network
 from cube.compose.builds import default_image_name, read_build
 from cube.compose.dotenv import read_dotenv
+from cube.compose.logs import read_logging
 from cube.compose.name_resolution import read_resolver, read_templates
 from cube.compose.notes import Weight
 from cube.compose.section import (
@@ -87,14 +88,14 @@ def read_service(
     _labels(section, group)
     reading.dependencies[service] = _depends_on(section, group, known)
     _healthcheck(section, group)
-    section.section("logging", "logging")
+    read_logging(section, group)
     deploy.read_resources(section, group)
     deploy.read_deploy(section, group)
     deploy.read_platform(section, group)
     mounts.read_mounts(section, group, known.volumes, known.stored)
     mounts.read_devices(section, group)
     network.read_networks(section, group, known.networks, known.groups, known.containers)
-    network.read_ports(section, group)
+    network.read_ports(section, group, known.networks)
     network.note_missing_net_raw(section, group)
     return network.read_names(section, group, known.groups, service, known.networks)
 

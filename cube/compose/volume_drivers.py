@@ -16,6 +16,7 @@ from cube.model.storage.stored_values import StoredKind, StoredRef
 
 _BIND = {"bind", "rbind"}
 _BIND_DEFAULTS = {"", "defaults", "rw", "private", "rprivate"}
+_RESTRICTIONS = {"nodev", "noexec", "nosuid", "nosymfollow"}
 
 
 def driver_mount(volume: ComposeSection, name: str, users: int) -> dict[str, object] | None:
@@ -50,7 +51,7 @@ def driver_mount(volume: ComposeSection, name: str, users: int) -> dict[str, obj
     if fs_type in NETWORK_FS_TYPES:
         sentence = (
             "containers on all nodes share this network volume, and Cube neither moves it nor "
-            "backs it up; for a database service, set x-cube: {at_most_one: true}"
+            "backs it up; to let a database leave a dead host, set x-cube: {at_most_one: true}"
         )
     else:
         sentence = (
@@ -69,6 +70,9 @@ def _bind(reading: Reading, at: str, device: str, words: list[str]) -> dict[str,
             mount["read_only"] = True
         elif word in PROPAGATIONS:
             mount["options"] = word
+        elif word in _RESTRICTIONS:
+            hint = "remove it here, and mount the directory with that option on the node"
+            reading.errors.add(at, f"the option {word} is not supported for a bind mount", hint)
         elif word not in _BIND | _BIND_DEFAULTS:
             reading.note(
                 at,
@@ -85,12 +89,8 @@ def _bind(reading: Reading, at: str, device: str, words: list[str]) -> dict[str,
 
 def _tmpfs(reading: Reading, at: str, options: str, users: int) -> dict[str, object] | None:
     if users > 1:
-        sentence = (
-            "services cannot share a tmpfs, so this becomes a persistent volume on disk and its "
-            "options are ignored; if the services do not need to share files, give each its own "
-            "tmpfs"
-        )
-        reading.note(at, sentence, Weight.DANGER)
+        hint = "give each service its own tmpfs, or remove driver_opts to share the files on disk"
+        reading.errors.add(at, "services cannot share a tmpfs", hint)
         return None
     reading.note(
         at,

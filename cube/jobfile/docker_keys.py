@@ -22,6 +22,7 @@ from cube.model.job import ANONYMOUS_VOLUMES_MAX, HOOKS_MAX, UNMASKED_PATHS, Doc
 from cube.model.network.templates import HOSTNAME_CHARS_MAX, PLACEHOLDER
 from cube.model.storage.stored_values import NAME
 
+LOG_FILES_MAX = 10_000
 DOCKER_LIST_MAX = 128
 GPUS_MAX = 1024
 ULIMIT_MAX = (1 << 63) - 1
@@ -123,6 +124,21 @@ DOCKER = Section(
         type=Size(),
         help="The size of /dev/shm. 0 uses Docker Engine's default.",
         example='"64MiB"',
+    ),
+    Key(
+        "log_file_size",
+        field="log_file_bytes",
+        type=Size(),
+        applies=attrgetter("log_file_bytes"),
+        help="The size of each of the container's log files. Defaults to the node's `[logs]`.",
+        example='"50MiB"',
+    ),
+    Key(
+        "log_files",
+        type=Integer(0, LOG_FILES_MAX),
+        applies=attrgetter("log_files"),
+        help="The number of log files to keep. Defaults to the node's `[logs]`.",
+        example="3",
     ),
     Key(
         "memory_swap",

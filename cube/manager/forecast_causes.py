@@ -45,6 +45,7 @@ _FIXES: dict[str, str] = {
     Obstacle.KEPT: _ROOM,
     Obstacle.PORT: "add a node, or choose another host port in {ports}",
     Obstacle.CONSTRAINT: "label a second node to match (cube node label), or relax {constraints}",
+    Obstacle.NO_NETWORK: "see why {node} is outside the task network: cube node show {node}",
     Obstacle.PLATFORM: "add a node with the image's architecture, or build the image for {node} too",
     Obstacle.MAX_PER_NODE: "add a node, or raise {max_per_node}",
     Obstacle.DRIVER: "enable or repair the driver on {node} (cube node show {node})",

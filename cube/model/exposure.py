@@ -10,14 +10,14 @@ was not meant for it. Versions are compared by port numbers, because names can b
 """
 
 import enum
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 import msgspec
 
-from cube.model.cluster import ClusterState, Job
+from cube.model.cluster import ClusterState, Job, Node
 from cube.model.job import DriverName, GroupSpec, JobSpec, PortSpec, Protocol
 from cube.model.middlewares import guards_of
-from cube.model.network.ingress import site_name, site_port
+from cube.model.network.ingress import site_name, site_port, sites_of
 from cube.model.parsing.addresses import is_loopback
 from cube.model.site_guards import removals
 from cube.model.spelling import Spelling
@@ -30,6 +30,13 @@ class Way(enum.Enum):
     PUBLISH = enum.auto()  # a port of every node
     HOST = enum.auto()  # a port of the task's node
     SITE = enum.auto()
+
+
+class Restriction(enum.StrEnum):
+    """A setting that only the firewall of the task network enforces, as messages name it."""
+
+    INTERNAL = "`internal`"
+    GUARD = "the site's login or allow list"
 
 
 class Opening(msgspec.Struct, frozen=True, gc=False):
@@ -87,6 +94,22 @@ def loopback_openings(group: GroupSpec | None) -> list[Opening]:
 def is_on_host(group: GroupSpec) -> bool:
     """Return True if the tasks use the host's network, where Cube cannot close their ports."""
     return group.driver is DriverName.PROCESS or group.docker.network_mode == "host"
+
+
+def restriction_of(group: GroupSpec) -> Restriction | None:
+    if group.internal:
+        return Restriction.INTERNAL
+    is_guarded = guards_of(group.middlewares) and not is_on_host(group)  # see `bypasses`
+    return Restriction.GUARD if is_guarded else None
+
+
+def unenforced(restriction: Restriction | None, node: Node) -> Restriction | None:
+    """Return the restriction if a task without an address in the task network would evade it.
+
+    Such a task's site has an open port on the node's address.
+    """
+    is_private = restriction is Restriction.GUARD and is_loopback(node.facts.advertise)
+    return None if is_private else restriction
 
 
 def newest_group(job: Job, name: str) -> GroupSpec:
@@ -163,6 +186,17 @@ def notices(old: JobSpec, new: JobSpec, spelling: Spelling) -> list[str]:
                 path = spelling.group(name, "" if opening.site else f"ports.{opening.name}")
                 opened.append(f"{path}: {_describe(opening, group)}")
     return opened
+
+
+def new_routes(old: JobSpec | None, new: JobSpec, routes: Iterable[str]) -> Iterator[str]:
+    """Yield a sentence for each site from a proxy's labels that `new` is the first to serve.
+
+    The proxy that read the labels may have had a login, or a firewall in front of it.
+    """
+    added = sites_of(new).keys() - (sites_of(old) if old else ())
+    for route in routes:
+        if site_name(route) in added:
+            yield f"a proxy's labels make https://{route} public, without a login"
 
 
 def bypasses(spec: JobSpec, spelling: Spelling) -> Iterator[str]:

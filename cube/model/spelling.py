@@ -17,6 +17,8 @@ _KEYS = {
     "count": "deploy.replicas",
     "depends_on_started": "depends_on",
     "depends_on_restart": "depends_on",
+    "docker.log_file_size": "logging.options",
+    "docker.log_files": "logging.options",
     "docker.memory_swap": "memswap_limit",
     "docker.new_privileges": "security_opt",
     "docker.pull": "pull_policy",

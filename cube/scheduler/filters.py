@@ -17,6 +17,7 @@ import msgspec
 from cube.model.attributes import attribute, format_condition, satisfies
 from cube.model.cluster import ClusterState, Job, Node, port_key
 from cube.model.diagnostics.explain import NodeExplanation, Obstacle, Reason
+from cube.model.exposure import Restriction, restriction_of, unenforced
 from cube.model.ids import NodeId
 from cube.model.images.platforms import mismatch
 from cube.model.job import Constraint, DriverName, GroupSpec, Protocol
@@ -76,6 +77,7 @@ class NodeSelector(msgspec.Struct, frozen=True):
     platforms: tuple[str, ...] = ()  # those of the image, if they are known
     wanted_platform: str = ""
     is_in_place: bool = False
+    restriction: Restriction | None = None
 
 
 def selector_of(
@@ -93,6 +95,7 @@ def selector_of(
         platforms,
         group.docker.platform,
         is_in_place,
+        restriction_of(group),
     )
 
 
@@ -150,6 +153,16 @@ def allowed(selector: NodeSelector, node: Node) -> Reason | None:
     if not missing:
         return None
     return Reason(Obstacle.NOT_ALLOWED, f"node {denial_message(missing, selector.driver)}")
+
+
+def isolation(selector: NodeSelector, node: Node) -> Reason | None:
+    """Reject a node outside the task network if the group depends on that network's firewall."""
+    what = unenforced(selector.restriction, node)
+    if what is None or node.facts.mesh.has_addresses:
+        return None
+    why = f" ({node.facts.mesh.reason})" if node.facts.mesh.reason else ""
+    message = f"node cannot enforce {what}, because it is outside the task network{why}"
+    return Reason(Obstacle.NO_NETWORK, message)
 
 
 def platform(selector: NodeSelector, node: Node) -> Reason | None:
@@ -215,7 +228,8 @@ def can_run_image(group: GroupSpec, node: Node, platforms: tuple[str, ...]) -> b
 
 def is_suitable_for(group: GroupSpec, node: Node, platforms: tuple[str, ...]) -> bool:
     """Return True if only temporary conditions could keep a new task of the group off the node."""
-    return unsuited(group, node) is None and can_run_image(group, node, platforms)
+    obstacle = unsuited(group, node) or isolation(selector_of(group), node)
+    return obstacle is None and can_run_image(group, node, platforms)
 
 
 def nodes_of_everywhere(
@@ -350,7 +364,7 @@ def dynamic_ports(context: Context, node: Node) -> Reason | None:
 # Filters that check whether the node accepts tasks at all.
 ACCEPTING: tuple[Filter, ...] = (status, eligibility, draining)
 # Filters for node properties that change only when the node is reconfigured.
-STATIC_FILTERS: tuple[StaticFilter, ...] = (driver, allowed, constraints, platform)
+STATIC_FILTERS: tuple[StaticFilter, ...] = (driver, allowed, isolation, constraints, platform)
 # Filters for the node's remaining capacity.
 CAPACITY_FILTERS: tuple[Filter, ...] = (
     rejected_here,
@@ -423,6 +437,8 @@ def describe_obstacle(code: Obstacle, nodes: str, count: int = 1) -> str:
             return f"constraint not met on {nodes}"
         case Obstacle.PLATFORM:
             return f"wrong architecture on {nodes}"
+        case Obstacle.NO_NETWORK:
+            return f"no task network to enforce `internal` or a login on {nodes}"
         case Obstacle.DRIVER:
             return f"no working driver on {nodes}"
         case Obstacle.NOT_ALLOWED:

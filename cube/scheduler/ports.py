@@ -13,7 +13,7 @@ import immutables
 
 from cube.jobfile.warnings import PATHS_MAX
 from cube.model.cluster import ClusterState, Job, Node, in_mesh, port_key
-from cube.model.exposure import openings
+from cube.model.exposure import openings, restriction_of
 from cube.model.ids import JobId, TaskId
 from cube.model.job import GroupSpec, JobSpec, PortSpec
 from cube.model.lifecycle import NodeStatus
@@ -56,12 +56,6 @@ def warnings(state: ClusterState, spec: JobSpec, spelling: Spelling) -> list[str
     is_reachable = not all(map(is_loopback, hosts))
     messages: list[str] = []
     groups = sorted(spec.groups.items())
-    paths = [spelling.group(name, "internal") for name, group in groups if group.internal]
-    if hosts and paths:
-        messages.append(
-            f"{listed(paths, PATHS_MAX)}: tasks on nodes outside the task network "
-            "can still reach the internet; to isolate them, set network_mode to none"
-        )
     paths = [spelling.group(name, "ingress") for name, group in groups if _has_only_site(group)]
     if is_reachable and paths:
         messages.append(
@@ -88,7 +82,7 @@ def warnings(state: ClusterState, spec: JobSpec, spelling: Spelling) -> list[str
 
 def _has_only_site(group: GroupSpec) -> bool:
     """Return True if the file exposes a named port as a site, and in no other way."""
-    found = openings(group)
+    found = [] if restriction_of(group) else openings(group)  # see filters.isolation
     return bool({one.name for one in found} - {one.name for one in found if not one.site} - {""})
 
 

@@ -8,6 +8,7 @@ from cube.cluster.state_feed import States
 from cube.model.cluster import ClusterState, Job, in_mesh
 from cube.model.diagnostics.refusals import PORT_TAKEN
 from cube.model.errors import DriverFailed
+from cube.model.exposure import restriction_of, unenforced
 from cube.model.ids import NodeId
 from cube.model.job import DockerOptions, DriverName
 from cube.model.launch import Launch
@@ -100,6 +101,8 @@ class LaunchNetworks:
         if not launch.dns_search:
             launch = msgspec.structs.replace(launch, dns_search=self._search_domains())
         self._check_has_no_way_out(launch)
+        if wants_network and not (launch.network and launch.network.address):
+            self._check_needs_no_firewall(launch)
         if wants_network and launch.network is None:
             self._check_may_use_bridge(launch)
         if launch.network is not None and launch.network.address and self._loop is not None:
@@ -140,20 +143,28 @@ class LaunchNetworks:
             )
             raise DriverFailed("not_allowed", message, transient=False)
 
+    def _check_needs_no_firewall(self, launch: Launch) -> None:
+        """Raise DriverFailed if the task asks for something that only the task network enforces."""
+        state = self._states.state
+        node = state.nodes.get(self._node_id)
+        task = state.tasks.get(launch.task_id)
+        group = None if task is None else state.group_of(task)
+        if node and group and (what := unenforced(restriction_of(group), node)):
+            message = (
+                f"this task has no address in the network between tasks, which enforces {what}"
+            )
+            raise DriverFailed("not_allowed", message, transient=False)
+
     def _check_may_use_bridge(self, launch: Launch) -> None:
         """Raise DriverFailed unless a container without an address may use the default bridge.
 
         Every container on the node can reach that bridge. Without this check, an application could
         use up the node's addresses in order to force other jobs' new containers onto the bridge,
-        where they would be exposed. An internal group would reach the internet from there.
+        where they would be exposed.
         """
         state = self._states.state
         node = state.nodes.get(self._node_id)
-        task = state.tasks.get(launch.task_id)
-        job = None if task is None else state.jobs.get(task.job_id)
-        group = None if job is None else job.spec.groups.get(launch.group)
-        needs_isolation = bool(state.apps) or (group is not None and group.internal)
-        if needs_isolation and node is not None and in_mesh(state.settings, node):
+        if state.apps and node is not None and in_mesh(state.settings, node):
             message = (
                 "this task was not assigned an address in the network between tasks; if this "
                 f"happens again, run fewer containers on node {node.name}"

@@ -190,6 +190,7 @@ class ReadJob(NamedTuple):
     # A sentence for each volume that would lose copied files. The user must agree to them.
     deletions: Mapping[str, str] = {}
     notes: tuple[str, ...] = ()  # lines for the user, each beginning with `note:` or `warning:`
+    open_routes: tuple[str, ...] = ()  # see Composed
 
 
 def read_job(files: JobFiles, client: Client | None = None) -> ReadJob:
@@ -234,6 +235,7 @@ def read_job(files: JobFiles, client: Client | None = None) -> ReadJob:
         composed.spec,
         deletions,
         tuple(notes),
+        composed.open_routes,
     )
 
 

@@ -238,6 +238,7 @@ def _report(reading: Reading, choices: list[Choice]) -> None:
             _warn(reading, route, sites, refusal)
             continue
         locked = {str(choice.match.site) for choice in found if choice.route.is_protected}
+        reading.open_routes |= set(sites) - locked
         urls = ", ".join(f"https://{site}{' (protected)' * (site in locked)}" for site in sites)
         parts = [f"Cube serves {urls} from {port_name(route.port, route.scheme)}"]
         if any(_LOCAL_NAME.fullmatch(choice.match.site.host) for choice in found):

@@ -33,6 +33,7 @@ _UNFIT = {
     Obstacle.DISK.value: "has too little unreserved disk space for the tasks",
     Obstacle.LOW_DISK.value: "has a nearly full disk",
     Obstacle.CONSTRAINT.value: "does not meet the placement constraints",
+    Obstacle.NO_NETWORK.value: "is outside the task network, which enforces `internal` and logins",
     Obstacle.PLATFORM.value: "has an architecture that the image is not built for",
     Obstacle.PORT.value: "has no free port for the tasks",
 }

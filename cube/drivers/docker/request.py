@@ -194,7 +194,7 @@ def _host_config(
         fixed |= {"MaskedPaths": [], "ReadonlyPaths": []}
     optional: dict[str, object] = {
         "NetworkMode": _network_mode(launch),
-        "LogConfig": _log_config(settings, log_driver),
+        "LogConfig": _log_config(options, settings, log_driver),
         "Dns": _name_servers(launch),
         "DnsOptions": list(options.dns_opt),
         "DnsSearch": list(options.dns_search),
@@ -223,11 +223,19 @@ def _host_config(
     )
 
 
-def _log_config(settings: DockerSettings, log_driver: str) -> dict[str, object]:
+def _log_config(
+    options: DockerOptions, settings: DockerSettings, log_driver: str
+) -> dict[str, object]:
     """Return the container's log config, or {} to use the engine's defaults."""
+    file_bytes = options.log_file_bytes or settings.log_file_bytes
+    files = options.log_files or settings.log_files
+    bounds = {"max-size": str(file_bytes), "max-file": str(files)}
     if log_driver not in _BOUNDED_LOGS:
-        return {}
-    bounds = {"max-size": str(settings.log_file_bytes), "max-file": str(settings.log_files)}
+        if log_driver == "none" or not (options.log_file_bytes or options.log_files):
+            return {}
+        bounds = {f"cache-{key}": value for key, value in bounds.items()}
+    if files == 1:  # the engine refuses to compress a single file, which `local` does by default
+        bounds["compress" if log_driver in _BOUNDED_LOGS else "cache-compress"] = "false"
     return {"Type": log_driver, "Config": bounds}
 
 

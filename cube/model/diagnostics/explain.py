@@ -17,6 +17,7 @@ class Obstacle(enum.StrEnum):
     NOT_ALLOWED = "not_allowed"
     CONSTRAINT = "constraint"
     PLATFORM = "platform"  # the image is for another architecture
+    NO_NETWORK = "no_network"  # only the task network can enforce `internal` or a site's guard
     REJECTED_HERE = "rejected_here"
     MAX_PER_NODE = "max_per_node"
     CPU = "cpu"

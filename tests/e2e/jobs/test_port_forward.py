@@ -50,7 +50,7 @@ services:
   alone: {{<<: *server, environment: {{WHO: alone, AT: "82"}}, network_mode: none}}
   host: {{<<: *server, environment: {{WHO: host, AT: "127.0.0.1:{port}"}}, network_mode: host}}
 networks:
-  back: {{internal: true}}
+  back: {{}}
 """
 GUEST = """
 name = "guest"

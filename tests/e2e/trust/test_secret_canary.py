@@ -202,7 +202,7 @@ def test_secret_values_are_hidden_in_the_failures_of_hooks_and_mounts(
     }
     groups = {
         "site": base | site | {"autoscale": {"max": 1}},
-        "g": base | {"docker": {"pre_stop": leak}, "internal": True, "ports": ports},
+        "g": base | {"docker": {"pre_stop": leak}, "ports": ports},
         "hook": base | {"docker": {"post_start": leak, "new_privileges": True}},
         "mount": base | {"mounts": [share]},
     }

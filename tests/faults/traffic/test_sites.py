@@ -220,7 +220,7 @@ def test_traefik_routes_with_image_port_middlewares_and_https_are_served(shop: S
             engine.remove_container(made["Id"])
     file = shop.directory / "compose.yaml"
     file.write_text(ROUTED.replace("PEM_TEXT", json.dumps(signed(host).decode())))
-    assert f"https://{host}/api" in cluster.cube("run", str(file))
+    assert f"https://{host}/api" in cluster.cube("run", "--yes", str(file))
     wanted = [(200, "/a?b /api gold", "/marked"), (200, f"https {host}", "")]
     sites = [Site(cluster, agent, host) for agent in cluster.agents]
     cluster.wait_for(
@@ -250,7 +250,7 @@ def test_stranger_reaches_only_what_the_file_exposes_while_a_login_is_added(shop
         return found
 
     file.write_text(WIKI)
-    cluster.cube("run", str(file))
+    cluster.cube("run", "--yes", str(file))
     cluster.wait_for("the site is served", lambda: statuses() == {200})
     assert open_targets() == set()
     # The old task keeps running beside the canary, which alone may answer at the new port.

@@ -123,11 +123,9 @@ def test_network_mode_may_name_the_container_of_another_service() -> None:
 @pytest.mark.parametrize(
     "tree",
     [
-        {"runtime": "runsc"},
         {"healthcheck": {"interval": "5s"}},
         {"oom_kill_disable": True},
         {"oom_score_adj": -500},
-        {"cgroup_parent": "shop"},
         {"cpu_shares": 512},
         {"mem_swappiness": 10},
         {"annotations": {"a": "b"}},

@@ -61,9 +61,6 @@ def bridge(option: str, value: str) -> Tree:
         ({"pre_stop": [{"command": "a"}]}, {}, "stop_grace_period"),
         ({"healthcheck": {"interval": "5s"}}, {}, "add a test"),
         ({"deploy": {"placement": {"constraints": ["node.role == manager"]}}}, {}, "node.labels"),
-        ({"runtime": "runsc"}, {}, "daemon.json"),
-        ({"logging": {"driver": "none"}}, {}, "logs stay on the node"),
-        ({"logging": {"driver": "journald"}}, {}, "cube logs"),
         ({}, {"variables": {"COMPOSE_FILE": "a.yaml:b.yaml"}}, "with -f"),
         ({"user": "$WHO"}, {}, "set it in .env"),
         # names and ports
@@ -81,9 +78,6 @@ def bridge(option: str, value: str) -> Tree:
         ({"environment": {"TRUSTED": "172.20.0.0/16"}}, SUBNET, "network_range"),
         ({"networks": ["front", "back"], "command": "serve -i eth1"}, FRONT, "use eth0"),
         (IN_VPN, VPN, "/etc/resolv.conf is not shared"),
-        ({}, bridge("host_binding_ipv4", "127.0.0.1"), "each ports entry"),
-        ({}, bridge("enable_icc", "false"), "separate networks"),
-        ({}, bridge("enable_ip_masquerade", "false"), "internal: true"),
         ({}, bridge("name", "br-mail"), "firewall rules"),
         ({}, {"networks": {"default": {"enable_ipv4": False}}}, "only IPv4"),
         # volumes, files and secrets
@@ -99,7 +93,6 @@ def bridge(option: str, value: str) -> Tree:
         ({"configs": ["c"]}, {"configs": {"c": {"file": "private.conf"}}}, "set mode and uid"),
         ({"secrets": ["s"]}, {"secrets": {"s": {"file": "private.conf"}}}, "set uid"),
         ({"configs": [{"source": "c", "mode": 0o644}]}, INLINE, "is read-only"),
-        (USES_DATA, {**TMPFS, "db": USES_DATA}, "its own tmpfs"),
     ],
 )
 def test_difference_that_needs_action_gets_one_warning_that_says_what_to_do(
@@ -175,7 +168,7 @@ def test_only_ignored_keys_that_change_nothing_in_a_task_are_quiet() -> None:
     assert quiet - {"enable_ipv4"} == {
         *("cpu_count", "cpu_percent", "isolation", "consistency"),  # for other operating systems
         *("attach", "develop"),  # for Docker Compose's own commands
-        *("labels", "app_protocol", "options", "start_interval"),
+        *("labels", "app_protocol", "start_interval"),
     }
 
 
@@ -186,7 +179,7 @@ def test_only_ignored_keys_that_change_nothing_in_a_task_are_quiet() -> None:
         ({"volumes": ["/srv/NAME:/a", "~/NAME:/b:ro"]}, '"/srv/web", "/home/ann/web", "/srv/db"'),
         ({"volumes": ["./NAME.conf:/a:ro"]}, '"web.conf", "db.conf" do not exist'),
         ({"user": "$NAME_uid"}, "web_uid, db_uid are not set"),
-        ({"cpuset": "0"}, "cpuset (web, db): "),
+        ({"cpu_shares": 2}, "cpu_shares (web, db): "),
     ],
 )
 def test_notes_of_one_kind_share_a_line(keys: Tree, words: str) -> None:
@@ -218,4 +211,4 @@ def test_many_quiet_notes_do_not_crowd_out_a_warning() -> None:
     ]
     services = {f"s{number}": {"image": "a", "volumes": mounts} for number in range(4)}
     assert len(services) * len(mounts) > NOTES_MAX
-    assert composed({"services": {**services, "last": {"image": "a", "cpuset": "0"}}}).warnings
+    assert composed({"services": {**services, "last": {"image": "a", "cpu_shares": 2}}}).warnings

@@ -5,7 +5,7 @@ The expected values come from `docker compose config`, version 5.5.
 
 import pytest
 
-from tests.unit.compose.composing import around, composed, service
+from tests.unit.compose.composing import around, composed, errors, service
 
 
 @pytest.mark.parametrize(
@@ -55,4 +55,36 @@ def test_unset_variable_inside_the_projects_dotenv_file_gets_a_warning() -> None
     file = "services: {a: {image: i, environment: [PASSWORD]}}"
     found = composed(file, around(files={".env": "PASSWORD=pa$word\n"}))
     assert found.spec.groups["a"].env == {"PASSWORD": "pa"}
-    assert ".env:1: word is not set, and defaults to an empty string" in "\n".join(found.warnings)
+    assert ".env:1: (hidden) is not set, and defaults to an empty string" in "\n".join(
+        found.warnings
+    )
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "PASSWORD hunter2",
+        "hunter2!",
+        "A=${hunter2",
+        "A=hunter2${}",
+        'A="${hunter2!}"',
+        "A='hunter2",
+    ],
+)
+@pytest.mark.parametrize("name", ["app.env", ".env"])
+def test_error_in_a_file_of_variables_names_the_line_without_quoting_it(
+    line: str, name: str
+) -> None:
+    file = {"services": {"web": {"image": "a", "env_file": name}}}
+    found = errors(file, around({}, {name: f"B=1\n{line}\n"}))
+    assert list(found) == [f"{name}:2"]
+    assert "hunter2" not in str(found)
+
+
+@pytest.mark.parametrize("password", ["pa$hunter2", "pa$HUNTER2", "$hunter2"])
+def test_warning_about_a_dollar_in_a_password_does_not_quote_the_rest(password: str) -> None:
+    file = {"services": {"web": {"image": "a", "env_file": "app.env"}}}
+    found = composed(file, around({}, {"app.env": f"PASSWORD={password}\n"}))
+    [warning] = found.warnings
+    assert "app.env:1" in warning
+    assert "hunter2" not in repr(found).lower()

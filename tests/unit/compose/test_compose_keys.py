@@ -119,6 +119,7 @@ VALUES: dict[str, Any] = {
 }  # fmt: skip
 OTHERS: dict[tuple[str, str], Any] = {
     ("build", "cache_to"): ["type=inline"],
+    ("logging", "options"): {"max-size": "1m"},
     ("service", "volumes"): ["data:/d"],
     ("service", "post_start"): [{"command": "true"}],
     ("service", "pre_start"): [{"command": "true"}],
@@ -279,6 +280,35 @@ def test_each_compose_key_is_handled_as_declared_in_the_table_of_supported_keys(
         without, _ = file_with(section, None, None)
         old, new = composed(without, SURROUNDINGS), composed(file, SURROUNDINGS)
         assert (old.spec, old.builds) != (new.spec, new.builds)
+
+
+# The reasons why ignoring a key neither lifts a restriction nor loses anything, with their keys.
+HARMLESS = {
+    "it is a description": "version annotations labels app_protocol",
+    "it concerns another system": "attach develop cpu_count cpu_percent isolation consistency",
+    "it only grants something": "privileged cpu_rt_period cpu_rt_runtime enable_ipv6 attachable",
+    "it only ranks containers that compete": "cpu_shares oom_score_adj",
+    "Docker discards it too under cgroup v2": "mem_swappiness oom_kill_disable",
+    "Cube checks more often, or tolerates less": "start_interval max_failure_ratio pull_refresh_after",
+    "it steers a rollback's pace": "rollback_config delay failure_action monitor order parallelism",
+    "it chooses an address or an interface, and other rules decide who can reach that": """driver
+        enable_ipv4 gw_priority interface_name ipam ipv4_address ipv6_address
+        link_local_ips mac_address priority""",
+    "it only lets the container use the files": "selinux",
+}
+# Keys whose names are listed above, but which restrict or keep something in these sections.
+NOT_HARMLESS = {("service", "privileged"), ("logging", "driver"), ("volume", "driver")}
+
+
+def test_compose_key_is_ignored_only_if_it_is_listed_as_harmless() -> None:
+    ignored = {
+        (section, key)
+        for section, keys in SECTIONS.items()
+        for key, entry in keys.items()
+        if entry.support is Support.NOTED or entry.words.startswith("no effect")
+    }
+    assert {key for _, key in ignored} == set(" ".join(HARMLESS.values()).split())
+    assert not ignored & NOT_HARMLESS
 
 
 @pytest.mark.parametrize("section", [*SECTION_LOCATIONS, *TOP_SECTIONS, "top level"])

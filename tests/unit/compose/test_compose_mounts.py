@@ -235,11 +235,10 @@ def test_anonymous_volume_may_have_the_name_of_an_unused_volume() -> None:
     assert composed(file).spec.groups["db"].docker.volumes == ("/data",)
 
 
-def test_tmpfs_volume_is_shared_through_volumes_from() -> None:
+def test_tmpfs_volume_cannot_be_shared_through_volumes_from() -> None:
     file = project({"type": "tmpfs", "device": "tmpfs"}, app=["data:/a"], web=[])
     file["services"]["web"]["volumes_from"] = ["app"]
-    found = composed(file)
-    assert places(found, "web") == places(found, "app") == [("shop_data", "/a")]
+    assert "cannot share a tmpfs" in errors(file)["volumes.data.driver_opts"]
 
 
 TMPFS_INSIDE = {"type": "tmpfs", "target": "/a/in"}

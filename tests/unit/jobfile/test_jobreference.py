@@ -32,6 +32,8 @@ depends_on_started = ["stock/api"]
 depends_on_restart = ["site"]
 docker.new_privileges = true
 docker.metadata = true
+docker.log_file_size = "1MiB"
+docker.log_files = 2
 docker.post_start = [{ command = ["a"] }]
 docker.pre_stop = [{ command = ["b"] }]
 networks = ["a"]

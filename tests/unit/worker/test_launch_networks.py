@@ -134,5 +134,5 @@ async def test_internal_container_without_an_ip_address_fails_to_start() -> None
     machine.place("many", "g", *((slot, "a", ()) for slot in range(count)))
     task = next(one for one in machine.state.tasks.values() if one.job == "many" and not one.number)
     networks = LaunchNetworks(node_id=ME, states=machine, loop=None, parent_of=str)
-    with pytest.raises(DriverFailed, match="not assigned an address"):
+    with pytest.raises(DriverFailed, match="which enforces `internal`"):
         await networks.ready(launch_of(task))

@@ -62,6 +62,7 @@ class Submission(NamedTuple):
     notes: tuple[str, ...] = ()  # see ReadJob
     has_digests: bool = False  # the images have been built
     pull: bool = False
+    open_routes: tuple[str, ...] = ()  # see ReadJob
 
     def with_digests(self, digests: Mapping[str, str]) -> Submission:
         """Return the submission with the digests of the images that were built for it."""
@@ -93,6 +94,7 @@ def submission_of(files: JobFiles, read: ReadJob, *, is_built: bool) -> Submissi
         to_send=read.to_send,
         deletions=tuple(read.deletions.values()),
         notes=read.notes,
+        open_routes=read.open_routes,
         commit="" if first == "-" else commit_of(directory_of(first).resolve() / Path(first).name),
     )
 
@@ -124,6 +126,7 @@ def review(client: Client, new: Submission) -> Review:
     """Ask the agent what a submission would replace, and add what depends on local files."""
     from cube.cli.files.volumes import copy_conflicts
     from cube.jobfile.losses import is_finished
+    from cube.model.exposure import new_routes
 
     tree = _tree(new)
     values = compare(client, new.to_store)
@@ -145,11 +148,15 @@ def review(client: Client, new: Submission) -> Review:
     if (values or new.to_send) and (spec := _spec_of(tree)):
         old = _spec_of(job.spec) if job else None
         local += tuple(copy_conflicts(client, old, spec, values, new.to_send))
+    routes: tuple[str, ...] = ()
+    if new.open_routes and (spec := _spec_of(tree)):
+        routes = tuple(new_routes(_spec_of(job.spec) if job else None, spec, new.open_routes))
+    local += routes
     if job is None:
         local = (*found.losses, *local)
         action = (
             f"deploy {Spelling(new.format_).job_noun} {tree.get('name')}"
-            if found.losses
+            if found.losses or routes
             else "replace these values"
         )
         loss = Loss(action, local) if local else None

@@ -15,7 +15,7 @@ EXAMPLE = (
     .read_bytes()
     .replace(b"${GREETING:-hello}", b"hello")
 )
-BUILT = EXAMPLE.replace(b"  web:\n", b"  web:\n    cpuset: 0-1\n")
+BUILT = EXAMPLE.replace(b"  web:\n", b"  web:\n    cpu_shares: 2\n")
 YAML = {"Content-Type": "application/yaml; charset=utf-8"}
 
 
@@ -28,7 +28,9 @@ async def test_submitting_a_compose_file_creates_a_regular_job() -> None:
     async with served() as api:
         created = await post(api, "/v1/jobs", 201, BUILT)
         assert (created["name"], created["version"]) == ("blog", 1)
-        assert any(warning.startswith("services.web.cpuset: ") for warning in created["warnings"])
+        assert any(
+            warning.startswith("services.web.cpu_shares: ") for warning in created["warnings"]
+        )
         assert (await post(api, "/v1/jobs", 200, EXAMPLE))["changed"] is False
         shown: Json = await api.get("/v1/jobs/blog")
         async with api.client.post("/v1/jobs", json=shown["spec"]) as response:

@@ -133,7 +133,10 @@ async def test_route_without_a_grant_is_left_out_with_a_warning(
         "name: shop\nservices: {web: {image: nginx, environment: [VIRTUAL_HOST=a.org]}}"
     )
     for sites in ((), ("a.org",)):
-        code, _, err = await as_shop(api, f"run --detach {file}")
+        if sites:
+            code, _, err = await as_shop(api, f"run --detach {file}")
+            assert (code, "labels make https://a.org public" in err) == (2, True)
+        code, _, err = await as_shop(api, f"run --detach --yes {file}")
         assert (code, "cube app grant shop site=a.org" in err) == (0, not sites), err
         job = api.world.state.job_named("shop")
         assert job is not None and job.spec.groups["web"].ingress == sites

@@ -269,11 +269,11 @@ def test_paths_that_become_volumes_and_an_unread_override_are_notes(tmp_path: Pa
 async def test_run_command_prints_only_important_warnings_but_convert_prints_all(
     tmp_path: Path,
 ) -> None:
-    file = project(tmp_path, TEXT + "    develop: {watch: []}\n    storage_opt: {size: 1G}\n")
+    file = project(tmp_path, TEXT + "    develop: {watch: []}\n    cpu_shares: 2\n")
     async with served() as api:
         run = await cube(api, "run", "--detach", file)
     converted = cube_alone("job", "convert", str(file), cwd=tmp_path)
     for done, is_noted in ((run, False), (converted, True)):
         assert done.code == 0, done.err
-        assert "warning: services.web.storage_opt: " in done.err
+        assert "warning: services.web.cpu_shares: " in done.err
         assert ("note: services.web.develop: " in done.err) is is_noted

@@ -14,9 +14,11 @@ SITE = "environment: {VIRTUAL_HOST: a.org}"
 PREPARE = "POST /v1/jobs/prepare"
 
 
-async def run(api: Served, keys: str, name: str = "shop", cwd: Path = Path()) -> Done:
+async def run(api: Served, keys: str, name: str = "shop", cwd: Path = Path(), options=()) -> Done:
     text = f"name: {name}\nservices: {{web: {{{keys}}}}}\nvolumes: {{db: {{}}}}"
-    return await cube(api, "run", "--detach", "--format", "compose", "-", stdin=text, cwd=cwd)
+    return await cube(
+        api, "run", "--detach", *options, "--format", "compose", "-", stdin=text, cwd=cwd
+    )
 
 
 @pytest.mark.parametrize(("keys", "before"), [("", [PREPARE]), (SITE, [PREPARE, PREPARE])])
@@ -34,6 +36,8 @@ async def test_first_unchanged_and_changed_deploys_need_few_requests_and_no_dry_
     monkeypatch.delattr(FakeCluster, "dry_run")
     after = ["GET /v1/jobs/shop/forecast", "GET /v1/jobs/shop", "GET /v1/services"]
     async with served() as api:
+        if keys:  # a new route needs consent
+            assert (await run(api, f"image: web:0, {keys}", options=["--yes"])).code == OK
         for image in ("web:1", "web:1", "web:2"):
             sent.clear()
             assert (await run(api, f"image: {image}, {keys}")).code == OK
@@ -65,6 +69,6 @@ async def test_other_project_that_changes_only_a_secret_needs_confirmation(tmp_p
 
 async def test_converted_route_to_the_site_of_another_job_is_left_out() -> None:
     async with served() as api:
-        assert (await run(api, f"image: web, {SITE}", "blog")).code == OK
+        assert (await run(api, f"image: web, {SITE}", "blog", options=["--yes"])).code == OK
         done = await run(api, f"image: web, {SITE}")
         assert (done.code, "job blog already uses that site" in done.err) == (OK, True), done.err
