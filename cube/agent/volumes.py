@@ -54,6 +54,7 @@ from cube.volumes.core import database_checks
 from cube.volumes.core.owners import access_failure
 from cube.volumes.failovers import FailoverRunner
 from cube.volumes.imports import ImportRunner
+from cube.volumes.keeper_loop import keep_copies
 from cube.volumes.moves import MoveRunner
 from cube.volumes.node_loops import VolumeLoops
 from cube.volumes.operation_loop import OperationLoop, Runner, Runners, RunningOperation
@@ -366,11 +367,15 @@ class NodeVolumes:
         by_name |= {"volume watch": node.volume_watch.run, "end of shutdown": self.shutdown.run}
         idle = IdleTasks(node.id, context.states, outside.drivers, context.proposer, context.clock)
         by_name["idle tasks"] = idle.run
+        by_name["volume keeper"] = functools.partial(keep_copies, context, self._keep)
         keep_running = node.supervisor.keep_running
         return {
             "volume tools": self._remove_leftovers(),
             **{name: keep_running(name, run) for name, run in by_name.items()},
         }
+
+    async def _keep(self, names: Collection[str]) -> None:
+        await self.toolbox.keep(names)
 
     def _verify_loop(self, node: Node, outside: Outside) -> VerifyLoop:
         def checks() -> tuple[str, ...]:

@@ -7,6 +7,7 @@ from cube.api.shortfalls import RECOVERY_MS, Gap
 from cube.data.protection.failovers import is_gone, usable_copy
 from cube.data.protection.leases import stopped_within_ms
 from cube.data.protection.set_plans import FAILOVER_NODES_MIN
+from cube.data.specs.database_servers import is_network_database
 from cube.data.specs.project_files import main_volume
 from cube.data.volumes.claims import volume_reference
 from cube.data.volumes.data_names import data_names
@@ -115,7 +116,7 @@ def _outlook(
             continue
         # Without a detail, the scheduler has not been asked, because too many jobs lack tasks.
         fits_nowhere = gap.kind is TasksUnplaced and gap.detail
-        if fits_nowhere or (group.at_most_one and not group.is_leased):
+        if fits_nowhere or (is_network_database(group) and not group.is_leased):
             return True, "; ".join(filter(None, ("it stays down until you act", gap.detail)))
         if group.is_leased:
             start_at_ms = max(start_at_ms, node.status_at_ms + stopped_within_ms(group))

@@ -82,7 +82,7 @@ class NodeArchives:
         async with staging.empty() as cache, staging.empty(memory_bytes=MEMORY_BYTES_MAX) as memory:
             # Docker does not flush a volume's options, and cannot start if a power cut tears them.
             mounts = (ToolMount(cache, "data"),)
-            flush = Tool(purpose=Purpose.FLUSH, argv=("sync", "-f", _DATA), mounts=mounts)
+            flush = Tool(purpose=Purpose.FLUSH_OPTIONS, argv=("sync", "-f", _DATA), mounts=mounts)
             await self.databases.toolbox().run(flush, timeout_s=UPLOAD_TIMEOUT_S)
             yield _Store(self, name, ToolMount(cache, SCRATCH.lstrip("/"), True, parent=""), memory)
 

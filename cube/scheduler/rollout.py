@@ -179,7 +179,9 @@ def next_steps(
     """
     group = job.spec.groups[name]
     needs_stop_first = forbids_overlap(job, group)
-    is_start_first = updates_side_by_side(group) and not job.spec.is_everywhere(group)
+    # Cube 0.6 ignored start-first for a group with a volume, so an old spec may not mean it.
+    is_meant = bool(job.versions[-1].level) or not group.forbids_overlap
+    is_start_first = is_meant and updates_side_by_side(group) and not job.spec.is_everywhere(group)
     chosen: list[RolloutStep] = []
     # In each tuple, the boolean is True if only the task's health checks have changed.
     pending: list[tuple[Task, StopReason, bool]] = []

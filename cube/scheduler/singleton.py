@@ -15,6 +15,8 @@ safety margin only has to cover clock drift and delays, not elections.
 
 Times are monotonic, because setting the wall clock forward must not end a wait.
 
+A database on a network share has no lease unless it asks for one, so its slot waits for the node.
+
 If the agent is dead, a process is stopped by its supervisor, and a container by its guard
 (drivers/docker/leases). docs/reference/nodes.md lists the cases in which the guarantee does not hold, such
 as a paused virtual machine. Tasks receive CUBE_FENCE to protect themselves in those cases.
@@ -25,6 +27,7 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from cube.data.protection.leases import silence_ms, wait_ms
+from cube.data.specs.database_servers import is_network_database
 from cube.data.volumes.claims import records_named
 from cube.data.volumes.sets import set_of
 from cube.model.cluster import ClusterState, Job, Node
@@ -65,7 +68,7 @@ def leased_slots(
     the times in the state are used.
     """
     waits: dict[int, LeaseWait] = {}
-    if not group.is_leased:
+    if not (group.is_leased or is_network_database(group)):
         tasks = [task for task in tasks if task.has_project_lease and not _was_awaited(state, task)]
     for task in tasks:
         if task.released or not (group.at_most_one or task.state is TaskState.LOST):
@@ -106,7 +109,7 @@ def predecessor_tasks(state: ClusterState, job: Job, name: str, group: GroupSpec
     same group before it was renamed.
     """
     # in a group that runs on every node, each slot is tied to one node
-    if not group.is_leased or job.spec.is_everywhere(group):
+    if not (group.is_leased or is_network_database(group)) or job.spec.is_everywhere(group):
         return []
     others = {job_id: state.jobs[job_id] for job_id in state.removed.get(job.name, ())}
     if group.at_most_one:
@@ -180,7 +183,12 @@ def _held_by(
     if needed_ms is None:
         if _was_abandoned(state, task):
             return None
-        return LeaseWait(0, f"{unconfirmed}; the task has no lease, so it may keep running")
+        detail = f"{unconfirmed}; the task has no lease, so it may keep running"
+        if (group := state.group_of(task)) and is_network_database(group):
+            detail += (
+                f", and write to its share; once {node_name} is off, run cube node rm {node_name}"
+            )
+        return LeaseWait(0, detail)
     left_ms = needed_ms - _silence_ms(node, now_ms, silent_ms)
     if left_ms <= 0:
         return None

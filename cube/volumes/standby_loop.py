@@ -288,6 +288,8 @@ class StandbyLoop:
             if is_early and error.failure.code is FailureCode.UNSTEADY:
                 return standby.round  # the next regular round will freeze the tasks
             failure = VolumeFailure(error.failure.code, error.failure.detail[:DETAIL_CHARS_MAX])
+            if failure.code is FailureCode.NO_DATA and await self._lacks_scratch(standby):
+                failure = VolumeFailure(FailureCode.ENGINE, "the standby's volume was deleted")
             if failure != standby.failure:
                 _log.warning("standby_round_failed id=%s cause=%r", standby.id, str(error))
             record = RecordStandbyRound(id=standby.id, round=number, failure=failure)
@@ -420,6 +422,16 @@ class StandbyLoop:
             if standby is not None and (deleted := await self._deleted(standby)):
                 _log.warning("standby_copy_missing names=%s", ",".join(deleted))
                 pace.ended_ms = None
+
+    async def _lacks_scratch(self, standby: Standby) -> bool:
+        """Return True if a redo log or an unfinished copy is gone, which says nothing about the source."""
+        needed = {engine_name(name, log_id(standby.copy_id)) for name in standby.names}
+        unfinished = set(standby.names).difference(standby.own_names)
+        needed |= {engine_name(name, standby.copy_id) for name in unfinished}
+        try:
+            return not needed.issubset(await self._disk().names())
+        except VolumeFailed:
+            return False
 
     async def _deleted(self, standby: Standby) -> tuple[str, ...]:
         """Return the volumes whose good copy should be on this node, but is known not to be."""

@@ -91,7 +91,9 @@ async def _remove_tools(config: Config, cluster_id: ClusterId, node_id: NodeId) 
     engine = Engine(DockerSettings(host=config.drivers.docker.host or None))
     try:
         with contextlib.suppress(VolumeFailed):  # the engine is not running
-            await Toolbox(engine, cluster_id, node_id).remove_leftovers()
+            toolbox = Toolbox(engine, cluster_id, node_id)
+            await toolbox.remove_leftovers()
+            await toolbox.keep(())
     finally:
         await engine.close()
 

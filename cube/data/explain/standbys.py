@@ -15,6 +15,7 @@ from cube.data.protection.failovers import (
     is_gone,
     is_out_of_reach,
     is_stranded,
+    unsaved_ms,
     usable_copy,
 )
 from cube.data.protection.freeze_budget import BUDGET_PERCENT, NOTICEABLE_PAUSE_MS, forced_age_ms
@@ -378,6 +379,8 @@ def describe_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> s
     last = f"its copy is current as of {format_time(copy.at_ms)}"
     if protection.is_automatic and protection.max_loss_ms < copy_age_ms(state, copy, now_ms):
         limit = format_duration(protection.max_loss_ms)
+        if unsaved := unsaved_ms(state, copy.names):
+            limit += f", of which a server may need {format_duration(unsaved)} to save"
         last += f", which is too old for an automatic failover (max_loss is {limit})"
     return f"{cause}; {last}; {hint}"
 

@@ -11,6 +11,8 @@ from msgspec.structs import replace
 
 from cube.data.protection.leases import wait_ms
 from cube.data.protection.set_plans import protection_of
+from cube.data.specs.memory_stores import save_periods_ms
+from cube.data.volumes.claims import records_named
 from cube.data.volumes.sets import (
     VolumeSet,
     jobs_of_set,
@@ -22,7 +24,8 @@ from cube.data.volumes.sets import (
 )
 from cube.data.volumes.task_volumes import mounted_by
 from cube.model.cluster import ClusterState
-from cube.model.ids import NodeId
+from cube.model.ids import JobId, NodeId
+from cube.model.levels import LEVEL_0_8
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage.operations import VolumeOperation
 from cube.model.storage.requests import OperationKind, StartFailover
@@ -149,8 +152,29 @@ def usable_copy(state: ClusterState, volume_set: VolumeSet) -> StandbyCopy | Non
 
 
 def copy_age_ms(state: ClusterState, copy: StandbyCopy, at_ms: int) -> int:
-    """Return how old the copy is at that time, which is what `max_loss` limits."""
-    return state.storage.clock_jumps.elapsed_ms(copy.at_ms, at_ms)
+    """Return how old the copy's data is at that time, which is what `max_loss` limits."""
+    return state.storage.clock_jumps.elapsed_ms(copy.at_ms, at_ms) + unsaved_ms(state, copy.names)
+
+
+def unsaved_ms(state: ClusterState, names: Sequence[str]) -> int:
+    """Return how long a server of these volumes may keep a write only in memory."""
+    if state.level < LEVEL_0_8:
+        return 0
+    groups: dict[JobId, set[str]] = {}
+    for record in (record for name in names for record in records_named(state, name)):
+        groups.setdefault(record.job_id, set()).add(record.group)
+    periods_ms = (
+        period_ms
+        for job in filter(None, map(state.jobs.get, groups))
+        for name, period_ms in save_periods_ms(state, job.spec).items()
+        if name in groups[job.id]
+    )
+    return max(periods_ms, default=0)
+
+
+def age_budget_ms(state: ClusterState, volume_set: VolumeSet) -> int:
+    """Return the part of `max_loss` that is left for copying the set's files."""
+    return protection_of(state, volume_set).max_loss_ms - unsaved_ms(state, volume_set.names)
 
 
 def copy_ids(state: ClusterState, volume_set: VolumeSet, usable: StandbyCopy) -> dict[str, str]:

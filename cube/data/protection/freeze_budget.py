@@ -13,6 +13,7 @@ import statistics
 
 from msgspec.structs import replace
 
+from cube.data.protection.failovers import age_budget_ms
 from cube.data.protection.set_plans import protection_of
 from cube.data.volumes.sets import VolumeSet
 from cube.model.cluster import ClusterState
@@ -67,8 +68,9 @@ def round_period_ms(state: ClusterState, volume_set: VolumeSet, standby: Standby
     last_ms = 0 if standby.copy is None else standby.copy.freeze_ms
     debt_ms = standby.freezes.debt_ms
     # Debt may stretch the period to half of max_loss, and to three quarters at the largest debt.
-    slack_ms = protection.max_loss_ms * min(debt_ms, DEBT_MS_MAX) // DEBT_MS_MAX // 4
-    for_debt_ms = min(_repaid_after_ms(debt_ms), protection.max_loss_ms // 2 + slack_ms)
+    budget_ms = age_budget_ms(state, volume_set)
+    slack_ms = budget_ms * min(debt_ms, DEBT_MS_MAX) // DEBT_MS_MAX // 4
+    for_debt_ms = min(_repaid_after_ms(debt_ms), budget_ms // 2 + slack_ms)
     for_usual_freeze_ms = _repaid_after_ms(min(last_ms, usual_freeze_ms(standby.freezes)))
     for_excess_debt_ms = _repaid_after_ms(debt_ms - DEBT_MS_MAX)
     return max(protection.interval_ms, for_debt_ms, for_usual_freeze_ms, for_excess_debt_ms)
@@ -83,7 +85,7 @@ def forced_age_ms(state: ClusterState, volume_set: VolumeSet, standby: Standby) 
     period_ms = _repaid_after_ms(max(usual_ms, freezes.debt_ms - DEBT_MS_MAX))
     age_ms = period_ms + lag_ms
     is_main_cause = period_ms > lag_ms
-    is_beyond = is_main_cause and 0 < protection_of(state, volume_set).max_loss_ms < age_ms
+    is_beyond = is_main_cause and 0 < age_budget_ms(state, volume_set) < age_ms
     return age_ms if is_beyond else 0
 
 

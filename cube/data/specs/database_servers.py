@@ -133,6 +133,13 @@ def servers_in(spec: JobSpec) -> dict[str, Server]:
     return {name: found for name, group in spec.groups.items() if (found := server_of(group))}
 
 
+def is_network_database(group: GroupSpec) -> bool:
+    """Return True if the group's server keeps its data on a share, which any node can mount."""
+    shares = {mount.source for mount in group.mounts if mount.is_network}
+    server = server_of(group) if shares else None
+    return server is not None and server.source in shares
+
+
 def are_rivals(name: str, server: Server, other_name: str, other: Server) -> bool:
     """Return True if the servers of two groups would corrupt each other's data on one host.
 

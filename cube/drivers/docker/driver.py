@@ -451,8 +451,6 @@ class DockerDriver:
         self._guards.before_start(launch, container_id)
 
     async def _only_declared(self, launch: Launch) -> Launch:
-        if not any(copy.target for copy in launch.volume_copies.values()):
-            return launch
         image = await self._images.name_of(launch)
         return await self._engine.call(partial(volumes.only_declared, launch=launch, image=image))
 

@@ -7,6 +7,7 @@ from cube.data.deploys.replica_volumes import with_sharing
 from cube.model import commands as c
 from cube.model.cluster import JOBS_MAX, Job, JobVersion
 from cube.model.job import COUNT_MAX, JobSpec, JobType
+from cube.model.levels import LEVEL_0_8
 from cube.model.lifecycle import Desired
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.outcome import Done, JobAccepted, Outcome, Rejected, RejectReason
@@ -77,6 +78,7 @@ def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
         notes=body.notes,
         platforms=images.platforms(body, newest),
         checkout=body.checkout,
+        level=draft.level if draft.level >= LEVEL_0_8 else 0,
     )
     wanted = images.of_submission(draft, job, body, wanted)
     if job is None:

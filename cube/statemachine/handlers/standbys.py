@@ -16,7 +16,7 @@ from cube.data.volumes.sets import set_of, standby_limit
 from cube.model.cluster import TIME_OFF_MS
 from cube.model.ids import NodeId
 from cube.model.images.references import REFERENCE_CHARS_MAX
-from cube.model.levels import LEVEL_0_7
+from cube.model.levels import LEVEL_0_7, LEVEL_0_8
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.storage.operations import (
@@ -245,6 +245,9 @@ def swap_roles(draft: Draft, request: StartVolumeOperation) -> None:
 
 
 def replace_standby(draft: Draft, before: Standby, after: Standby) -> None:
+    is_catching_up = after.has_own_copy and not (before.has_own_copy or after.in_sync)
+    if draft.level >= LEVEL_0_8 and is_catching_up and before.copy is not None:
+        _keep_until_superseded(draft, before.source, before.copy)
     _store(draft, [after if one is before else one for one in draft.storage.standbys])
     if after.in_sync:
         _discard_superseded(draft, after)

@@ -19,7 +19,13 @@ from cube.model.storage.operations import FailureCode
 from cube.model.units import plural
 from cube.volumes.adapters.restic import Restic
 from cube.volumes.adapters.toolbox import Tool
-from cube.volumes.core.cluster_backups import KEEP, ClusterSnapshot, Part, cluster_snapshots
+from cube.volumes.core.cluster_backups import (
+    KEEP,
+    ClusterSnapshot,
+    Part,
+    cluster_snapshots,
+    order_tag,
+)
 from cube.volumes.core.restic_output import format_time
 from cube.volumes.core.tools import Purpose
 
@@ -80,6 +86,7 @@ class ResticArchive:
         self._keys = keys
         self._encode = encode
         self._now_ms = now_ms
+        self._newest: dict[Part, str] = {}  # the order tag of each part's last snapshot
         self._incomplete: object = None  # identifies the last images snapshot that lacked blobs
 
     async def save(self, part: Part, state: ClusterState) -> None:
@@ -89,9 +96,12 @@ class ResticArchive:
             await self._save_state(restic, state, at_ms)
         else:
             await self._save_images(restic, state, at_ms)
+        self._newest[part] = order_tag(state)
 
     async def forget_old(self, part: Part, cluster_id: str) -> None:
-        policy = (f"--keep-{period}={count}" for period, count in KEEP.items())
+        policy = [f"--keep-{period}={count}" for period, count in KEEP.items()]
+        if part in self._newest:  # restic would prefer those that a fast clock has dated later
+            policy.append(f"--keep-tag={self._newest[part]}")
         await self._restic().run("forget", f"--tag={part.tag(cluster_id)}", *policy)
 
     async def _save_state(self, restic: Restic, state: ClusterState, at_ms: int) -> None:
@@ -138,6 +148,7 @@ async def _back_up(
         "--host=cube",
         f"--time={format_time(at_ms)}",
         f"--tag={part.tag(state.cluster_id)}",
+        f"--tag={order_tag(state)}",
         f"--exclude={path}/*/*",  # skip unfinished and damaged blobs
         path,
         access=Tool(

@@ -11,7 +11,7 @@ import json
 import logging
 import socket
 import urllib.parse
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -31,6 +31,7 @@ from cube.drivers.docker.engine.engine import Client, Engine, describe
 from cube.drivers.docker.engine.frames import Frames
 from cube.drivers.docker.image_store import with_image_labels_cleared
 from cube.drivers.docker.labels import LABEL_CLUSTER
+from cube.drivers.docker.storage import keeper
 from cube.host import entropy
 from cube.model.errors import DriverFailed, VolumeFailed
 from cube.model.ids import ClusterId, NodeId
@@ -349,6 +350,12 @@ class Toolbox:
                 for name in await self.names():
                     await self._remove(name)
                 self._has_leftovers = False
+
+    async def keep(self, names: Collection[str]) -> None:
+        """Protect exactly these Docker volumes from a prune. See the module `keeper`."""
+        image = await self.image("sleep") if names else ""
+        owner = self.cluster_id, self._labels[LABEL_TOOL]
+        await self.call(lambda client: keeper.keep(client, *owner, image, names))
 
     async def names(self) -> list[str]:
         """Return the names of this node's helper containers."""

@@ -9,6 +9,7 @@ import docker.errors
 from cube.drivers.docker.containers import still_runs
 from cube.drivers.docker.engine.engine import Client
 from cube.drivers.docker.labels import LABEL_APP, LABEL_CLUSTER, IsAdopted
+from cube.drivers.docker.storage.keeper import is_keeper
 from cube.drivers.docker.storage.volumes import delete_volume, is_created_for
 from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import FailureCode, engine_name
@@ -95,7 +96,8 @@ class EngineVolumeDisk:
     async def is_in_use(self, name: str) -> bool:
         def has_user(client: Client) -> bool:
             users = client.containers(filters={"volume": name})
-            return any(still_runs(client, user["Id"]) for user in users if not is_tool(user))
+            others = (user for user in users if not (is_tool(user) or is_keeper(user)))
+            return any(still_runs(client, user["Id"]) for user in others)
 
         return await self._toolbox.call(has_user)
 

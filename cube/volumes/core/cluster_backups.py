@@ -2,6 +2,7 @@
 
 import datetime
 import enum
+import re
 from collections.abc import Sequence
 
 import msgspec
@@ -18,6 +19,7 @@ RETRY_MS = 60_000
 OLDER_IMAGES_MAX = 2  # how many older image snapshots a restore searches for missing blobs
 # restic's retention policy, which applies to state and image snapshots separately
 KEEP = {"last": 10, "hourly": 24, "daily": 7, "weekly": 4, "monthly": 6}
+_ORDER = re.compile(r"cluster-order:([0-9]{1,18})-([0-9]{1,18})")
 
 
 class Part(enum.StrEnum):
@@ -40,6 +42,8 @@ class ClusterSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     at_ms: int
     cluster_id: str
     part: Part
+    era: str = ""  # see order_tag; empty before Cube 0.8
+    index: int = 0
 
 
 class SavedPart(msgspec.Struct, frozen=True):
@@ -49,14 +53,25 @@ class SavedPart(msgspec.Struct, frozen=True):
     at_ms: int
 
 
+def order_tag(state: ClusterState) -> str:
+    """Return a tag that orders a cluster's snapshots whatever its clocks show.
+
+    The log's index only grows within an *era*, which ends when a restored cluster takes over.
+    """
+    return f"cluster-order:{state.settings.volumes.resumed_at_ms}-{state.index}"
+
+
 def cluster_snapshots(listed: ListedSnapshot) -> list[ClusterSnapshot]:
     """Return an entry for each of the snapshot's cluster tags. Volume backups have none."""
+    order = next(filter(None, map(_ORDER.fullmatch, listed.tags or ())), None)
     return [
         ClusterSnapshot(
             id=listed.id,
             at_ms=round(datetime.datetime.fromisoformat(listed.time).timestamp() * 1000),
             cluster_id=tag.removeprefix(part.tag("")),
             part=part,
+            era=order[1] if order else "",
+            index=int(order[2]) if order else 0,
         )
         for tag in listed.tags or ()
         for part in Part
@@ -116,10 +131,19 @@ def is_due(saved: SavedPart | None, content: object, now_ms: int) -> bool:
     return age_ms >= INTERVAL_MS or (age_ms >= GAP_MS and content != saved.content)
 
 
+def _oldest_first(snapshots: Sequence[ClusterSnapshot]) -> list[ClusterSnapshot]:
+    """Sort snapshots by their index within an era, and the eras by the time of their last snapshot."""
+    by_era: dict[tuple[str, str], list[ClusterSnapshot]] = {}
+    for snapshot in sorted(snapshots, key=lambda one: (one.index, one.at_ms)):
+        by_era.setdefault((snapshot.cluster_id, snapshot.era or snapshot.id), []).append(snapshot)
+    eras = sorted(by_era.values(), key=lambda era: era[-1].at_ms)
+    return [snapshot for era in eras for snapshot in era]
+
+
 def states_matching(snapshots: Sequence[ClusterSnapshot], prefix: str) -> list[ClusterSnapshot]:
     """Return each cluster's newest saved state whose id begins with `prefix`, oldest first."""
     newest: dict[str, ClusterSnapshot] = {}
-    for snapshot in sorted(snapshots, key=lambda snapshot: snapshot.at_ms, reverse=True):
+    for snapshot in reversed(_oldest_first(snapshots)):
         if snapshot.part is Part.STATE and snapshot.id.startswith(prefix):
             newest.setdefault(snapshot.cluster_id, snapshot)
     return list(reversed(newest.values()))
@@ -130,11 +154,10 @@ def images_for(snapshots: Sequence[ClusterSnapshot], state: ClusterSnapshot) -> 
 
     These are the last image snapshot before the state, the first after it, and a few older ones.
     """
-    images = sorted(
-        (snapshot.at_ms, snapshot.id)
-        for snapshot in snapshots
-        if (snapshot.part, snapshot.cluster_id) == (Part.IMAGES, state.cluster_id)
-    )
-    before = [id_ for at_ms, id_ in reversed(images) if at_ms <= state.at_ms]
-    after = [id_ for at_ms, id_ in images if at_ms > state.at_ms]
+    own = [
+        one for one in snapshots if (one.part, one.cluster_id) == (Part.IMAGES, state.cluster_id)
+    ]
+    ids = [one.id for one in _oldest_first([*own, state])]
+    position = ids.index(state.id)
+    before, after = ids[:position][::-1], ids[position + 1 :]
     return before[:1] + after[:1] + before[1 : 1 + OLDER_IMAGES_MAX]

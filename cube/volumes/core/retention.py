@@ -79,13 +79,21 @@ def expired(backups: Sequence[StoredBackup], present: Retention) -> list[str]:
     Each backup is subject to the longest of these retention policies: its own, those of later
     backups, and `present`. The last backup made under each policy is kept as if it were the first
     of its day, week and month, because earlier backups depend on the policy that it records.
+    Periods without backups do not count, so that a jump of the clocks expires nothing.
     """
     first = {period: backup for backup in reversed(backups) for period in _periods_of(backup)}
     last = {backup.retention: backup for backup in backups}
     retention = present
     ids = []
+    newer: list[set[str]] = [set() for _ in _PERIODS]  # the periods of this and all later backups
     for backup in reversed(backups):
         retention = _longest(retention, backup.retention)
+        is_counted = False
+        for count, seen, period in zip(retention, newer, _periods_of(backup), strict=True):
+            seen.add(period)
+            is_counted |= backup is first[period] and len(seen) <= count
+        if is_counted:
+            continue
         lifetimes_ms = [
             count * length_ms
             for count, (_, length_ms), period in zip(

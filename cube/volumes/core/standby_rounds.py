@@ -1,6 +1,6 @@
 """Decide whether a standby may run rounds, and when its next round is due."""
 
-from cube.data.protection.failovers import lacks_last_copy
+from cube.data.protection.failovers import age_budget_ms, lacks_last_copy
 from cube.data.protection.freeze_budget import (
     BUDGET_PERCENT,
     FROZEN_PERCENT_MAX,
@@ -109,7 +109,7 @@ def round_gap_ms(
         return 0 if failure is None else RETRY_MS_MIN
     period_ms = round_period_ms(state, volume_set, standby)
     if failure is None:
-        latest_ms = protection_of(state, volume_set).max_loss_ms // 2 - standby.freezes.lag_ms
+        latest_ms = age_budget_ms(state, volume_set) // 2 - standby.freezes.lag_ms
         for_work_ms = min(compared_bytes // COMPARED_BYTES_PER_MS, latest_ms)
         return max(0, max(period_ms, for_work_ms) - took_ms)
     interval_ms = protection_of(state, volume_set).interval_ms

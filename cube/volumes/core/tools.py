@@ -50,6 +50,7 @@ class Purpose(enum.Enum):
     MEASURE_VOLUME = "measure a volume", Mounts.ANY_VOLUME, Trust.PLAIN
     COPY = "copy data that was set aside", Mounts.ANY_VOLUME, Trust.PLAIN
     FLUSH = "flush a restored copy", Mounts.NEW_COPIES, Trust.PLAIN
+    FLUSH_OPTIONS = "flush the options of a new volume", Mounts.STAGING, Trust.PLAIN
     STAGE = "fill a staging copy, or send rounds to a standby", Mounts.ANY_VOLUME, Trust.PLAIN
     SEND = "send a move's volumes through the agent", Mounts.ANY_VOLUME, Trust.PLAIN
     RECEIVE = "receive a move or a round through the agent", Mounts.ANY_VOLUME, Trust.PLAIN

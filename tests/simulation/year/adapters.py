@@ -127,6 +127,9 @@ class Tools:
         self._agent = agent
         self._staged: set[str] = set()
 
+    async def keep(self, names: object) -> None:
+        """Do nothing, because nobody prunes a simulated engine."""
+
     async def work(self, longest_s: float = 0.5, *, writes: bool = True) -> None:
         """Let some time pass, and raise VolumeFailed if the host has a fault."""
         await asyncio.sleep(self.host.rng.uniform(0.05, longest_s))

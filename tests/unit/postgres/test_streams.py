@@ -412,3 +412,21 @@ def test_standby_with_a_copy_stays_when_a_peer_arrives(monkeypatch: pytest.Monke
     crowded = Counter({cluster.node("b"): 1})
     monkeypatch.setattr(peers, "crowding", lambda *_: (crowded, None))
     assert next_change(cluster.state, cluster.node("a"), cluster.now_ms, "seed") is None
+
+
+def test_replaced_standbys_copy_is_kept_until_the_new_one_is_in_sync() -> None:
+    cluster = Streaming()
+    old = cluster.node("b"), cluster.stream.copy_id
+
+    def is_discarded() -> bool:
+        return old in {(one.node_id, one.copy_id) for one in cluster.state.storage.discarded}
+
+    assert cluster.assign_standby("c") == Done()
+    cluster.prepare("1")
+    assert cluster.start_task("task-c") == Done()
+    assert cluster.record(StreamStep.REFILLING, 1) == Done()
+    assert cluster.record(StreamStep.FILLED, 1) == Done()
+    assert not is_discarded()
+    assert cluster.join() == Done()
+    assert is_discarded()
+    assert not cluster.state.storage.set_aside

@@ -106,10 +106,9 @@ async def test_state_from_before_the_first_backup_finds_its_own_backup(app: str)
 async def test_retention_expires_only_the_backups_of_the_present_owner(old: str, new: str) -> None:
     world = cluster(new)
     backups = [
-        await back_up(cluster(old), "oldest", 2000),
-        await back_up(cluster(old), FIRST, 2001),
+        *[await back_up(cluster(old), f"old{year}", year) for year in range(1990, 2002)],
         await back_up(world, SECOND, 2002),
-        await back_up(world, THIRD, 2003),
+        *[await back_up(world, f"new{year}", year) for year in range(2003, 2010)],
     ]
     assert expired_backups(world.state, backups) == [SECOND]
 

@@ -268,7 +268,7 @@ async def expired_days(cluster: Cluster, days: Sequence[int], today: int) -> lis
         pytest.param([], 12, [1, 2, 3], id="the clocks are right"),
         pytest.param([400], 400, [1, 2, 3], id="the clocks are a year ahead"),
         pytest.param([400], 12, [1, 2, 3], id="the clocks were a year ahead"),
-        pytest.param([400, 401], 401, [*range(12)], id="a year has really passed"),
+        pytest.param([400, 401], 401, [1, 2, 3, 5], id="the clocks stay a year ahead"),
     ],
 )
 async def test_backup_from_a_fast_clock_expires_no_others(
@@ -283,7 +283,7 @@ async def test_last_backup_does_not_expire_if_a_slow_clock_has_dated_it() -> Non
     record = BackupRecord(snapshot="1", at_ms=DAY_MS)
     id_ = start(cluster, OperationKind.BACKUP)
     cluster.do(AdvanceVolumeOperation(id_, OperationStep.DONE, backup=record))
-    assert await expired_days(cluster, [0, 1, 400], today=402) == [0]
+    assert await expired_days(cluster, [0, 1, *range(400, 700, 40)], today=702) == [0, 400]
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ from cube.volumes.core.cluster_backups import (
     images_for,
     states_matching,
 )
-from cube.volumes.core.restic_listing import Listing
+from cube.volumes.core.restic_listing import ListedSnapshot, Listing
 from tests.support.builders import job
 from tests.support.volumes.cluster_backups import Saver
 
@@ -110,3 +110,21 @@ def test_images_are_searched_in_the_cluster_s_snapshots_nearest_to_the_state() -
     snapshots = [snapshot(str(at_ms), at_ms, Part.IMAGES) for at_ms in range(1, 8)]
     snapshots.append(snapshot("other", 5, Part.IMAGES, "y"))
     assert images_for(snapshots, snapshot("state", 5)) == ["5", "6", "4", "3"]
+
+
+def test_state_that_a_wrong_clock_has_dated_is_ordered_by_the_log() -> None:
+    def saved(id_: str, year: int, order: str, part: Part = Part.STATE) -> ClusterSnapshot:
+        tags = part.tag("x"), f"cluster-order:{order}"
+        [found] = cluster_snapshots(ListedSnapshot(id_, f"{year}-01-01T00:00:00Z", tags))
+        return found
+
+    snapshots = [
+        saved("ahead", 2037, "0-100"),
+        saved("images", 2037, "0-101", Part.IMAGES),
+        saved("older images", 2026, "0-50", Part.IMAGES),
+        saved("corrected", 2027, "0-200"),
+    ]
+    [newest] = states_matching(snapshots, "")
+    assert (newest.id, images_for(snapshots, newest)[0]) == ("corrected", "images")
+    assert states_matching([*snapshots, saved("behind", 1999, "0-300")], "")[0].id == "behind"
+    assert states_matching([*snapshots, saved("rebuilt", 2028, "7-150")], "")[0].id == "rebuilt"

@@ -5,6 +5,7 @@ import json
 from collections.abc import Sequence
 from unittest.mock import AsyncMock, MagicMock
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -54,7 +55,8 @@ def test_new_backups_and_options_expire_nothing_that_time_alone_would_not(
 ) -> None:
     existing = [backup(*item) for item in sorted(history.items())]
     before = existing[-1].retention
-    undisturbed = kept([*existing, backup(1600, before)], before)[:-1]
+    daily = [backup(hours, before) for hours in (*range(1501, 1600, 24), 1600)]
+    undisturbed = [one for one in kept([*existing, *daily], before) if one in existing]
     added = [backup(*item) for item in sorted(flood.items())]
     disturbed = kept([*existing, *added, backup(1600, present)], present)
     # The last backup with each retention may expire once a later backup records that retention.
@@ -77,7 +79,7 @@ def test_job_with_a_shorter_retention_expires_no_existing_backup() -> None:
 
 def test_nothing_expires_in_a_series_that_no_job_mounts() -> None:
     cluster = running(spec("data"))
-    years = (0, 20_000)
+    years = range(0, 20_000, 2_500)
     assert expired_backups(cluster.state, [backup(at, series="other") for at in years]) == []
     assert expired_backups(cluster.state, [backup(at) for at in years]) == ["01-01 00"]
     cluster.submit(spec())
@@ -95,3 +97,12 @@ async def test_backup_records_the_retention_of_its_volumes() -> None:
     tags = repository.back_up.await_args.args[1]
     listed = json.dumps([{"id": "a", "time": NEW_YEAR.isoformat(), "tags": tags}])
     assert parse_backups(listed.encode())[0].retention == (7, 4, 120)
+
+
+@pytest.mark.parametrize("ahead_days", [40, 3650])
+def test_clocks_that_stay_ahead_for_days_expire_only_what_those_days_would(ahead_days: int) -> None:
+    history = kept([backup(hours) for hours in range(0, 200 * 24, 24)], USUAL)
+    misdated = [backup((200 + ahead_days + day) * 24 + 1) for day in range(3)]
+    left = kept([*history, *misdated], USUAL)
+    assert all(one in left for one in history[-4:]), "seven days have backups"
+    assert len(left) >= len(history) - 3

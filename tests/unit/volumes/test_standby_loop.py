@@ -201,6 +201,21 @@ async def test_deleted_good_copy_is_replaced_before_the_interval_is_over() -> No
 
 
 @virtual
+async def test_copy_that_is_pruned_before_its_first_round_is_not_blamed_on_the_source() -> None:
+    rounds = Rounds()
+
+    async def prune_and_mount(*_: object) -> None:
+        rounds.disk.volumes.clear()
+        raise VolumeFailed(FailureCode.NO_DATA, "db")
+
+    with patch.object(FakeStandbyTransfer, "open", prune_and_mount):
+        await asyncio.sleep(1)
+    assert rounds.standby.failure.code is FailureCode.ENGINE
+    await asyncio.sleep(60)
+    assert rounds.good == FIRST
+
+
+@virtual
 async def test_deleted_copy_is_forgotten_while_rounds_fail() -> None:
     rounds = Rounds()
     await asyncio.sleep(5)

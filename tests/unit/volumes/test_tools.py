@@ -40,10 +40,11 @@ def mountable(purpose: Purpose, *, is_writable: bool) -> set[str]:
     return names
 
 
-def test_containers_are_created_only_for_tasks_and_in_two_confined_ways() -> None:
+def test_containers_are_created_only_for_tasks_and_in_three_confined_ways() -> None:
     creators = {name for name, text in SOURCES.items() if ".create_container" in text}
     assert creators == {
         "drivers/docker/containers.py",  # tasks, including the one that rewinds and runs a standby
+        "drivers/docker/storage/keeper.py",  # only sleeps, without a network or capabilities
         "drivers/docker/storage/scratch.py",  # has no input, variables or network
         "volumes/adapters/toolbox.py",
     }

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 import docker.errors
 import msgspec
 
-from cube.data.specs.anonymous_volumes import clean_path
+from cube.data.specs.anonymous_volumes import clean_path, is_within
 from cube.drivers.docker import containers, image_store
 from cube.drivers.docker.engine.engine import Client
 from cube.drivers.docker.labels import (
@@ -18,6 +18,7 @@ from cube.drivers.docker.labels import (
     NodeLabels,
     Raw,
 )
+from cube.drivers.docker.storage import keeper
 from cube.drivers.docker.storage.compose_volumes import compose_users
 from cube.drivers.docker.storage.contents import contents_of
 from cube.model.diagnostics.refusals import VOLUME_MISSING
@@ -25,6 +26,7 @@ from cube.model.errors import DriverFailed
 from cube.model.job import MountType
 from cube.model.launch import Launch
 from cube.model.security import privileges as allowed
+from cube.model.storage.memory_stores import SERVER_DIRECTORIES, data_directory
 from cube.model.storage.operations import ANONYMOUS_NAME, Contents
 
 VOLUMES_MAX = 10_000  # maximum number of volumes reported per engine
@@ -69,18 +71,32 @@ def declared_paths(client: Client, launch: Launch, image: str) -> set[str] | Non
     """Return the paths of the task's anonymous volumes, or None if the image is not on the engine."""
     if (inspected := image_store.inspect(client, image)) is None:
         return None
-    of_image = (inspected.get("Config") or {}).get("Volumes") or ()
-    return {clean_path(path) for path in (*of_image, *launch.docker.volumes)}
+    config = inspected.get("Config") or {}
+    declared = {
+        clean_path(path) for path in (*(config.get("Volumes") or ()), *launch.docker.volumes)
+    }
+    commands = [*launch.entrypoint, *launch.command]
+    commands += [*(config.get("Entrypoint") or ()), *(config.get("Cmd") or ())]
+    directory = data_directory(commands, launch.working_dir or config.get("WorkingDir") or "")
+    if directory and not any(is_within(directory, [path]) for path in declared):
+        declared.add(directory)
+    return declared
 
 
 def only_declared(client: Client, launch: Launch, image: str) -> Launch:
-    """Leave out the slot's anonymous volumes that neither the image nor the job declares."""
+    """Leave out the slot's anonymous volumes that are not declared, and ask for the missing ones."""
     if (declared := declared_paths(client, launch, image)) is None:
         return launch
     copies = launch.volume_copies
     dropped = {name for name, copy in copies.items() if copy.target and copy.target not in declared}
+    mounted = [mount.target for mount in launch.mounts]
+    needed = {
+        path for path in declared.intersection(SERVER_DIRECTORIES) if not is_within(path, mounted)
+    }
+    volumes = tuple(dict.fromkeys((*launch.docker.volumes, *sorted(needed))))
     return msgspec.structs.replace(
         launch,
+        docker=msgspec.structs.replace(launch.docker, volumes=volumes),
         mounts=tuple(
             mount
             for mount in launch.mounts
@@ -164,11 +180,15 @@ def delete_volume(client: Client, name: str, is_adopted: IsAdopted) -> None:
     forever. Only containers that mount the volume are deleted, and none are deleted if any other
     kind of container mounts it too.
     """
-    users = client.containers(all=True, filters={"volume": name})
-    if all(map(_is_kept, users)):
-        for user in users:
-            containers.delete(client, user["Id"], lambda other: other == name or is_adopted(other))
-    client.remove_volume(name)
+    with keeper.lock:
+        users = client.containers(all=True, filters={"volume": name})
+        removable = [user for user in users if _is_kept(user) or keeper.is_keeper(user)]
+        for user in users if removable == users else ():
+            if keeper.is_keeper(user):
+                keeper.release(client, user, name)
+            else:
+                containers.delete(client, user["Id"], lambda one: one == name or is_adopted(one))
+        client.remove_volume(name)
 
 
 def _is_kept(listed: Raw) -> bool:
