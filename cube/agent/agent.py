@@ -42,6 +42,7 @@ from cube.cluster.state_repair import RepairDependencies, StateRepair
 from cube.config import Config
 from cube.host import entropy
 from cube.host.file_disk import write_atomically
+from cube.host.machine import is_on_file_server
 from cube.model.cluster import ClusterState
 from cube.model.encoding.saved_state import encode_head
 from cube.model.errors import Unavailable
@@ -185,6 +186,8 @@ class Agent:
             tokens=base.trust.tokens,
             seal=sealing_certificates(base.values.seal),
             read_secret=base.values.kept,
+            hide=base.values.hide,
+            is_on_file_server=is_on_file_server,
             settings=ApiSettings(image_versions=base.config.images.keep_versions),
             access=make_access(base),
             clock=base.time,
@@ -207,7 +210,12 @@ class Agent:
             port_tests.FIRST_BYTE: self._joining.answers.admit,
         }
         web = ApiServer(
-            app, base.config.bind, tls, also_at=base.config.users_address, other_protocols=others
+            app,
+            base.config.bind,
+            tls,
+            also_at=base.config.users_address,
+            other_protocols=others,
+            is_private=base.config.private,
         )
         exit_stack.push_async_callback(web.close)
         await web.open()

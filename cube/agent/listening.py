@@ -20,6 +20,7 @@ from cube.config.settings import BindSection
 from cube.host import descriptors
 from cube.host.accepting import Acceptor
 from cube.host.reserving import IPV6_TWINS, reserve
+from cube.local_users import is_own
 from cube.model.diagnostics.log_throttle import LogThrottle
 from cube.model.errors import Unavailable
 from cube.model.parsing.addresses import is_loopback, is_unspecified, join_address, split_address
@@ -58,18 +59,20 @@ class ApiServer:
         takes_any_port: bool = False,
         also_at: str = "",
         other_protocols: Mapping[bytes, Admit] | None = None,
+        is_private: bool = False,
     ) -> None:
         """Configure the server, which uses plain HTTP if `tls` is None.
 
         With `takes_any_port`, the server falls back to a free port if the configured port is in
         use. `also_at` is a second address to listen on. `other_protocols` share the port, and are
-        recognised by a connection's first byte.
+        recognised by a connection's first byte. A private server shuts out the host's other users.
         """
         self._runner = web.AppRunner(
             app, access_log=None, handle_signals=False, shutdown_timeout=SHUTDOWN_TIMEOUT_S
         )
         self._bind = bind
         self._also_at = also_at
+        self._is_private = is_private
         self._tls = tls
         self._takes_any_port = takes_any_port
         self._other_protocols = other_protocols or {}
@@ -162,6 +165,9 @@ class ApiServer:
         """
         tls = self._tls
         try:
+            if self._is_private and not await asyncio.to_thread(is_own, connection):
+                connection.close()
+                raise PermissionError
             if self._other_protocols and await self._hand_over(guard, connection):
                 return
             await asyncio.get_running_loop().connect_accepted_socket(

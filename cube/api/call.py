@@ -49,12 +49,14 @@ from cube.model.commands import Body
 from cube.model.derived import Derived
 from cube.model.diagnostics.forecast import Forecast
 from cube.model.errors import Unavailable
-from cube.model.ids import CommandId
+from cube.model.ids import CommandId, TaskId
 from cube.model.logins import ReadSecret
 from cube.model.outcome import Rejected
 from cube.model.security.apps import App, NameKind
 from cube.model.security.audit import AuditNote
+from cube.model.security.redaction import HIDDEN
 from cube.model.security.trust import TOKEN_USE_STEP_MS
+from cube.model.storage.repository import directory_of
 from cube.model.units import parse_duration_ms
 from cube.ports.blobs import ClusterBlobs
 from cube.ports.clock import Clock
@@ -246,6 +248,8 @@ class Api:
         tokens: TokenIssuer,
         seal: SealSecret,
         read_secret: ReadSecret = lambda _: None,
+        is_on_file_server: Callable[[str], bool] = lambda _: False,
+        hide: Callable[[TaskId, str, int], str] = lambda *_: HIDDEN,
         settings: ApiSettings | None = None,
         access: Access | None = None,
         clock: Clock,
@@ -272,6 +276,8 @@ class Api:
         self.peers = peers
         self.tokens = tokens
         self.seal = seal
+        self.is_on_file_server = is_on_file_server
+        self.hide = hide  # see StoredValues.hide
         self.read_secret = read_secret  # only to check values, which no response may contain
         self.settings = settings = settings or ApiSettings()
         self.clock = clock
@@ -388,6 +394,11 @@ class Call:
             image for repository in self.state.repositories.values() for image in repository.images
         )
         return any(blob.digest == digest for image in images for blob in image.blobs)
+
+    async def is_repository_mounted(self) -> bool:
+        """Return True if the backups go to a directory that this host mounts from a file server."""
+        directory = directory_of(self.whole_state.settings.volumes.repository)
+        return bool(directory) and await asyncio.to_thread(self.api.is_on_file_server, directory)
 
     def path(self, name: str) -> str:
         return self.request.match_info[name]

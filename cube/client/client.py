@@ -482,6 +482,11 @@ class Client(DnsClient, NotificationClient, VolumeClient):
         )
         return read_output(self._transport, Request("GET", _task(task, "/logs"), query), follow)
 
+    def quote(self, task: str) -> bytes:
+        """Return a task's last lines, with its secrets and passwords hidden."""
+        request = Request("GET", _task(task, "/logs"), given(format="quote"))
+        return b"".join(read_output(self._transport, request, False))
+
     def task_log_lines(self, task: str, *, follow: bool, **filters: str) -> Iterator[list[LogLine]]:
         """Stream a task's output in batches of lines. `filters` are query parameters."""
         query = given(format="json", follow="1" if follow else "", **filters)

@@ -11,8 +11,9 @@ import threading
 from collections.abc import Callable, Sequence
 
 from cube.client.base import TIMEOUT_S
-from cube.client.registry_port import TLS_HANDSHAKE, is_trusted
+from cube.client.registry_port import TLS_HANDSHAKE
 from cube.client.ssh_dialling import Route, dial_any
+from cube.local_users import is_own
 
 CONNECTIONS_MAX = 64  # a browser opens six, and one for each terminal
 READ_BYTES = 64 << 10
@@ -37,8 +38,8 @@ class DashboardPort(socketserver.ThreadingTCPServer):
 
     def verify_request(self, request: object, client_address: object) -> bool:
         """Accept only this user and root, because the API's port is closed to everyone else."""
-        assert isinstance(client_address, tuple)
-        return is_trusted(int(client_address[1]), self.port) and self._slots.acquire(blocking=False)
+        assert isinstance(request, socket.socket)
+        return is_own(request) and self._slots.acquire(blocking=False)
 
     def finish_request(self, request: object, client_address: object) -> None:
         assert isinstance(request, socket.socket)

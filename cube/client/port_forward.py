@@ -17,6 +17,7 @@ from collections.abc import Callable, Mapping
 from cube.client.client import Client
 from cube.client.errors import ApiProblem, ClientError, NoAgent
 from cube.client.tunnel import Tunnel
+from cube.local_users import is_own
 
 CONNECTIONS_MAX = 256  # as many as one node accepts; further connections wait to be accepted
 # How long a new connection waits for a task, an agent or a free slot. This covers the replacement of
@@ -91,6 +92,8 @@ class PortForwarder:
             # Unless the tunnel ends in order, reset the connection, even if this process is killed.
             # Otherwise a truncated download would look complete.
             local.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
+            if not is_own(local):
+                raise PermissionError
             local.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             with contextlib.closing(self._open(port)) as tunnel:
                 self._on_task(tunnel.task)
@@ -102,7 +105,7 @@ class PortForwarder:
             else:
                 self._on_error(error)
         except OSError:
-            pass  # the local program has reset its connection
+            pass  # the local program has reset its connection, or is another user's
         finally:
             local.close()
             self._slots.release()

@@ -4,17 +4,14 @@ Docker Engine does not require TLS for registries in 127.0.0.0/8. The proxy forw
 the cluster with the user's token and keeps statistics on the transfer.
 """
 
-import contextlib
 import http.client
 import json
-import os
 import re
 import socket
 import threading
 import urllib.parse
 from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -31,6 +28,7 @@ from cube.client.registry import (
     warning_of,
 )
 from cube.client.transport import Address, Request
+from cube.local_users import is_own
 from cube.model.images.manifests import MANIFEST_BYTES_MAX
 from cube.model.images.repository import BUILD_HEADER, digest_of
 
@@ -142,29 +140,11 @@ class _Server(ThreadingHTTPServer):
 
     def verify_request(self, request: object, client_address: object) -> bool:
         """Accept connections only from this user and root, because the proxy uses the user's token."""
-        assert isinstance(client_address, tuple)
-        return is_trusted(int(client_address[1]), self.server_address[1])
+        assert isinstance(request, socket.socket)
+        return is_own(request)
 
     def handle_error(self, request: object, client_address: object) -> None:
         """Ignore broken connections, since the Docker Engine retries the affected requests."""
-
-
-def is_trusted(port: int, own_port: int) -> bool:
-    """Return True if the peer socket belongs to root (such as the engine) or to this user.
-
-    Also return True if the system does not expose socket owners.
-    """
-    lines: list[str] = []
-    for table in ("tcp", "tcp6"):  # IPv6 sockets can connect to IPv4 ports too
-        with contextlib.suppress(OSError):
-            lines += Path("/proc/net", table).read_text().splitlines()[1:]
-    ends = (f"0100007F:{port:04X}", f"0100007F:{own_port:04X}")
-    for fields in map(str.split, lines):
-        if fields[1].endswith(ends[0]) and fields[2].endswith(ends[1]):
-            owner, inode = int(fields[7]), int(fields[9])
-            # A socket without an inode no longer belongs to a process, and always shows uid 0.
-            return inode != 0 and owner in (0, os.getuid())
-    return not lines
 
 
 class _Handler(BaseHTTPRequestHandler):

@@ -202,6 +202,7 @@ def build(tree: object, env: Mapping[str, str], flags: Mapping[str, object]) -> 
         images=_read_section(section("images"), ImagesSection),
         telemetry=_read_section(section("telemetry"), TelemetrySection),
         insecure=insecure,
+        private=bool(flags.get("private")),
         given_addresses=given_addresses,
     )
     drivers.close({"exec": "process", "containers": "docker"})
@@ -254,7 +255,8 @@ def _add_environment(layers: Layers, env: Mapping[str, str], errors: Errors) -> 
 
 def _add_flags(layers: Layers, flags: Mapping[str, object]) -> None:
     for name, value in flags.items():
-        if name == "insecure" or value is None or (isinstance(value, Sequence) and not value):
+        is_empty = value is None or (isinstance(value, Sequence) and not value)
+        if is_empty or name in ("insecure", "private"):
             continue
         assert name in _FLAGS, name
         path, key = _FLAGS[name]

@@ -247,6 +247,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     images: ImagesSection = ImagesSection()
     telemetry: TelemetrySection = TelemetrySection()
     insecure: bool = False
+    private: bool = False  # the API accepts only the agent's own user, as in `cube dev`
     given_addresses: frozenset[str] = frozenset()
     # the host's own IP address at which connections to `bind.advertise` arrive
     local_address: str = ""

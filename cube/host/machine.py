@@ -9,11 +9,14 @@ import psutil
 
 from cube.model.diagnostics.node_gc import DiskSpace
 from cube.model.errors import Unavailable
+from cube.model.job import NETWORK_FS_TYPES
 from cube.model.parsing.addresses import is_loopback
 from cube.model.resources import Resources
 from cube.ports.cluster import MemberStats
 
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
+
+_REMOTE_FS_TYPES = (*NETWORK_FS_TYPES, "fuse.glusterfs", "fuse.rclone", "fuse.s3fs", "fuse.sshfs")
 
 
 def capacity(data_dir: Path) -> Resources:
@@ -96,3 +99,11 @@ def stats(data_dir: Path) -> MemberStats:
     # psutil reads files, so this process has probably run out of descriptors
     except OSError as error:
         raise Unavailable(f"cannot measure this host's resources: {error}") from error
+
+
+def is_on_file_server(path: str) -> bool:
+    """Return True if the path is on a network file system. This does not wait for its server."""
+    mounts = psutil.disk_partitions(all=True)
+    around = [one for one in mounts if Path(path).is_relative_to(one.mountpoint)]
+    innermost = max(reversed(around), key=lambda one: len(one.mountpoint), default=None)
+    return innermost is not None and innermost.fstype in _REMOTE_FS_TYPES

@@ -148,6 +148,7 @@ class StoredValues:
     def hide(self, task_id: TaskId, text: str, now_ms: int) -> str:
         """Return the text with the secret versions and the variables that the task received redacted.
 
+        A config that holds a variable's value counts as a secret.
         Redacting any other value would let the task confirm guesses of it. The whole text is hidden
         if the task's secrets are unknown, or if its application or job has used up its budget.
         `now_ms` is monotonic time.
@@ -167,11 +168,10 @@ class StoredValues:
         uses = state.uses_of(task)
         sizes_bytes = {}
         for ref in refs_in_tasks(spec.groups[task.group]):
-            if ref.kind is StoredKind.SECRET:
-                stored = state.stored.get(ref.key)
-                version = None if stored is None else stored.at(uses.get(ref.key, 0))
-                if version is not None:
-                    sizes_bytes[LaunchValue(ref, version.version)] = version.size_bytes
+            stored = state.stored.get(ref.key)
+            is_secret = stored and (ref.kind is StoredKind.SECRET or stored.is_confidential)
+            if stored and is_secret and (version := stored.at(uses.get(ref.key, 0))):
+                sizes_bytes[LaunchValue(ref, version.version)] = version.size_bytes
         variables = confidential_values(spec)[task.group]
         if not sizes_bytes:
             return hide_values(text, (), variables) if variables else text

@@ -77,14 +77,9 @@ runs:
         if [ "$INPUT_BUILD" = true ]; then options+=(--build); fi
         if [ -n "$INPUT_PREVIEW" ]; then options+=(--project "$INPUT_PREVIEW" --yes); fi
         if [ -n "$INPUT_DOTENV" ]; then
-          dotenv="$(dirname "${files[0]}")/.env"
-          # A committed .env supplies defaults. Later steps must not find the secrets in it.
-          if [ -e "$dotenv" ]; then
-            cp "$dotenv" "$RUNNER_TEMP/cube/dotenv"
-            trap 'cp "$RUNNER_TEMP/cube/dotenv" "$dotenv"' EXIT
-          else
-            trap 'rm -f "$dotenv"' EXIT
-          fi
-          printf '\n%s\n' "$INPUT_DOTENV" >>"$dotenv"
+          # Keep the secrets out of the build's context, and away from later steps.
+          export CUBE_DOTENV="$RUNNER_TEMP/cube/dotenv"
+          trap 'rm -f "$CUBE_DOTENV"' EXIT
+          printf '%s\n' "$INPUT_DOTENV" >"$CUBE_DOTENV"
         fi
         "$cube" run "${options[@]}"

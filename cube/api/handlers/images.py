@@ -1,7 +1,7 @@
 """Handlers for /v1/images, which show the images stored in the cluster and the jobs that use them."""
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 
 import msgspec
 
@@ -11,11 +11,11 @@ from cube.api.call import Call, Reply
 from cube.api.errors import Problem, did_you_mean
 from cube.api.lookup import shown
 from cube.api.render import rfc3339
+from cube.data.deploys.image_choice import last_uses, pins_of_deploy
 from cube.images.core.blob_placement import COPIES, places, ranked
 from cube.model.cluster import ClusterState, Job
-from cube.model.commands import RemoveImage
-from cube.model.images.references import digest_in
-from cube.model.images.repository import PushedImage, Repository, short, split, split_own
+from cube.model.commands import RemoveImage, SubmitJob
+from cube.model.images.repository import PushedImage, Repository, hub_name, short, split, split_own
 from cube.model.job import JobSpec
 from cube.model.outcome import Done
 from cube.model.spelling import Spelling
@@ -26,7 +26,7 @@ from cube.model.views.images import ImageRemoved, ImageUserView, ImageView, Repo
 
 _DIGEST_PART = re.compile(r"(?:sha256:)?[0-9a-f]{4,64}")
 HINT_TAGS_MAX = 10  # maximum number of tags listed in a hint
-WARNING_TAGS_MAX = 3  # maximum number of tags listed in a warning
+NAMED_TAGS_MAX = 3  # maximum number of tags listed in a warning
 
 
 class _User(msgspec.Struct):
@@ -84,31 +84,25 @@ async def show_image(call: Call) -> Reply[RepositoryView]:
     return call.json(view)
 
 
-def warnings(state: ClusterState, spec: JobSpec, spelling: Spelling) -> list[str]:
-    """Return a `path: message` warning for each image tag that is missing from a stored repository.
-
-    If the cluster stores the repository but not that tag, the tag is usually a mistake.
-    """
-    job = state.job_named(spec.name)
-    before = {} if job is None else job.versions[-1].digests
-    messages = []
-    for name, group in spec.groups.items():
-        own = None if digest_in(group.image) else split_own(group.image)
-        repository = None if own is None else state.repositories.get(own[0])
-        if own is None or repository is None or own[1] in repository.tags:
-            continue
-        if repository.image(before.get(group.image, "")):
-            continue  # the job keeps using the image that it already has
-        tags = [
-            tag for version in repository.versions()[::-1] for tag in _tags(repository, version)
-        ]
-        if tags:
-            available = listed([f"{own[0]}:{tag}" for tag in tags], WARNING_TAGS_MAX)
-            messages.append(
-                f"{spelling.group(name, 'image')}: {group.image} will be pulled from its registry: "
-                f"this cluster has only {available}"
+def check_own_names(
+    call: Call, body: SubmitJob, spelling: Spelling, to_build: Container[str] = ()
+) -> None:
+    """Raise Problem if the cluster lacks an image whose name it has had. See is_own_name."""
+    state = call.whole_state
+    known = {*pins_of_deploy(state, body), *last_uses(state, body.spec)}
+    for name, group in body.spec.groups.items():
+        image = group.image
+        is_pulled = image not in known and image not in to_build and group.docker.pull != "never"
+        if is_pulled and state.is_own_name(image):
+            repository = call.state.repositories.get(hub_name(image))
+            tags = list(reversed(repository.tags)) if repository else []
+            others = f" (it has the tags {listed(tags, NAMED_TAGS_MAX)})" if tags else ""
+            raise Problem(
+                "refused",
+                f"{spelling.group(name, 'image')}: this cluster has no {image}{others}, and does not "
+                "pull its own images' names from Docker Hub, where a stranger may have them",
+                hint=f"build or push the image; to pull it anyway, name it docker.io/{image}",
             )
-    return messages
 
 
 def check_bundles(state: ClusterState, spec: JobSpec) -> None:

@@ -1,6 +1,7 @@
 """The handler for /v1/tasks/{task}/logs. Any node can serve it by fetching from the task's node."""
 
 import asyncio
+import collections
 import contextlib
 import datetime
 import re
@@ -32,7 +33,9 @@ from cube.model.views.tasks import LogLine
 
 STREAMS = ("stdout", "stderr")
 TAIL_MAX = 1_000_000  # maximum value of `tail`; more lines than a node ever keeps
-FORMATS = ("text", "json")
+FORMATS = ("text", "json", "quote")
+QUOTE_LINES_MAX = 10
+QUOTE_LINE_BYTES_MAX = 1_000
 TEXT = "text/plain; charset=utf-8"
 NDJSON = "application/x-ndjson"
 # A heartbeat is an empty line in the JSON stream. The first heartbeat also marks the end of past
@@ -56,7 +59,8 @@ Batch = list[LogLine] | None  # None marks the end of past output
 async def show_logs(call: Call) -> web.StreamResponse:
     """Return the output of a task. With `follow=1`, keep streaming until the task has finished."""
     wanted = read_query(call)
-    is_json = "json" in (query.words(call.query, "format", FORMATS) or ())
+    formats = query.words(call.query, "format", FORMATS) or ()
+    is_json = "json" in formats
     if is_json and wanted.timestamps:
         raise Problem(
             "bad_parameter", "timestamps requires format=text; JSON lines include the time"
@@ -75,7 +79,19 @@ async def show_logs(call: Call) -> web.StreamResponse:
     if is_json:
         lines = _json(call, task, wanted)
         return await relay(call, response, lines, follow=wanted.follow, heartbeat=HEARTBEAT)
+    if "quote" in formats:
+        return await relay(call, response, _quote(call, task), follow=False)
     return await relay(call, response, _text(call, task, wanted), follow=wanted.follow)
+
+
+async def _quote(call: Call, task: Task) -> AsyncIterator[bytes]:
+    """Yield the starts of the task's last lines, with its secrets and passwords hidden."""
+    lines = collections.deque([b""], maxlen=QUOTE_LINES_MAX + 1)
+    wanted = LogQuery(STREAMS, QUOTE_LINES_MAX, since_ms=0, follow=False)
+    async for data in _text(call, task, wanted):
+        lines.extend(line[:QUOTE_LINE_BYTES_MAX] for line in (lines.pop() + data).split(b"\n"))
+    text = b"\n".join(lines).decode(errors="replace")
+    yield call.api.hide(task.id, text, call.api.host_clock.monotonic_ms()).encode()
 
 
 def new_response(content_type: str) -> web.StreamResponse:

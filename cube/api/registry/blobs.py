@@ -61,6 +61,8 @@ async def show_blob(call: Call) -> web.StreamResponse:
     headers = {DIGEST: digest, "Content-Type": BYTES, "Accept-Ranges": "bytes"}
     if call.request.method == "HEAD":
         return web.Response(headers={**headers, "Content-Length": str(size)})
+    if call.is_viewer:
+        raise Refusal("DENIED", "an image may hold secrets, so pull it with a deployer's token")
     requested = byte_range(call.request.headers.get("Range", ""), size)
     first, end = requested or (0, size)
     response = web.StreamResponse(status=206 if requested else 200, headers=headers)

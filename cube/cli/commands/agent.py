@@ -36,6 +36,7 @@ class AgentCommand(GroupWithExamples):
 
 @click.group("agent", cls=AgentCommand, invoke_without_command=True)
 @click.option("--insecure", is_flag=True, help="Disable encryption and tokens (loopback only).")
+@click.option("--private", is_flag=True, hidden=True)  # for `cube dev`
 @click.option("--config", metavar="FILE", help="Configuration file (see cluster.example.toml).")
 @click.option("--data-dir", metavar="DIR", help="Directory for this node's state.")
 @click.option(

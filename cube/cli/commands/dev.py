@@ -275,6 +275,7 @@ def _arguments(agent: DevAgent) -> list[str]:
     return [
         "agent",
         "--insecure",
+        "--private",
         *("--data-dir", str(agent.directory)),
         *("--name", agent.name),
         *("--http", str(agent.http)),

@@ -65,7 +65,7 @@ def _check_privileges(spec: JobSpec) -> None:
         raise CommandError(
             USAGE,
             f"{spec.name} needs access to this machine, for {', '.join(needed)}",
-            "such access can amount to root, and every user of this machine can use the cluster",
+            "such access can amount to root",
             f"CUBE_DRIVERS_DOCKER_ALLOW={words} cube {shlex.join(sys.argv[1:])}    to allow it",
         )
 

@@ -5,6 +5,7 @@ import os
 import secrets
 import shlex
 import shutil
+import socket
 import subprocess
 import sys
 import threading
@@ -20,8 +21,8 @@ from cube.cli.output import note, out
 from cube.client.client import Client
 from cube.client.dashboard_port import DashboardPort
 from cube.client.dashboard_site import node_behind
-from cube.client.registry_port import is_trusted
 from cube.client.transport import Address
+from cube.local_users import is_own
 from cube.model.parsing.addresses import is_loopback, join_address
 from cube.model.views.access import SignInCode
 
@@ -204,8 +205,8 @@ class _Redirect(ThreadingHTTPServer):
 
     def verify_request(self, request: object, client_address: object) -> bool:
         """Accept connections only from processes of the current user."""
-        assert isinstance(client_address, tuple)
-        return is_trusted(int(client_address[1]), int(self.server_address[1]))
+        assert isinstance(request, socket.socket)
+        return is_own(request)
 
 
 class _Handler(BaseHTTPRequestHandler):

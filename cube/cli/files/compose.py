@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from cube.cli.exits import USAGE, CommandError
+from cube.cli.files.dotenv import source_of
 from cube.cli.files.origin import directory_of
 from cube.cli.files.read_gate import ReadGate, project_environment, real_path
 
@@ -77,7 +78,7 @@ def read_compose(
                 files[path], modes[path] = _read(gate, directory, path)
             for path in parsed.mounted:
                 gate.check(directory / path)
-                mounted[path] = files_at(directory / path)
+                mounted[path] = files_at(source_of(directory, directory / path))
     except BadConfig as bad:
         problems = "\n".join(str(error) for error in bad.errors)
         names = ", ".join(str(file) for file, _ in named)
@@ -210,7 +211,7 @@ def _read(gate: ReadGate, directory: Path, path: str) -> tuple[bytes | None, int
     try:
         file = directory / Path(path).expanduser()
         gate.check_file(file)
-        with file.open("rb") as opened:
+        with source_of(directory, file).open("rb") as opened:
             return opened.read(TEXT_BYTES_MAX + 1), os.fstat(opened.fileno()).st_mode & 0o777
     except FileNotFoundError:
         return None, 0

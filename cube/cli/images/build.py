@@ -138,7 +138,7 @@ def _note_private_files(build: Build, directory: Path) -> None:
         them = "it" if len(names) == 1 else "them"
         warning = (
             f"warning: the image for {', '.join(build.services)} contains "
-            f"{listed(names, FILES_SHOWN)}, so even a viewer of the cluster can read {them}; "
+            f"{listed(names, FILES_SHOWN)}, so whoever pulls the image can read {them}; "
             f"to keep secrets out of the image, add {them} to {path}"
         )
         note(clean(warning))

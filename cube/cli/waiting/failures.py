@@ -48,7 +48,7 @@ def last_output(client: Client, tasks: Sequence[TaskView], version: int) -> str:
     if task is None:
         return ""
     try:
-        output = b"".join(client.logs(task.id, tail=LINES_MAX))
+        output = client.quote(task.id)
     except ClientError:
         # The node is unresponsive or has deleted the task's output. The error message is still
         # useful without that output.

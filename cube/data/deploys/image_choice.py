@@ -14,7 +14,6 @@ from typing import NamedTuple
 
 from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.commands import SubmitJob
-from cube.model.deployment import FAILED_MANUALLY
 from cube.model.images.references import canonical, digest_in
 from cube.model.images.repository import Repositories, is_published, resolve_tag, short
 from cube.model.job import GroupSpec, JobSpec
@@ -75,6 +74,8 @@ def tags_to_look_up(state: ClusterState, spec: JobSpec, pulled: Collection[str])
         image = group.image
         if not image or digest_in(image) or resolve_tag(state.repositories, image):
             return False
+        if state.is_own_name(image):
+            return False
         if group.docker.pull == "always":
             return image in known or image in running or image in pulled
         # A registry's image of the same name may have nothing to do with these.
@@ -116,9 +117,7 @@ def failed_pins(state: ClusterState, spec: JobSpec) -> dict[str, str]:
         return {}
     version = job.deployment.rolls_back
     failed = job.entry_of(version)
-    is_given_up = any(
-        one.version == version and one.message == FAILED_MANUALLY for one in job.deployments
-    )
+    is_given_up = any(one.version == version and one.is_given_up for one in job.deployments)
     return failed.pins if failed and failed.spec == spec and not is_given_up else {}
 
 

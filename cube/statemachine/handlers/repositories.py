@@ -24,10 +24,11 @@ from cube.model.images.repository import (
     TAGS_MAX,
     PushedImage,
     Repository,
+    hub_name,
     is_repository,
     short,
 )
-from cube.model.levels import LEVEL_0_7
+from cube.model.levels import LEVEL_0_7, LEVEL_0_8
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.storage.bundles import is_bundle_repository, repository_of
 from cube.statemachine.actors import announce
@@ -230,8 +231,15 @@ def _untagged_name(repository: Repository, image: PushedImage) -> str:
 def _put(draft: Draft, repository: Repository) -> None:
     if repository.images:
         draft.repositories[repository.name] = repository
-    else:
-        draft.repositories.discard(repository.name)
+        return
+    draft.repositories.discard(repository.name)
+    name = hub_name(repository.name)
+    if draft.level >= LEVEL_0_8 and name and not is_bundle_repository(name):
+        names = [*(other for other in draft.trust.former_images if other != name), name]
+        # Forget names without a namespace first: previews leave many, and strangers cannot take them.
+        names.sort(key=lambda other: "/" in other)
+        former = tuple(names[-REPOSITORIES_MAX:])
+        draft.trust = msgspec.structs.replace(draft.trust, former_images=former)
 
 
 def _is_part(image: PushedImage, whole: PushedImage) -> bool:

@@ -117,6 +117,9 @@ async def test_skopeo_can_copy_list_and_delete_images(shop: RegistryUnderTest) -
     )
     assert "requires a deployer's token" in refused
     await skopeo("copy", "--all", f"oci:{shop.home}/in", f"{repository}:1", *into)
+    assert json.loads(await skopeo("list-tags", *reads, repository))["Tags"] == ["1"]
+    assert "403" in await skopeo("inspect", *reads, f"{repository}:1", code=1)
+    reads = writes
     await skopeo(
         "copy",
         "--src-creds",
@@ -180,6 +183,8 @@ async def test_docker_cli_can_log_in_push_and_pull(
     by_digest = f"{shop.address}/shop/web@{digest}"
     await docker("pull", by_digest, code=1)
     await log_in(TokenRole.VIEWER)
+    await docker("pull", by_digest, code=1)
+    await log_in(TokenRole.DEPLOYER)
     for wanted in (by_digest, name):
         assert f"Digest: {digest}" in await docker("pull", wanted)
     await docker("rmi", name)

@@ -17,6 +17,7 @@ class Project:
     """A compose project in the directory of a cluster of one node."""
 
     def __init__(self, cluster: TestCluster) -> None:
+        self.cluster = cluster
         self.cube = cluster.cube
         self.tasks = cluster.tasks
         self.directory = cluster.directory

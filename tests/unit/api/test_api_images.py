@@ -171,30 +171,28 @@ async def test_editing_a_job_keeps_its_image_digest_unless_the_image_parameter_i
         assert await submit("edit=1&image=shop/web:1") == TWO
 
 
+@pytest.mark.parametrize("path", ["/v1/jobs", "/v1/jobs/plan"])
 @pytest.mark.parametrize(
-    ("image", "warned"),
+    ("image", "is_refused"),
     [
-        ("shop/web:1", ""),
-        (
-            "shop/web:2",
-            "shop/web:2 will be pulled from its registry: this cluster has only shop/web:1",
-        ),
-        ("shop/web", "shop/web will be pulled from its registry: this cluster has only shop/web:1"),
-        ("docker.io/shop/web:2", ""),
-        ("other:1", ""),
-        (f"shop/web@{THREE}", ""),
+        ("shop/web:1", False),
+        ("shop/web:2", True),
+        ("shop/web", True),
+        ("docker.io/shop/web:2", False),
+        ("other:1", False),
+        (f"shop/web@{THREE}", False),
     ],
 )
-async def test_job_plan_warns_when_the_image_tag_is_missing_from_the_built_in_registry(
-    image: str, warned: str
+async def test_tag_that_the_clusters_own_image_lacks_is_not_pulled_from_docker_hub(
+    path: str, image: str, is_refused: bool
 ) -> None:
     spec = render(job_spec("shop", web={**WEB, "image": image}))
     async with (
         served(with_shop(running=False)) as api,
-        api.client.post("/v1/jobs/plan", json=spec) as response,
+        api.client.post(path, json=spec) as response,
     ):
-        found: Json = await read(response, 200)
-    assert found["warnings"] == ([f"groups.web.image: {warned}"] if warned else [])
+        assert response.ok != is_refused
+        assert (f"name it docker.io/{image}" in await response.text()) == is_refused
 
 
 async def test_job_plan_does_not_warn_about_a_deleted_image_tag_that_the_job_already_uses() -> None:

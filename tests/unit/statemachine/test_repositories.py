@@ -288,3 +288,15 @@ def test_bundles_stay_while_a_version_uses_them_and_for_an_hour_after_their_push
     machine.now_ms += 3_600_001
     assert deploy(3) == [1, 2, 3]
     assert "is used by shop (v1)" in remove(machine, digest(1), "shop/cube-files")
+
+
+def test_name_stays_the_clusters_own_after_its_last_image_is_removed() -> None:
+    machine = Machine()
+    push(machine, 1, "v1")
+    assert machine.do(c.RemoveImage("shop/web", "v1")) == Done()
+    assert not machine.state.repositories
+    names = "shop/web:v2", "shop/web", "docker.io/shop/web:v1", f"shop/web@{digest(1)}", "shop/db"
+    assert [name for name in names if machine.state.is_own_name(name)] == [
+        "shop/web:v2",
+        "shop/web",
+    ]

@@ -151,7 +151,7 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
     origin = origin_of(call)
     commit = _commit(call)
     read = await read_job(call)
-    spec, data, notes, edited, project, unset, spelling, checkout, _ = read
+    spec, data, notes, edited, project, unset, spelling, checkout, *_ = read
     if unset and not query.flag(call.query, "accept_defaults"):
         raise Problem(
             "refused",
@@ -200,6 +200,7 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
         trusted_roles=tuple(call.query.get("trust_roles", "").replace(",", " ").split()),
     )
     notes = (*notes, *ignored_builds(call.state, body, spelling))
+    images.check_own_names(call, body, spelling)
     logins.check_job(call, spec, spelling)
     taken = await take_over(call, await find_compose_data(call, spec, project), body)
     proposed = await call.propose(body, data)
@@ -265,6 +266,7 @@ class ReadJob(NamedTuple):
     spelling: Spelling = JOB_FILE
     checkout: Checkout | None = None
     builds: dict[str, str] = {}  # noqa: RUF012 - never changed; see SubmitJob
+    open_routes: tuple[str, ...] = ()  # see Composed
 
     @property
     def same_images(self) -> tuple[str, ...]:
@@ -355,6 +357,7 @@ def _composed(kind: str, data: bytes, project: str) -> Composed:
 def _job_of(call: Call, kind: str, data: bytes, state: ClusterState) -> ReadJob:
     project = call.query.get("project", "")
     assumed = {}
+    routes: tuple[str, ...] = ()
     if kind in _YAML:
         from cube.compose.project import yield_taken_sites
 
@@ -364,6 +367,7 @@ def _job_of(call: Call, kind: str, data: bytes, state: ClusterState) -> ReadJob:
         notes = (*composed.warnings, *left_out, *composed.remarks)
         project = composed.project
         assumed = composed.assumed
+        routes = composed.open_routes
         checkout = composed.checkout
         builds = {image: "" for build in composed.builds for image in build.images}
         format_ = COMPOSE
@@ -400,13 +404,12 @@ def _job_of(call: Call, kind: str, data: bytes, state: ClusterState) -> ReadJob:
         *record_status.warnings(state, spec, spelling),
         *service_address.warnings(state, spec, spelling),
         *service_address.scaling_warnings(state, spec),
-        *images.warnings(state, spec, spelling),
     )
     unset = {name: f"{name} has no value, so {effect}" for name, effect in assumed.items()}
     used = {group.image for group in spec.groups.values()} if state.level >= LEVEL_0_7 else set()
     builds = {image: digest for image, digest in builds.items() if image in used}
     return ReadJob(
-        spec, data, notes, None, project, unset, spelling, within_limit(checkout), builds
+        spec, data, notes, None, project, unset, spelling, within_limit(checkout), builds, routes
     )
 
 

@@ -14,6 +14,7 @@ from cube.api import query, render
 from cube.api.bodies import Duration, read_json
 from cube.api.call import Call, Reply
 from cube.api.errors import Problem, invalid, refused
+from cube.api.handlers import images
 from cube.api.handlers.forecast import risks_of, surroundings
 from cube.api.handlers.jobs import platforms, tags
 from cube.api.handlers.jobs.jobs import ReadJob, origin_of, read_job, refused_sites
@@ -30,9 +31,9 @@ from cube.data.volumes.claims import all_volumes, records_named
 from cube.jobfile.diff import spec_changes
 from cube.jobfile.losses import prepare
 from cube.model import commands
-from cube.model.checkouts import Checkout
 from cube.model.cluster import ClusterState, Job, JobVersion, Node
 from cube.model.diagnostics.dry_run import DryRun, GroupEffect, JobEffect, Move
+from cube.model.exposure import new_routes
 from cube.model.ids import JobId
 from cube.model.images.references import pinned
 from cube.model.job import GROUPS_MAX, MOUNTS_MAX, JobSpec
@@ -78,7 +79,7 @@ class NodePlanBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 async def plan_job(call: Call) -> Reply[JobPlanView]:
     """Show what submitting a job would change and where its tasks would run. Nothing is changed."""
     read = await read_job(call)
-    spec, _, notes, edited, project, unset, spelling, checkout, _ = read
+    spec, _, notes, edited, project, unset, spelling, checkout, *_ = read
     # The job in the state is hidden in the same way, so the plan cannot confirm a guess.
     if call.is_viewer and (hidden := hidden_spec(spec)) != spec:
         spec = hidden
@@ -102,6 +103,7 @@ async def plan_job(call: Call) -> Reply[JobPlanView]:
         platforms=offered,
         checkout=checkout,
     )
+    images.check_own_names(call, command, spelling, to_build=read.builds)
     state = _with_stored(call.state, call.query.get("stored", ""))
     if call.identity.app:
         state = _with_new_names(call, state, spec)
@@ -110,7 +112,7 @@ async def plan_job(call: Call) -> Reply[JobPlanView]:
     if is_run and mounts_across_hosts(state, spec):
         notes = (*notes, *(move.describe() for move in needed_moves(state, spec)))
         state = as_if_gathered(state, spec)
-    replaced = _replacement(call, spec, spelling, checkout) if edited is None else PreparedJob()
+    replaced = _replacement(call, spec, read) if edited is None else PreparedJob()
     revived = _revived_builds(call.state, command)
     lost = (*unset.values(), *replaced.signs_of_other_job, *replaced.losses, *revived)
     risks = await risks_of(call, state, spec, command)
@@ -149,7 +151,7 @@ async def prepare_job(call: Call) -> Reply[PreparedJob]:
     )
     sites = await asyncio.to_thread(refused_sites, call, read.spec)
     spec = hidden_spec(read.spec) if call.is_viewer else read.spec
-    found = _replacement(call, spec, read.spelling, read.checkout)
+    found = _replacement(call, spec, read)
     if must_gather(call.state, spec) and is_operator(call.whole_state.trust, call.actor):
         found = msgspec.structs.replace(found, moves=needed_moves(call.state, spec))
     found = msgspec.structs.replace(found, rolled_back=await _rolled_back(call, read))
@@ -175,18 +177,19 @@ def _revived_builds(state: ClusterState, command: commands.SubmitJob) -> tuple[s
     return tuple(revived_builds(job, dict(untried)))
 
 
-def _replacement(
-    call: Call, spec: JobSpec, spelling: Spelling, checkout: Checkout | None
-) -> PreparedJob:
+def _replacement(call: Call, spec: JobSpec, read: ReadJob) -> PreparedJob:
+    """Return what deploying would lose. `spec` is the job as the caller may see it."""
+    spelling, checkout = read.spelling, read.checkout
     origin = origin_of(call)
     job = call.state.job_named(spec.name)
+    routes = tuple(new_routes(job.spec if job else None, spec, read.open_routes))
     inputs_changed = query.flag(call.query, "inputs_changed")
     state = _with_stored(call.state, call.query.get("stored", ""))
     accounts = () if call.is_viewer else tuple(account_changes(state, spec, {}))
     borrowed = _of_borrowed_volumes(call, spec)
     if job is None:
         weakened = tuple(weakenings.of_deploy(state, spec, spelling)) or borrowed
-        losses = (*risks_of_copy(state, spec), *accounts, *weakened)
+        losses = (*risks_of_copy(state, spec), *accounts, *weakened, *routes)
         return PreparedJob(losses=losses, weakenings=weakened)
     view = render.job_view(call.state, job, call.api.slots.summary(call.state, job))
     records = [one for one in all_volumes(call.state) if one.job == job.name]
@@ -208,7 +211,7 @@ def _replacement(
         unchanged=unchanged,
     )
     weakened = tuple(weakenings.of_deploy(state, spec, spelling)) or borrowed
-    losses = (*prepared.losses, *accounts, *weakened)
+    losses = (*prepared.losses, *accounts, *weakened, *routes)
     # A viewer's specs look alike even if their values differ.
     if checkout and (spec != job.spec or inputs_changed or call.is_viewer):
         losses += tuple(emptied_variables(job.spec, job.versions[-1].checkout, spec, checkout))

@@ -56,6 +56,8 @@ def _is_unknown(state: ClusterState, spec: JobSpec, group: GroupSpec) -> bool:
     policy = group.docker.pull
     if not image or policy == "never" or pushed_platforms(state.repositories, image):
         return False
+    if state.is_own_name(image):
+        return False
     job = state.job_named(spec.name)
     if job is None or policy == "always":
         return True

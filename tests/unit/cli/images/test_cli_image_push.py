@@ -20,7 +20,7 @@ import pytest
 from cube.cli.exits import CommandError
 from cube.cli.images.transfer import cluster_image_name, print_push_summary
 from cube.client.client import Client
-from cube.client.registry_port import Passed, RegistryPort, is_trusted
+from cube.client.registry_port import Passed, RegistryPort
 from tests.fakes.image_registry import image_registry
 
 ROOT = Path(__file__).resolve().parents[4]
@@ -114,18 +114,6 @@ def test_push_summary_says_image_is_on_two_nodes_only_when_that_is_confirmed(
         True,
         False,
     ]
-
-
-def test_local_registry_does_not_trust_the_owner_uid_of_a_closed_client_socket() -> None:
-    """The kernel reports root as the owner of a closed socket, even though data sent through that
-    socket may still be waiting to be read.
-    """
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        with socket.create_connection(server.getsockname()) as client:
-            ends = client.getsockname()[1], server.getsockname()[1]
-            assert is_trusted(*ends)
-        with server.accept()[0]:
-            assert not is_trusted(*ends)
 
 
 @pytest.mark.parametrize(

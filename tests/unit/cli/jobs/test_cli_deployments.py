@@ -3,7 +3,6 @@
 If a task fails, the command also shows the task's output.
 """
 
-from collections.abc import Iterator
 from typing import Any
 
 import msgspec
@@ -50,9 +49,8 @@ class Agent:
     def tasks(self, job: str) -> list[TaskView]:
         return list(self.found)
 
-    def logs(self, task: str, *, tail: int) -> Iterator[bytes]:
-        assert tail == 10
-        yield from (f"{task} says\x1b[2J ".encode(), b"goodbye\n")
+    def quote(self, task: str) -> bytes:
+        return f"{task} says\x1b[2J goodbye\n".encode()
 
     def deployment(self, name: str) -> DeploymentView:
         if name == "j":

@@ -409,8 +409,8 @@ class BatchJobClient:
     def tasks(self, _job: str) -> Sequence[TaskView]:
         return self._ended if self._is_over else [task(0), task(1)]
 
-    def logs(self, _task: str, *, tail: int) -> Iterator[bytes]:
-        return iter(())
+    def quote(self, _task: str) -> bytes:
+        return b""
 
 
 def test_batch_job_may_run_longer_than_the_service_startup_timeout(
