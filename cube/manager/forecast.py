@@ -19,7 +19,13 @@ from cube.manager.project_verdicts import verdict
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.commands import SubmitJob
 from cube.model.diagnostics.forecast import Forecast, Surroundings, host_paths
-from cube.model.diagnostics.site_names import SiteReach, reaches, site_forecasts, unnamed_forecast
+from cube.model.diagnostics.site_names import (
+    SiteReach,
+    reaches,
+    site_forecasts,
+    unknown_forecasts,
+    unnamed_forecast,
+)
 from cube.model.ids import JobId, NodeId
 from cube.model.job import GroupSpec, JobType
 from cube.model.lifecycle import Health, TaskState
@@ -136,7 +142,7 @@ def forecast_job(
     failovers: set[tuple[NodeId, str]] = set()
     for *_, node in ranked[:JOB_HOSTS_MAX]:
         if not (after := before.without(node.id)).cut:
-            hosts.append(_host(before, after, node, {job.id: view}, {}))
+            hosts.append(_host(before, after, node, {job.id: view}, None))
             failovers |= _failed_over(before, after)
     return Forecast(tuple(hosts), projects=_projects(before, hosts, failovers))
 
@@ -150,7 +156,7 @@ def _projects(
         for view in host.jobs:
             fates.setdefault(view.job, {})[host.node] = view
     verdicts = (
-        verdict(before.real, state, job, before.adviser, by_host, failovers)
+        verdict(before.real, state, job, before.adviser, by_host, failovers, before.surroundings)
         for name, by_host in fates.items()
         if (job := state.job_named(name)) is not None
     )
@@ -209,8 +215,9 @@ def _host(
     after: HostLoss,
     node: Node,
     usual: dict[JobId, JobForecastView],
-    sites: Mapping[JobId, Sequence[SiteReach]],
+    sites: Mapping[JobId, Sequence[SiteReach]] | None,
 ) -> HostForecastView:
+    """Return the effects of losing the node. Without `sites`, the names are left out."""
     keeps_quorum = after.surroundings.keeps_quorum(node.facts.member)
     views = dict(usual)
     for job_id, view in usual.items():
@@ -225,9 +232,10 @@ def _host(
             shared = shared_hosts(before.state, job, before.now_ms, node.id)
             peers = tuple(one for _, one in shared)
             views[job_id] = msgspec.structs.replace(_job_view(job, groups), peers=peers)
-        named = sites.get(job_id, ())
+        named = (sites or {}).get(job_id, ())
         lost = (
             *site_forecasts(named, node, keeps_quorum=keeps_quorum),
+            *(() if sites is None else unknown_forecasts(before.state, job, named)),
             *unnamed_forecast(before.state, job, node),
         )
         if lost:

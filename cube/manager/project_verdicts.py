@@ -13,8 +13,8 @@ from cube.data.deploys.replica_volumes import with_sharing
 from cube.data.explain.standbys import describe_long_freezes, describe_pauses, watched_members
 from cube.data.protection.failovers import is_gone, usable_copy
 from cube.data.protection.set_plans import has_spare_node, is_single_host, protection_of
+from cube.data.recovery.repository_place import is_repository_inside
 from cube.data.recovery.standby_backups import backup_interval_ms
-from cube.data.recovery.volume_options import WAL_UPLOAD_MS, archives_wal
 from cube.data.specs.memory_stores import (
     cache_groups,
     describe_cache,
@@ -27,8 +27,10 @@ from cube.data.volumes.data_names import data_names
 from cube.data.volumes.sets import VolumeSet, data_sets, standbys_of
 from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render
+from cube.manager import backup_costs
 from cube.model.cluster import ClusterState, Job
 from cube.model.derived import once_per_object
+from cube.model.diagnostics.forecast import Surroundings
 from cube.model.errors import BadConfig
 from cube.model.ids import JobId, NodeId
 from cube.model.job import FailoverMode, JobSpec, JobType
@@ -121,6 +123,7 @@ def verdict(
     adviser: Adviser,
     fates: Mapping[str, JobForecastView],
     failovers: Collection[tuple[NodeId, str]],
+    surroundings: Surroundings,
 ) -> ProjectView | None:
     """Return the verdict on a project, or None if it has no data or its hosts were not checked.
 
@@ -136,10 +139,14 @@ def verdict(
         return unprotected(f": {why}", fix)
     if not (sets := data_sets(state, job)):
         return None
+    lack = _lack_in_backups(state, job, sets, surroundings)
     if is_single_host(state) and job.spec.has_max_loss:
-        cost = _loss_of_only_host(state, job, sets) + _first_backup(state, job, sets)
+        cost = _loss_of_only_host(state, job, sets, lack) + _first_backup(state, job, sets)
         text = f"{job.name} has no failover, because the cluster has one host: {cost}"
-        return ProjectView(job.name, False, text, "add two hosts with `cube host add`")
+        fix = "add two hosts with `cube host add`"
+        if lack and is_repository_inside(state, is_mounted=surroundings.is_repository_mounted):
+            fix = "keep the backups elsewhere, with cube cluster settings volume_repository=ADDRESS"
+        return ProjectView(job.name, False, text, fix)
     if len(state.nodes) < 2:
         return None
     advice = adviser.of(job)
@@ -181,14 +188,15 @@ def verdict(
         status += f", except for {_names(state, job, others)}"
     losses, fix = _losses(state, job, advice, automatic)
     losses += "".join(f"; {describe_cache(name)}" for name in cache_groups(state, job.spec))
-    losses += f"; {_loss_of_all_hosts(state, job, sets)}{_first_backup(state, job, sets)}"
+    losses += f"; {lack or _loss_of_all_hosts(state, job, sets)}{_first_backup(state, job, sets)}"
     pauses = (describe_pauses(standbys_of(state, one).copier) for one in automatic)
     caveats = "".join(f"; {pause}" for pause in pauses if pause) + _visitors(state, job)
     text = f"{job.name} {status}: {losses}{caveats}"
     if fix or others:
         return ProjectView(job.name, False, text, fix)
-    lack = "" if state.settings.volumes.makes_backups else ", but has no backups"
-    return ProjectView(job.name, True, text, brief=f"{job.name} {status}{lack}{caveats}")
+    lack = lack if state.settings.volumes.makes_backups else "has no backups"
+    but = f", but {lack}" if lack else ""
+    return ProjectView(job.name, True, text, brief=f"{job.name} {status}{but}{caveats}")
 
 
 def _visitors(state: ClusterState, job: Job) -> str:
@@ -232,12 +240,14 @@ def _losses(
     return text, ""
 
 
-def _loss_of_only_host(state: ClusterState, job: Job, sets: Sequence[VolumeSet]) -> str:
+def _loss_of_only_host(state: ClusterState, job: Job, sets: Sequence[VolumeSet], lack: str) -> str:
     if not state.settings.volumes.makes_backups:
         return "losing it would cost all data, of which there are no backups"
+    if lack:
+        return f"Cube cannot tell what losing it would cost, because {lack}"
     by_loss: dict[int, list[VolumeSet]] = {}
     for found in sets:
-        by_loss.setdefault(_backup_loss_ms(state, found), []).append(found)
+        by_loss.setdefault(backup_costs.loss_ms(state, found), []).append(found)
     losses = [
         f"about {exact_duration(loss_ms)} of {names}" if loss_ms else f"all of {names}"
         for loss_ms, found in sorted(by_loss.items())
@@ -246,10 +256,17 @@ def _loss_of_only_host(state: ClusterState, job: Job, sets: Sequence[VolumeSet])
     return f"losing it would cost {', '.join(losses) or 'no data'}, and the time for a rebuild"
 
 
-def _backup_loss_ms(state: ClusterState, volume_set: VolumeSet) -> int:
-    """Return how far the set's backups may be behind, or 0 if it has none."""
-    is_archived = archives_wal(state, volume_set)
-    return WAL_UPLOAD_MS if is_archived else backup_interval_ms(state, volume_set)
+def _lack_in_backups(
+    state: ClusterState, job: Job, sets: Sequence[VolumeSet], surroundings: Surroundings
+) -> str:
+    """Return why the job cannot count on the backups that Cube makes, or ""."""
+    if not state.settings.volumes.makes_backups:
+        return ""
+    if is_repository_inside(state, is_mounted=surroundings.is_repository_mounted):
+        hosts = "the same host" if is_single_host(state) else "the cluster's own hosts"
+        return f"its backups are on {hosts}, and may be lost too"
+    names = _names(state, job, backup_costs.troubled(state, sets))
+    return f"the backups of {names} are failing or late" if names else ""
 
 
 def _loss_of_all_hosts(state: ClusterState, job: Job, sets: Sequence[VolumeSet]) -> str:
@@ -257,7 +274,7 @@ def _loss_of_all_hosts(state: ClusterState, job: Job, sets: Sequence[VolumeSet])
         return "it has no backups"
     if without := [found for found in sets if not backup_interval_ms(state, found)]:
         return f"there are no backups of {_names(state, job, without)}"
-    loss_ms = max(_backup_loss_ms(state, found) for found in sets)
+    loss_ms = max(backup_costs.loss_ms(state, found) for found in sets)
     return f"losing all hosts would cost about {exact_duration(loss_ms)}"
 
 

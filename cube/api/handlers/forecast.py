@@ -177,7 +177,14 @@ def _verdict(hosts: Sequence[HostForecastView], unchecked: Sequence[str], *, has
     if not parts and not has_jobs:
         return "there are no jobs to check"
     lost = _sites(hosts, is_down=False)
-    parts = parts or [f"every{' service' if lost else 'thing'} survives the loss of any one host"]
+    sites = (site for host in hosts for job in host.jobs for site in job.sites)
+    unknown = sorted({site.name for site in sites if site.is_unknown})
+    survivors = "every service" if lost or unknown else "everything"
+    parts = parts or [f"{survivors} survives the loss of any one host"]
+    if unknown:
+        parts.append(
+            f"Cube cannot tell whether {listed(unknown, NAMES_SHOWN_MAX)} would be reachable"
+        )
     if lost:
         parts.append(f"{lost[0]} would fail for some visitors without {lost[1]}")
     return "; ".join(parts)
@@ -190,7 +197,7 @@ def _sites(hosts: Sequence[HostForecastView], *, is_down: bool) -> tuple[str, st
         for host in hosts
         for job in host.jobs
         for site in job.sites
-        if site.is_down == is_down
+        if site.is_down == is_down and not site.is_unknown
     ]
     if not pairs:
         return None
@@ -332,7 +339,10 @@ async def surroundings(call: Call, state: ClusterState, *, is_fresh: bool = Fals
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(ASK_TIMEOUT_S + registry_wait_s(is_fresh)):
                 await asyncio.gather(*(ask(one) for one in state.nodes.values() if one.id in alive))
-    return msgspec.structs.replace(voters_of(cluster), absent=absent, sole_copies=sole)
+    is_mounted = await call.is_repository_mounted()
+    return msgspec.structs.replace(
+        voters_of(cluster), absent=absent, sole_copies=sole, is_repository_mounted=is_mounted
+    )
 
 
 def _groups(state: ClusterState) -> Iterator[tuple[Job, GroupSpec]]:

@@ -23,7 +23,8 @@ from cube.api.security.audit import PASSED_ON
 from cube.data.explain.backups import BackupStatus, describe_backup_failure, watched_volumes
 from cube.data.explain.missing_data import missing_everywhere
 from cube.data.explain.standbys import failovers_of, watched_sets
-from cube.data.protection.set_plans import is_disposable
+from cube.data.protection.set_plans import is_disposable, is_single_host
+from cube.data.recovery.repository_place import is_repository_inside
 from cube.data.recovery.standby_backups import backup_interval_ms
 from cube.data.recovery.volume_options import is_wal_archived
 from cube.data.specs.memory_stores import save_periods_ms
@@ -89,6 +90,9 @@ async def list_volumes(call: Call) -> Reply[Page[VolumeView]]:
         for one in page
         for key in [(one.node_id, one.name)]
     )
+    is_mounted = await call.is_repository_mounted()
+    if is_single_host(state) and is_repository_inside(call.whole_state, is_mounted=is_mounted):
+        views = tuple(msgspec.structs.replace(one, backups_on_host=not one.lost) for one in views)
     return call.json(Page(views, following, state.index))
 
 

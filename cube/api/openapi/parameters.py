@@ -101,7 +101,10 @@ QUERIES: Mapping[str, tuple[str, Schema]] = {
         "`prometheus`: a document for `http_sd_configs`.",
         enum_list_schema(LIST_FORMATS),
     ),
-    "logs.format": ("`json`: an object for each line.", enum_list_schema(LOG_FORMATS)),
+    "logs.format": (
+        "`json`: an object for each line. `quote`: the last lines, with passwords hidden.",
+        enum_list_schema(LOG_FORMATS),
+    ),
     "inputs_changed": ("The job's secrets, configs or images will change too.", _FLAG),
     "accept_defaults": (
         "Submit a compose file even if some of its variables have no value.",

@@ -14,6 +14,7 @@ from cube.data.specs.plan import parts_of
 from cube.data.specs.redis_settings import (
     RedisSettings,
     is_convertible,
+    is_usual_image,
     program_of,
     redis_settings,
     unknown_settings,
@@ -22,11 +23,11 @@ from cube.model.cluster import ClusterState, Job
 from cube.model.job import GroupSpec, JobSpec, MountType
 from cube.model.levels import LEVEL_0_7
 from cube.model.spelling import Spelling
+from cube.model.storage.memory_stores import SERVER_DIRECTORIES
 from cube.model.task import Saving, Task
 from cube.model.units import whole_number
 
 SAVES_PER_LOSS = 3  # the rest of max_loss is for writing the snapshot and copying it
-_IMAGE_VOLUMES = ("/data", "/bitnami")
 _PROBLEMS = {
     Saving.UNREACHABLE: "Cube cannot sign in to it, or cannot use its CONFIG command",
     Saving.SLOW: "its snapshots take too long",
@@ -130,8 +131,8 @@ def unsaved_groups(state: ClusterState, spec: JobSpec) -> list[str]:
 
 
 def _problem(state: ClusterState, spec: JobSpec, name: str, settings: RedisSettings) -> str:
-    if not (settings.is_cache or _is_in_volume(spec.groups[name], settings)):
-        return f"it saves them to {settings.directory}, which is not in a volume"
+    if not (settings.is_cache or _is_in_volume(state, spec, name, settings)):
+        return f"it saves them to {settings.directory}, which is not known to be in a volume"
     if not _needs_save_point(spec, name, settings):
         return ""
     if state.level < LEVEL_0_7:
@@ -140,10 +141,19 @@ def _problem(state: ClusterState, spec: JobSpec, name: str, settings: RedisSetti
     return _PROBLEMS.get(reported, "") if reported else ""
 
 
-def _is_in_volume(group: GroupSpec, settings: RedisSettings) -> bool:
+def _is_in_volume(state: ClusterState, spec: JobSpec, name: str, settings: RedisSettings) -> bool:
+    """Return True if the server's directory is known to be in a volume.
+
+    The driver gives the usual directories one, but a team's own image may save elsewhere.
+    """
+    group = spec.groups[name]
     if mount := settings.data_mount(group.mounts):
         return mount.type is not MountType.TMPFS
-    return is_within(settings.directory, (*_IMAGE_VOLUMES, *group.docker.volumes))
+    job = state.job_named(spec.name)
+    records = state.volumes.get(job.id, {}).values() if job else ()
+    adopted = [one.target for one in records if one.group == name and one.is_anonymous]
+    usual = SERVER_DIRECTORIES if is_usual_image(group) else ()
+    return is_within(settings.directory, (*usual, *adopted, *group.docker.volumes))
 
 
 def describe_unsaved(
@@ -152,7 +162,7 @@ def describe_unsaved(
     """Return the problem of one of the unsaved groups, and the edit that solves it."""
     group = spec.groups[name]
     settings = dict(_protected_servers(state, spec))[name]
-    if not _is_in_volume(group, settings):
+    if not _is_in_volume(state, spec, name, settings):
         edit = f"mount a volume at {settings.directory}"
     elif _reported(state, spec, name) is Saving.FAILING:
         edit = f"cube logs {spec.name}/{name} shows why"

@@ -14,10 +14,10 @@ from cube.data.specs.anonymous_volumes import clean_path, is_within
 from cube.model.cluster import ClusterState
 from cube.model.images.references import canonical, repository
 from cube.model.job import GroupSpec, MountSpec, MountType
+from cube.model.storage.memory_stores import SERVERS
 from cube.model.storage.stored_values import StoredKind, StoredRef
 
 _IMAGES = ("redis", "valkey", "valkey-bundle", "redis-stack", "redis-stack-server")
-_SERVERS = ("redis-server", "valkey-server")
 _OPTION_VARIABLES = ("REDIS_ARGS", "REDIS_EXTRA_FLAGS", "VALKEY_EXTRA_FLAGS")
 _BITNAMI_VARIABLES = ("REDIS_AOF_ENABLED", "VALKEY_AOF_ENABLED")
 _SCRIPT_OPTION = re.compile(r"-[a-z]*c")  # of a shell
@@ -130,13 +130,17 @@ def program_of(group: GroupSpec) -> str:
     return posixpath.basename(repository(canonical(group.image))) if group.image else ""
 
 
+def is_usual_image(group: GroupSpec) -> bool:
+    return program_of(group) in _IMAGES
+
+
 def _server_arguments(group: GroupSpec) -> list[str] | None:
     """Return the server's arguments, or None if the group is not known to run a server."""
     if not group.image:
         return None
     words = list(_words_of((*group.entrypoint, *group.command)))
     for position, word in enumerate(words):
-        if posixpath.basename(word) in _SERVERS:
+        if posixpath.basename(word) in SERVERS:
             rest = words[position + 1 :]
             ends = (at for at, later in enumerate(rest) if later in _END_OF_COMMAND)
             return rest[: next(ends, len(rest))]
@@ -149,7 +153,7 @@ def _server_arguments(group: GroupSpec) -> list[str] | None:
 def _words_of(command: Sequence[str]) -> Iterator[str]:
     """Yield a command's arguments, with a shell's script split into words."""
     for previous, argument in zip(("", *command), command, strict=False):
-        if _SCRIPT_OPTION.fullmatch(previous) and any(name in argument for name in _SERVERS):
+        if _SCRIPT_OPTION.fullmatch(previous) and any(name in argument for name in SERVERS):
             yield from _split(argument)
             return  # any further arguments are the script's, and not the server's
         yield argument

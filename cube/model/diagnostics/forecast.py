@@ -34,12 +34,14 @@ class Surroundings(msgspec.Struct, frozen=True, kw_only=True):
     - `absent`: the images (see image_of) and host paths that each node is known to lack. An
       external image counts only if its registry does not offer it to that node.
     - `sole_copies`: the digests of cluster images, each with a node that alone has a part of it.
+    - `is_repository_mounted`: True if the backups are in a directory that is on a file server.
     """
 
     voters: frozenset[str]
     silent: frozenset[str] = frozenset()
     absent: Mapping[NodeId, frozenset[str]] = {}
     sole_copies: frozenset[tuple[str, NodeId]] = frozenset()
+    is_repository_mounted: bool = False
 
     def keeps_quorum(self, lost_member: str) -> bool:
         return len(self.voters - self.silent - {lost_member}) > len(self.voters) // 2

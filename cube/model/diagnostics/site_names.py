@@ -1,5 +1,6 @@
 """Check where the names of sites point, for the list of problems and for the forecast."""
 
+import shlex
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
@@ -19,9 +20,10 @@ from cube.model.findings import (
 )
 from cube.model.ids import JobId, NodeId
 from cube.model.job import Protocol
-from cube.model.network.ingress import HTTPS_PORT, INGRESS_JOB, claimed_sites
+from cube.model.network.ingress import HTTPS_PORT, INGRESS_JOB, claimed_sites, wildcard_of
 from cube.model.network.lookups import Destination, Lookup
 from cube.model.own_proxies import naming_edit, unnamed_proxy
+from cube.model.parsing.addresses import is_loopback
 from cube.model.published_records import SPREAD_MS, is_published, node_records
 from cube.model.units import listed
 from cube.model.views.forecast import SiteForecastView
@@ -327,6 +329,25 @@ def site_forecasts(
         elif site.is_floating and not keeps_quorum:
             reason = "no node can hold the floating address without a quorum"
             yield SiteForecastView(site.host, not is_left, reason)
+
+
+def unknown_forecasts(
+    state: ClusterState, job: Job, known: Sequence[SiteReach]
+) -> Iterator[SiteForecastView]:
+    """Yield the job's names that lead to none of the cluster's addresses, nor to a declared balancer."""
+    if all(is_loopback(node.facts.public_host) for node in state.nodes.values()):
+        return  # there are no visitors
+    balanced = state.settings.ingress.balanced
+    hosts = {site.host for site in claimed_sites(job.spec)} - {site.host for site in known}
+    for host in sorted(hosts):
+        is_declared = host in balanced or wildcard_of(host) in balanced
+        if not (is_declared or f".{host}".endswith(".localhost")):
+            reason = "not checked, because the name does not lead to any node's address"
+            fix = (
+                "point it to the nodes; if it leads to a load balancer or CDN that uses all of them, "
+                f"run cube cluster settings ingress_balanced={shlex.quote(','.join((*balanced, host)))}"
+            )
+            yield SiteForecastView(host, False, reason, fix, is_unknown=True)
 
 
 def unnamed_forecast(state: ClusterState, job: Job, lost: Node) -> Iterator[SiteForecastView]:

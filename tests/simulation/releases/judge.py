@@ -15,7 +15,7 @@ from tests.simulation.cluster import Cluster
 from tests.simulation.failover_faults import HostFaults
 from tests.simulation.releases import rules
 from tests.simulation.releases.programs import Shop, Upkeep
-from tests.simulation.releases.project import IMAGES, NAME, UPGRADE_S
+from tests.simulation.releases.project import IMAGES, NAME, SITE, UPGRADE_S
 from tests.simulation.releases.steps import Action, Outcome, Step, draw
 from tests.simulation.scenario import RunResult, form
 from tests.simulation.year.scenario import DOWN_S, play_with_terminal
@@ -59,6 +59,7 @@ class Judge:
     async def live(self, steps: Sequence[Step]) -> None:
         await form(self._cluster)
         await self._team.set_up_backups()
+        await self._team.cube(f"cluster settings ingress_balanced={SITE}")  # visitors use any node
         for image in IMAGES.database, IMAGES.files:
             self._shop.publish(image, 0)
         before = None

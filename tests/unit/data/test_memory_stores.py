@@ -6,9 +6,11 @@ import pytest
 from msgspec.structs import replace
 
 from cube.data.explain.aftermath import describe_failover
+from cube.data.protection.failovers import copy_age_ms
 from cube.data.specs.memory_stores import groups_to_configure, groups_to_examine
 from cube.model.commands.storage import RecordSaving
 from cube.model.finding_records import FindingCode
+from cube.model.storage.memory_stores import data_directory
 from cube.model.task import Saving
 from cube.scheduler.weakenings import of_deploy
 from tests.fakes.served import served
@@ -161,8 +163,9 @@ async def test_stated_losses_include_the_writes_that_are_only_in_memory(
     assert (f"up to {period_s}s unsaved" in listed.out) == bool(period_s)
 
     [home], [standby] = cluster.hosts("queue"), cluster.state.storage.standbys
-    cluster.now_ms += 60_000  # see finish_failover
+    cluster.now_ms += 30_000
     mark(cluster, home)
+    cluster.now_ms += 30_000  # see finish_failover
     switch = finding(cluster, FindingCode.FAILOVER_POSSIBLE)
     assert switch is not None and "is switching" in switch.detail
     assert (f"queue also lost up to {period_s}s" in switch.detail) == bool(period_s)
@@ -201,3 +204,41 @@ def test_disposable_service_starts_empty_on_another_host(
     cluster.roll()
     assert bool(set(cluster.hosts("cache")) - {home}) == follows
     assert [copy.expires for copy in cluster.state.storage.set_aside] == [True] * follows
+
+
+@pytest.mark.parametrize(
+    ("command", "limit_s"), [("", 40), ("--save 30 1", 30), ("--appendonly yes", 60)]
+)
+def test_unsaved_writes_count_in_the_decision_to_fail_over(command: str, limit_s: int) -> None:
+    cluster = with_queue("redis:8", command=command)
+    [standby] = cluster.state.storage.standbys
+    ages_ms = [
+        copy_age_ms(cluster.state, standby.copy, standby.copy.at_ms + age_s * 1000)
+        for age_s in (limit_s, limit_s + 1)
+    ]
+    assert ages_ms == [60_000, 61_000]
+
+
+def test_own_image_without_a_volume_is_not_called_protected() -> None:
+    cluster = ComposeCluster()
+    queue = service("shop-queue", command="redis-server --appendonly yes")
+    cluster.deploy({"queue": queue, "web": service("web", "uploads:/u")}, **LINE)
+    cluster.fill_standbys()
+    [project] = cluster.forecast().projects
+    assert not project.is_protected
+    assert project.fix.startswith("mount a volume at /data")
+
+
+@pytest.mark.parametrize(
+    ("commands", "working_dir", "directory"),
+    [
+        (["docker-entrypoint.sh", "redis-server"], "/data", "/data"),
+        (["tini", "--", "docker-entrypoint.sh", "valkey-server"], "/data/", "/data"),
+        (["sh", "-c", "exec /usr/bin/redis-server --appendonly yes"], "/data", "/data"),
+        (["/opt/bitnami/scripts/valkey/run.sh"], "", "/bitnami/valkey/data"),
+        (["redis-server"], "/app", ""),
+        (["gunicorn"], "/data", ""),
+    ],
+)
+def test_servers_directory_is_found_in_its_image(commands, working_dir, directory) -> None:
+    assert data_directory(commands, working_dir) == directory

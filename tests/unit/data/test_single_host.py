@@ -1,9 +1,11 @@
 """Tests of `max_loss` in a cluster that has too few hosts for a streaming standby."""
 
 import pytest
+from msgspec.structs import replace
 
 from cube.data.recovery.volume_options import archives_wal
 from cube.data.volumes.sets import set_or_alone
+from cube.manager.forecast import forecast
 from cube.model import commands as c
 from cube.model.spelling import Spelling
 from cube.model.storage.operations import FailureCode, VolumeFailure, VolumeSettings
@@ -12,7 +14,7 @@ from cube.scheduler import weakenings
 from cube.scheduler.project_plans import obstacle
 from cube.volumes.core.backup_schedule import due_at_ms
 from tests.support.builders import facts
-from tests.support.compose_cluster import LINE, ComposeCluster
+from tests.support.compose_cluster import LINE, VOTERS, ComposeCluster
 from tests.support.scheduler.project_verdicts import POSTGRES
 from tests.support.volumes.restore_tests import WEB, Verifying
 
@@ -33,7 +35,9 @@ def test_line_needs_a_repository_on_one_host() -> None:
 
 
 def test_verdict_names_the_cost_of_losing_the_only_host() -> None:
-    [project] = Verifying(SERVICES).forecast().projects
+    cluster = Verifying(SERVICES)
+    mounted = replace(VOTERS, is_repository_mounted=True)
+    [project] = forecast(cluster.state, cluster.now_ms, mounted).projects
     assert not project.is_protected
     assert project.verdict == (
         "shop has no failover, because the cluster has one host: losing it would cost about 1m of "

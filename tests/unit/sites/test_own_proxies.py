@@ -216,7 +216,8 @@ def test_verdict_asks_for_the_name_until_it_has_one_even_behind_a_load_balancer(
     team.protect(proxy(**NAMED))
     found = forecast(team.state, team.now_ms, VOTERS)
     assert "DNS" not in found.projects[0].verdict
-    assert not any(job.sites for host in found.hosts for job in host.jobs)
+    sites = [site for host in found.hosts for job in host.jobs for site in job.sites]
+    assert all(site.is_unknown for site in sites), "its name has not been resolved yet"
 
 
 @pytest.mark.parametrize("is_named", [False, True])

@@ -386,7 +386,6 @@ SERVICES_SURVIVE = "every service survives the loss of any one host"
 @pytest.mark.parametrize(
     ("addresses", "verdict", "line"),
     [
-        ((CDN,), SURVIVES, ""),
         ((FLOATING,), SURVIVES, ""),
         (
             (A2,),
@@ -442,3 +441,20 @@ async def test_app_token_learns_only_about_its_own_sites() -> None:
         for path in ("/v1/attention", "/v1/forecast"):
             text = str(await api.get(path, 200, **bearer("0000000a")))
             assert (SHOP in text, "bank" in text) == (True, False), text
+
+
+@pytest.mark.parametrize("addresses", [(), (CDN,)])
+@pytest.mark.parametrize("declared", [SHOP, "*.example.com"])
+async def test_name_that_leads_to_no_node_is_unknown_until_it_is_declared_balanced(
+    addresses: tuple[str, ...], declared: str
+) -> None:
+    world = World()
+    await world.point(*addresses)
+    async with served(world) as api:
+        done = await cube(api, "plan lose")
+        assert done.code == 1
+        assert f"cannot tell whether {SHOP} would be reachable" in done.out
+        assert f"cube cluster settings ingress_balanced={SHOP}" in done.out
+        assert (await cube(api, f"cluster settings ingress_balanced={declared}")).code == 0
+        done = await cube(api, "plan lose")
+    assert (done.code, done.out.splitlines()[-1]) == (0, SURVIVES)

@@ -36,6 +36,7 @@ from cube.model.job import PlacementPolicy
 from cube.model.network.addressing import RANGES, NetworkSettings, Transport
 from cube.model.network.certificates import CA_CHARS_MAX, LETS_ENCRYPT, OFF, CertificateSettings
 from cube.model.network.ingress import TRUSTED_PROXIES_MAX, IngressSettings, has_valid_punycode
+from cube.model.network.lookups import LOOKUPS_MAX
 from cube.model.outcome import Done
 from cube.model.parsing.addresses import is_host_ipv4, is_loopback
 from cube.model.storage.operations import FailureCode, VolumeSettings
@@ -95,6 +96,7 @@ class SettingsBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ingress_acme_ca: str | None = None
     ingress_image: str | None = None
     ingress_trusted_proxies: str | None = None
+    ingress_balanced: str | None = None
     ingress_address: str | None = None
     dashboard_site: str | None = None
     dns_provider: str | None = None
@@ -309,6 +311,8 @@ def _ingress(current: IngressSettings, body: SettingsBody) -> IngressSettings | 
         changed = msgspec.structs.replace(changed, image=image)
     if proxies is not None:
         changed = msgspec.structs.replace(changed, trusted_proxies=_trusted_proxies(proxies))
+    if body.ingress_balanced is not None:
+        changed = msgspec.structs.replace(changed, balanced=_balanced(body.ingress_balanced))
     if body.ingress_address is not None:
         changed = msgspec.structs.replace(changed, address=_floating_address(body.ingress_address))
     if body.dashboard_site is not None:
@@ -344,6 +348,16 @@ def _dashboard(text: str) -> str:
     if host and not is_name:
         raise invalid("dashboard_site", f"must be a host name, such as cube.example.com, or {OFF}")
     return host
+
+
+def _balanced(text: str) -> tuple[str, ...]:
+    names = () if text == OFF else tuple(dict.fromkeys(text.lower().replace(",", " ").split()))
+    if len(names) > LOOKUPS_MAX or not all(ZONE.fullmatch(one.removeprefix("*.")) for one in names):
+        problem = (
+            f"must list up to {LOOKUPS_MAX} names, such as example.com,*.example.com, or be {OFF}"
+        )
+        raise invalid("ingress_balanced", problem)
+    return names
 
 
 def _floating_address(text: str) -> str:
@@ -454,6 +468,7 @@ def _view(state: ClusterState) -> SettingsView:
         ",".join(settings.ingress.trusted_proxies),
         not settings.volumes.is_read_only,
         ingress_address=settings.ingress.address,
+        ingress_balanced=",".join(settings.ingress.balanced),
         dashboard_site=settings.ingress.dashboard_site,
         dns_provider=settings.ingress.dns.provider or OFF,
         dns_zone=settings.ingress.dns.zone,

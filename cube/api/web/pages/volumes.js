@@ -135,13 +135,14 @@ function Measure({ node, copies, onSizes }) {
 }
 
 // As in cube/cli/commands/volumes/listing.py.
-function loss({ backup, standby, unchanged, wal_archived, save_period }) {
+function loss({ backup, standby, unchanged, backups_on_host, wal_archived, save_period }) {
   if (unchanged) return "lose nothing";
   const at = standby?.good_until;
   const utc = (time) => `${time.slice(0, 19).replace("T", " ")} UTC`;
   const who = standby?.keeps_quorum === false ? "quorum would be lost, so no failover" : "Cube asks first";
   if (standby?.in_sync) return `in sync: lose nothing${standby.automatic ? "" : `; ${who}`}`;
   if (standby?.unprotected_since && !standby.outlook) return `unprotected since ${utc(standby.unprotected_since)}`;
+  if (backup && backups_on_host) return "may lose everything, with its backups";
   if (!at || backup?.at.slice(0, 19) > at.slice(0, 19)) return wal_archived ? "lose about the last minute" : backup ? `lose the last ${age(backup.at)}` : "lose everything";
   const unsaved = save_period ? `, and up to ${save_period} s unsaved` : "";
   if (standby.outlook) return `lose writes after ${utc(at)}${unsaved}`;

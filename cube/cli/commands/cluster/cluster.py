@@ -69,6 +69,7 @@ def cluster_settings(settings: Settings, changes: tuple[str, ...], yes: bool) ->
     is the image of the proxy that serves sites. ingress_trusted_proxies=NETWORK,... lists the load
     balancers that may report a client's address in X-Forwarded-For. ingress_address=ADDRESS is an
     unused address on the hosts' LAN, which moves to another host when one fails (off removes it).
+    ingress_balanced=NAME,... lists the sites whose load balancer or CDN uses all nodes.
     dashboard_site=NAME serves the dashboard as a site (off removes it).
 
     DNS: dns_provider=NAME and dns_zone=ZONE keep the records of the sites in that zone pointed at
@@ -142,6 +143,7 @@ def _rows(shown: SettingsView) -> list[list[str]]:
         ["ingress_acme_ca", "set" if shown.ingress_acme_ca else "-"],
         ["ingress_image", shown.ingress_image or "-"],
         ["ingress_trusted_proxies", shown.ingress_trusted_proxies or "-"],
+        ["ingress_balanced", shown.ingress_balanced or "-"],
         ["ingress_address", shown.ingress_address or "-"],
         ["dns_provider", shown.dns_provider],
         ["dns_zone", shown.dns_zone or "-"],
@@ -184,6 +186,7 @@ _EXAMPLES = (
     "ingress_acme_ca=root-ca.pem",
     "ingress_image=caddy:2",
     "ingress_trusted_proxies=10.0.0.0/24",
+    "ingress_balanced=shop.example.com",
     "ingress_address=192.168.1.50",
     "dns_provider=cloudflare",
     "dns_zone=example.com",

@@ -244,6 +244,8 @@ def _row(style: Style, slots: Sequence[VolumeView], disks: Mapping[str, Disk]) -
         backup = "none yet"
     if volume.wal_archived:
         loss = "lose about the last minute"
+    if volume.backup is not None and volume.backups_on_host:
+        loss = "may lose everything, with its backups"
     if volume.backup_failure is not None:
         backup += f" (last attempt {style.state('failed')})"
     if (standby := volume.standby) is not None and volume.is_standby_newest:
