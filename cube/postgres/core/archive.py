@@ -259,10 +259,18 @@ def has_gap(archive: Archive, chain: str, now_ms: int) -> bool:
 
 
 def window_end_ms(archive: Archive, now_ms: int) -> int:
-    """Return the end of the restore window, which trails a forward jump of the clocks by a day."""
+    """Return the time from which the restore window is counted back.
+
+    A jump of the clocks leaves a gap in the archive, and a gap counts as one day at most.
+    """
     parts: list[Base | Piece] = [*archive.bases, *archive.pieces]
-    ends_ms = (part.at_ms + FAST_CLOCK_GRACE_MS for part in parts)
-    return max((end_ms for end_ms in ends_ms if end_ms <= now_ms), default=now_ms)
+    reached_ms, left_ms = now_ms, WINDOW_MS
+    for at_ms in sorted((part.at_ms for part in parts if part.at_ms <= now_ms), reverse=True):
+        gap_ms = min(reached_ms - at_ms, FAST_CLOCK_GRACE_MS)
+        if gap_ms > left_ms:
+            break
+        reached_ms, left_ms = at_ms, left_ms - gap_ms
+    return reached_ms - left_ms + WINDOW_MS
 
 
 def expired_pieces(archive: Archive, now_ms: int) -> list[str]:

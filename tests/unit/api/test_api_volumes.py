@@ -50,8 +50,8 @@ async def test_volumes_are_listed_with_the_replica_that_owns_them_and_the_tasks_
             "engine_name": "data",
             "standby": None,
             "failover": None, "target": "", "missing": False, "unchanged": False,
-        "disposable": False,
-            "wal_archived": False,
+            "disposable": False,
+            "wal_archived": False, "backups_on_host": False,
             "save_period": 0.0,
             "copied_from": [], "label": "",
         }  # fmt: skip

@@ -238,7 +238,7 @@ async def test_pieces_that_later_ones_repeat_are_forgotten_every_hour() -> None:
 
 
 @virtual
-async def test_wal_is_kept_for_a_day_after_the_clocks_have_jumped_ahead() -> None:
+async def test_wal_is_kept_after_the_clocks_have_jumped_ahead() -> None:
     async with archiving() as store:
         store.kept_segments = 6
         for _ in range(3):
@@ -247,10 +247,8 @@ async def test_wal_is_kept_for_a_day_after_the_clocks_have_jumped_ahead() -> Non
         await asyncio.sleep(600)
         before_ms = store.clock.now_ms() - 1_800_000
         store.clock.jump_ms = 30 * 86_400_000
-        await asyncio.sleep(23 * 3600)
+        await asyncio.sleep(26 * 3600)
         assert replay_to(await store.read(), before_ms)
-        await asyncio.sleep(3 * 3600)
-        assert not replay_to(await store.read(), before_ms)
 
 
 @virtual

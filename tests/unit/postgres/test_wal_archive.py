@@ -21,6 +21,7 @@ from cube.postgres.core.archive import (
     owner_tag,
     replay_to,
     spans,
+    window_end_ms,
 )
 from cube.postgres.core.recovery import target_time
 from cube.volumes.core.restic_listing import ListedSnapshot
@@ -269,3 +270,16 @@ def test_tags_describe_the_archive_but_no_ordinary_backup() -> None:
 
 def test_target_time_keeps_the_milliseconds() -> None:
     assert target_time(1_000_000_000_007) == "2001-09-09 01:46:40.007+00"
+
+
+@pytest.mark.parametrize(
+    ("days", "today", "oldest_day"),
+    [
+        pytest.param(range(21), 20, 13, id="steady"),
+        pytest.param([*range(21), 400, 401, 402], 402, 16, id="clocks ahead"),
+        pytest.param([*range(21), 400], 20, 13, id="clocks corrected"),
+    ],
+)
+def test_restore_window_holds_seven_days_on_which_wal_was_archived(days, today, oldest_day) -> None:
+    archive = Archive((), tuple(piece(str(day), day, day + 1, day * DAY_S) for day in days))
+    assert window_end_ms(archive, today * DAY_S * 1000) == (oldest_day + 7) * DAY_S * 1000

@@ -6,7 +6,7 @@ first. Each node therefore runs one *keeper*, which mounts its copies and sleeps
 
 import contextlib
 import threading
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 from typing import Any
 
 import docker.errors
@@ -21,8 +21,9 @@ SLEEP_S = 2**31 - 1
 
 Raw = dict[str, Any]
 
-# Docker creates a missing volume for a new container, so no keeper may start during a deletion.
-lock = threading.RLock()
+_lock = threading.Lock()
+# Docker creates a missing volume for a new container, so no new keeper may mount one of these.
+_deleting: list[str] = []
 
 
 def is_keeper(listed: Raw) -> bool:
@@ -35,18 +36,32 @@ def keep(client: Client, cluster_id: str, node_id: str, image: str, names: Colle
     """Make the node's keeper mount those of the volumes that exist. It ends if there are none."""
     labels = {LABEL_CLUSTER: cluster_id, LABEL_KEEPER: node_id}
     filters = {"label": [f"{key}={value}" for key, value in labels.items()]}
-    with lock:
+    with _lock:
         keepers = list(filter(is_keeper, client.containers(all=True, filters=filters)))
         listed = (client.volumes().get("Volumes") or ()) if names else ()
-        wanted = {volume["Name"] for volume in listed}.intersection(names)
+        wanted = {volume["Name"] for volume in listed}.intersection(names).difference(_deleting)
         if [(one["State"], _mounted(one)) for one in keepers] != [("running", wanted)]:
             _replace(client, keepers, labels, image, wanted)
 
 
-def release(client: Client, keeper: Raw, name: str) -> None:
-    """Replace a keeper with one that lacks this volume. Hold `lock` until it has been deleted."""
-    labels = {key: keeper["Labels"][key] for key in (LABEL_CLUSTER, LABEL_KEEPER)}
-    _replace(client, [keeper], labels, keeper["ImageID"], _mounted(keeper) - {name})
+@contextlib.contextmanager
+def releasing(client: Client, name: str) -> Iterator[None]:
+    """Take a volume from its keeper for as long as it takes to delete it."""
+    with _lock:
+        _deleting.append(name)
+    try:
+        _release(client, name)
+        yield
+    finally:
+        with _lock:
+            _deleting.remove(name)
+
+
+def _release(client: Client, name: str) -> None:
+    with _lock:
+        for keeper in filter(is_keeper, client.containers(all=True, filters={"volume": name})):
+            labels = {key: keeper["Labels"][key] for key in (LABEL_CLUSTER, LABEL_KEEPER)}
+            _replace(client, [keeper], labels, keeper["ImageID"], _mounted(keeper) - {name})
 
 
 def _mounted(keeper: Raw) -> set[str]:

@@ -180,14 +180,14 @@ def delete_volume(client: Client, name: str, is_adopted: IsAdopted) -> None:
     forever. Only containers that mount the volume are deleted, and none are deleted if any other
     kind of container mounts it too.
     """
-    with keeper.lock:
-        users = client.containers(all=True, filters={"volume": name})
-        removable = [user for user in users if _is_kept(user) or keeper.is_keeper(user)]
-        for user in users if removable == users else ():
-            if keeper.is_keeper(user):
-                keeper.release(client, user, name)
-            else:
-                containers.delete(client, user["Id"], lambda one: one == name or is_adopted(one))
+    listed = client.containers(all=True, filters={"volume": name})
+    users = [user for user in listed if not keeper.is_keeper(user)]
+    if not all(map(_is_kept, users)):
+        client.remove_volume(name)  # raises the engine's own error
+        return
+    with keeper.releasing(client, name):
+        for user in users:
+            containers.delete(client, user["Id"], lambda one: one == name or is_adopted(one))
         client.remove_volume(name)
 
 
