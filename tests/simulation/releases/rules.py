@@ -220,7 +220,7 @@ def _visits(change: Change) -> Iterator[str]:
     old = change.before.release
     new = step.release
     got = Counter(answer for visit in change.visits for answer in visit.answers)
-    is_replaced = (old.app, old.log_level, old.password) != (new.app, new.log_level, new.password)
+    is_replaced = _web_container(old) != _web_container(new)
     is_reached = step.failing_service in ("", "web")
     is_alone = min(old.replicas, new.replicas) == 1
     if got[Trouble.SILENCE] and not (is_replaced and is_reached and is_alone and _stops_first(new)):
@@ -236,6 +236,11 @@ def _visits(change: Change) -> Iterator[str]:
         yield f"rule {rule_for(step)}: the site has had no database for {got[Trouble.NO_DATABASE]} s"
     if not is_reached and new.app.number in got:
         yield f"rule 1: visitors have got a release whose {step.failing_service} has failed"
+
+
+def _web_container(release: Release) -> tuple[object, ...]:
+    """Return the values whose change needs a new container. Compose's hash includes the hooks."""
+    return release.app, release.log_level, release.password, release.has_hook
 
 
 def _stops_first(release: Release) -> bool:
