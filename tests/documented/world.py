@@ -15,6 +15,7 @@ from pathlib import Path
 import docker
 
 from cube.drivers.docker.labels import LABEL_CLUSTER
+from cube.drivers.docker.storage.volumes import delete_volume
 from tests.campaigns.standins import StandIns
 from tests.documented.pages import ROOT, Page
 from tests.documented.shell import COMMAND_S, FOLLOW_S
@@ -115,5 +116,5 @@ class World:
                 self._engine.remove_image(image, force=True)
         cluster_filter = {"label": f"{LABEL_CLUSTER}={self._cluster_id}"}
         for volume in self._engine.volumes(filters=cluster_filter)["Volumes"] or ():
-            self._engine.remove_volume(volume["Name"], force=True)
+            delete_volume(self._engine, volume["Name"], is_adopted=lambda _: False)
         self._engine.close()

@@ -289,6 +289,8 @@ def _restore(change: Change) -> Iterator[str]:
     at_ms = datetime.datetime.fromisoformat(change.restore.split()[-1]).timestamp() * 1000
     # A restored database has no archive until its next backup, and Cube says so.
     early_ms = math.inf if "back to its last restore" in result.output else RESTORE_EARLY_MS_MAX
+    # An agent that has just restarted knows less exactly when it started the migration.
+    early_ms += change.slack_s * 1_000
     # A migration first writes a second after its start.
     if not any(-early_ms <= at_ms - run.started_ms < 1_000 for run in migrations):
         yield "rule 7: the restore does not go back to the start of a migration"
