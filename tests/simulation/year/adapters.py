@@ -29,6 +29,7 @@ from cube.ports.volume_backups import StagedCopy, StoredBackup
 from cube.postgres import databases, wal_archives
 from cube.postgres.core import recovery, scripts, upgrades
 from cube.postgres.core.archive import Position
+from cube.scheduler import filters
 from cube.statemachine.handlers import verifications
 from cube.volumes.adapters.toolbox import VOLUMES, Tool, ToolMount, ToolResult
 from cube.volumes.core import verification
@@ -445,6 +446,7 @@ async def _read_commits(shell: Shell, _clock: Clock, volume: str, _since_ms: int
 def replace_adapters(patch: pytest.MonkeyPatch) -> None:
     """Replace the adapters that the services import, as opposed to those that they are given."""
     patch.setattr(verifications, "in_mesh", lambda *_: True)  # the simulated tasks send no packets
+    patch.setattr(filters, "unenforced", lambda *_: None)
     patch.setattr(verification, "spare_memory_bytes", lambda _: 1 << 40)
     patch.setattr(agent_volumes, "_transfer_tls", lambda _: None)
     patch.setattr(databases, "TaskShell", Shell)
