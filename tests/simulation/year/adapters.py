@@ -37,6 +37,7 @@ from cube.volumes.core.restic_listing import ListedSnapshot
 from cube.volumes.core.restic_output import BackupList
 from cube.volumes.core.salvage import Differences, Entry, Selection, select
 from cube.volumes.core.tools import Purpose
+from cube.worker import launch_networks
 from tests.simulation.agent import Agent
 from tests.simulation.cluster import CLIENT_HOST, Cluster
 from tests.simulation.host import Host
@@ -446,7 +447,8 @@ async def _read_commits(shell: Shell, _clock: Clock, volume: str, _since_ms: int
 def replace_adapters(patch: pytest.MonkeyPatch) -> None:
     """Replace the adapters that the services import, as opposed to those that they are given."""
     patch.setattr(verifications, "in_mesh", lambda *_: True)  # the simulated tasks send no packets
-    patch.setattr(filters, "unenforced", lambda *_: None)
+    for module in filters, launch_networks:
+        patch.setattr(module, "unenforced", lambda *_: None)
     patch.setattr(verification, "spare_memory_bytes", lambda _: 1 << 40)
     patch.setattr(agent_volumes, "_transfer_tls", lambda _: None)
     patch.setattr(databases, "TaskShell", Shell)
