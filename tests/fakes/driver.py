@@ -236,6 +236,9 @@ class FakeDriver:
 
     async def digest_of(self, image: str, login: str, *, is_anonymous: bool = False) -> str:
         self._check_engine()
+        name, _, digest = image.partition("@")
+        if digest and digest == self._host.digests.get(name):
+            return digest
         if image not in self._host.digests:
             raise DriverFailed("image_missing", f"no registry has {image}", transient=False)
         return self._host.digests[image]
