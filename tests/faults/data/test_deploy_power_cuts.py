@@ -23,6 +23,7 @@ set -e
 until psql -c "insert into steps values ($$RELEASE, 'began')"; do sleep 0.2; done
 until psql -Atc "table gates" | { while read n; do [ $$n = $$RELEASE ] && exit; done; false; }
 do sleep 0.2; done
+export PGCONNECT_TIMEOUT=60  # the rest is not repeated, and must not fail on a busy machine
 echo >/files/migrated-$$RELEASE
 psql -c "alter table visits add if not exists since_$$RELEASE int"
 psql -c "insert into steps values ($$RELEASE, 'ended')"
