@@ -214,7 +214,10 @@ class Judge:
         await self._obey(change.restore, rule=7)
         await self._until(lambda: shop.visits[-1].answers == {step.outcome.release.app.number})
         assert change.undone
-        own = (run for run in change.runs if run.app == change.undone.app and run.found_schema)
+        # If only a hook is new, the migration is the old release's too, and must stay.
+        is_new = change.undone.app != step.outcome.release.app
+        runs = (run for run in change.runs if is_new and run.app == change.undone.app)
+        own = (run for run in runs if run.found_schema)
         found = max(map(shop.schema_of, shop.running("db")), default=0)
         if found > min((run.found_schema for run in own), default=self._schema):
             self._require(["rule 7: the restore has not undone the migration"])

@@ -6,7 +6,7 @@ from tests.simulation.releases.stories import STORIES
 from tests.support.simulation.rig import simulate
 
 # A seed that has failed stays here. Any change to the sequences gives it other steps, so add a story too.
-SEEDS = (1011, 2002, 2009, 4022, 4025, 4121, 4408, 4442)
+SEEDS = (1011, 2002, 2009, 4022, 4025, 4121, 4408, 4442, 4569)
 
 
 @pytest.mark.parametrize("story", STORIES)
