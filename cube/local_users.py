@@ -27,7 +27,7 @@ def is_own(connection: socket.socket) -> bool:
 
 
 def _owner(local: _End, remote: _End) -> int | None:
-    """Return the user who has the socket with these ends, according to proc_net(5)."""
+    """Return the uid of the TCP socket with this local and remote address. See proc_net(5)."""
     for table in ("tcp", "tcp6"):  # IPv6 sockets can connect to IPv4 ports too
         with contextlib.suppress(FileNotFoundError):  # the kernel has no IPv6
             for line in Path("/proc/net", table).read_text().splitlines()[1:]:

@@ -1,4 +1,4 @@
-"""Tests that no second task gets to write to data that only one may have."""
+"""Tests that two tasks never write to a database or an exclusive volume at the same time."""
 
 import pytest
 from msgspec.structs import replace
