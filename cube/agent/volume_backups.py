@@ -7,9 +7,11 @@ from typing import TYPE_CHECKING, Any
 
 from cube.agent.base import Base
 from cube.agent.dependencies import Outside
+from cube.model.cluster import JobVersion
 from cube.model.errors import OutcomeUnknown, Unavailable, VolumeFailed
 from cube.model.launch import ExecResult
 from cube.model.outcome import Done
+from cube.model.storage.copy_names import is_test_copy
 from cube.model.storage.operations import (
     BackupRecord,
     ClaimRepository,
@@ -17,11 +19,12 @@ from cube.model.storage.operations import (
     RecordNewRepository,
 )
 from cube.model.storage.repository import CREDENTIALS_SECRET, PASSWORD_SECRET, restic_environment
-from cube.model.storage.requests import StartBackup, is_standby_backup
+from cube.model.storage.requests import StartBackup, StartRestore, is_standby_backup, new_name
 from cube.model.storage.stored_values import StoredKind, StoredRef, StoredVersion
 from cube.model.task import Task
 from cube.ports.volumes import VolumeDisk, VolumeSnapshot
 from cube.volumes import backup_runners
+from cube.volumes.adapters.restic_cache import ResticCache
 from cube.volumes.backup_schedule_loop import BackupScheduleLoop
 from cube.volumes.context import NodeContext
 from cube.volumes.lock_loop import LockLoop
@@ -51,6 +54,7 @@ class NodeBackups:
         self._toolbox = toolbox
         self._disk = disk
         self._creating = asyncio.Lock()
+        self._cache = ResticCache(base.node_id, base.clock)
         self._locks = LockLoop(
             node_id=base.node_id,
             state=base.state,
@@ -61,10 +65,11 @@ class NodeBackups:
         self.standbys: StandbyLoop | None = None  # None until the loops have started
         self._watch: VolumeWatch | None = None
 
-    def repository(self, address: str = "") -> Restic:
+    def repository(self, address: str = "", *, is_test: bool = False) -> Restic:
         """Return a restic client that uses the password and credentials stored in the cluster.
 
-        `address` defaults to the cluster's `volume_repository` setting.
+        `address` defaults to the cluster's `volume_repository` setting. A test gets no cache, which
+        could hide damage.
         """
         base = self._base
         toolbox = self._toolbox()
@@ -91,7 +96,21 @@ class NodeBackups:
             on_created=lambda id_: self._propose(RecordNewRepository(id_, version.fingerprint)),
             creating=self._creating,
             locks=self._locks,
+            cache=None if is_test else self._cache,
         )
+
+    def source_for(self, request: StartRestore) -> Restic:
+        """Return the client with which this restore reads the repository."""
+        return self.repository(is_test=is_test_copy(new_name(request)))
+
+    async def check_rebuild(self, project: str, version: JobVersion) -> None:
+        """Raise VolumeFailed unless a rebuild from the repository could start the project."""
+        from cube.agent.rebuild_checks import check_rebuild
+
+        base = self._base
+        restic = self.repository(is_test=True)
+        cluster_id = base.feed.state.cluster_id
+        await check_rebuild(restic, self._disk(), base.data_dir, cluster_id, project, version)
 
     async def snapshots(self, name: str, id_: str = "") -> list[VolumeSnapshot]:
         from cube.postgres.wal_archives import list_backups
@@ -160,11 +179,11 @@ class NodeBackups:
     async def _recover(self) -> None:
         while True:
             try:
-                await self.staging.recover()
+                await self.staging.recover(self._cache.name)
             except VolumeFailed:
                 await asyncio.sleep(RECOVERY_RETRY_S)
             else:
-                await asyncio.sleep(RECOVERY_INTERVAL_S)
+                await self._cache.wait_for_leftover(RECOVERY_INTERVAL_S)
 
     async def _claim(self, address: str, password: StoredVersion) -> bool:
         if password.is_exposed:

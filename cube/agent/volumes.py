@@ -394,6 +394,7 @@ class NodeVolumes:
             execute=executor(outside),
             hide=lambda task, text: outside.values.hide(task.id, text, outside.time.monotonic_ms()),
             checks=checks,
+            check_rebuild=self.backups.check_rebuild,
         )
 
     def _runners(self, node: Node, outside: Outside, standbys: StandbyLoop) -> Runners:
@@ -432,9 +433,10 @@ class NodeVolumes:
                 await self.databases.detach(copy.engine_name)
 
         async def restore(operation: RunningOperation[StartRestore]) -> BackupRecord | None:
+            restic = self.backups.source_for(operation.request)
             if operation.request.until_ms:
-                return await self.archives.restore(operation)
-            record = await backup_runners.restore(operation, self.backups.repository(), self.disk)
+                return await self.archives.restore(operation, restic)
+            record = await backup_runners.restore(operation, restic, self.disk)
             await self.archives.check_majors(operation)
             return record
 

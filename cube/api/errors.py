@@ -56,6 +56,7 @@ CODES: Mapping[str, tuple[int, str]] = {
     "behind": (503, "This node has not reached the requested index"),
     "overloaded": (503, "This node is overloaded"),
     "node_unreachable": (503, "The node is not responding"),
+    "repository_slow": (503, "The list of backups is still being read"),
     "disk_failed": (507, "The node's disk is full or failed"),
     "outcome_unknown": (504, "Outcome unknown: the change may or may not have been made"),
 }

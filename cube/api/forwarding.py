@@ -137,8 +137,12 @@ async def read_from[View](
     shape: type[View],
     limit_s: float,
     parameters: Mapping[str, str] | None = None,
+    passes: tuple[str, ...] = (),
 ) -> View:
-    """Read a view from another node. Raise Problem if that fails or takes too long."""
+    """Read a view from another node. Raise Problem if that fails or takes too long.
+
+    The node's own problem keeps its code only if that is in `passes`.
+    """
     try:
         async with (
             asyncio.timeout(limit_s),
@@ -150,7 +154,8 @@ async def read_from[View](
         problem = msgspec.json.decode(body, type=ProblemView)
     except (aiohttp.ClientError, TimeoutError, msgspec.MsgspecError) as error:
         raise unreachable(node, error) from None
-    raise Problem("driver_failed", problem.detail, hint=problem.hint)
+    code = problem.code if problem.code in passes else "driver_failed"
+    raise Problem(code, problem.detail, hint=problem.hint)
 
 
 @contextlib.asynccontextmanager

@@ -189,7 +189,7 @@ def _backup(
     volumes = [state.storage.data_of(*key) for key in keys if key in statuses]
     # A database's base backup is old, but its WAL brings it up to the time of the other volumes.
     volumes = [data for data in volumes if not is_wal_archived(state, data)] or volumes
-    at_ms = min((data.backup.at_ms if data.backup else 0 for data in volumes), default=0)
+    at_ms = min((data.backup.good_until_ms if data.backup else 0 for data in volumes), default=0)
     for status in BackupStatus.FAILING, BackupStatus.LATE:
         if status in map(statuses.get, keys):
             return status.value, at_ms

@@ -143,7 +143,7 @@ def last_backup_view(data: VolumeData) -> BackupView | None:
         return None
     backup = data.backup
     return BackupView(
-        snapshot=backup.snapshot, at=rfc3339(backup.at_ms), size_bytes=backup.size_bytes
+        snapshot=backup.snapshot, at=rfc3339(backup.good_until_ms), size_bytes=backup.size_bytes
     )
 
 

@@ -21,7 +21,7 @@ def troubled(state: ClusterState, sets: Sequence[VolumeSet]) -> list[VolumeSet]:
 
     def is_troubled(volume_set: VolumeSet, name: str) -> bool:
         data = state.storage.data_of(volume_set.node_id, name)
-        age_ms = state.now_ms - data.backup.at_ms if data.backup else 0
+        age_ms = state.now_ms - data.backup.good_until_ms if data.backup else 0
         is_late = age_ms > LATE_INTERVALS * backup_interval_ms(state, volume_set)
         return bool(data.backup_failure or data.archive_failure or is_late)
 

@@ -9,6 +9,8 @@ import msgspec
 from cube.model.ids import TaskId
 from cube.ports.volumes import OnProgress, VolumeSnapshot
 
+SHARES = 26  # each weekly check reads one share of the repository's data
+
 
 class StagedCopy(msgspec.Struct, frozen=True, kw_only=True):
     """A temporary copy of a volume set as it was at `at_ms`. The dicts are keyed by volume name."""
@@ -37,8 +39,8 @@ class Staging(Protocol):
         """Return StagedCopy.sizes for volumes that need no copy, because nothing writes to them."""
         ...
 
-    async def recover(self) -> None:
-        """Thaw the containers and delete the temporary volumes that an earlier agent left behind."""
+    async def recover(self, kept: str = "") -> None:
+        """Thaw what an earlier agent left frozen, and delete unused temporary volumes but `kept`."""
         ...
 
 
@@ -104,4 +106,16 @@ class BackupRepository(Protocol):
 
     async def check(self) -> None:
         """Check that the repository has every piece of data that a snapshot refers to."""
+        ...
+
+    async def read_share(self, share: int) -> None:
+        """Download and verify one of SHARES parts of all stored data. `share` counts from 0."""
+        ...
+
+    async def count_index_files(self) -> int:
+        """Return the number of index files. Each backup adds one, and each command reads them all."""
+        ...
+
+    async def merge_index(self) -> None:
+        """Replace the small index files by a few large ones. No data is read or deleted."""
         ...

@@ -118,6 +118,10 @@ class VolumeDisk(Protocol):
         """Measure a volume, or return None if it does not exist."""
         ...
 
+    async def has_changed(self, names: Sequence[str], within_ms: int) -> bool:
+        """Return False only if no file or directory in these volumes has changed so recently."""
+        ...
+
     async def free_bytes(self) -> int:
         """Return the free space of the file system on which the engine creates volumes."""
         ...

@@ -34,6 +34,9 @@ from cube.volumes.moves import check_space
 from cube.volumes.operation_loop import RunningOperation
 
 UPLOAD_TIMEOUT_S = 3_600.0
+OPEN_TIMEOUT_S = (
+    15.0  # less than the API waits, so that it can tell a silent server from a slow one
+)
 _DATA = f"{VOLUMES}/data"
 _WAL = f"{VOLUMES}/wal"
 # Ordinary pieces are staged in memory, so that they neither wear the disk nor need space on it.
@@ -77,14 +80,12 @@ class NodeArchives:
 
     @contextlib.asynccontextmanager
     async def _store(self, name: str) -> AsyncIterator[_Store]:
-        # Without a cache, restic would download an index file for every earlier upload each time.
-        staging = self.databases.staging()
-        async with staging.empty() as cache, staging.empty(memory_bytes=MEMORY_BYTES_MAX) as memory:
+        async with self.databases.staging().empty(memory_bytes=MEMORY_BYTES_MAX) as memory:
             # Docker does not flush a volume's options, and cannot start if a power cut tears them.
-            mounts = (ToolMount(cache, "data"),)
-            flush = Tool(purpose=Purpose.FLUSH_OPTIONS, argv=("sync", "-f", _DATA), mounts=mounts)
+            argv = "sync", "-f", SCRATCH
+            flush = Tool(purpose=Purpose.FLUSH_OPTIONS, argv=argv, has_scratch=True)
             await self.databases.toolbox().run(flush, timeout_s=UPLOAD_TIMEOUT_S)
-            yield _Store(self, name, ToolMount(cache, SCRATCH.lstrip("/"), True, parent=""), memory)
+            yield _Store(self, name, memory)
 
     async def _start_backup(self, name: str) -> bool:
         node_id = self.databases.node.id
@@ -106,11 +107,12 @@ class NodeArchives:
                 return
         raise VolumeFailed(FailureCode.WAL_GAP if is_uploaded else FailureCode.WAL_STALLED)
 
-    async def restore(self, operation: RunningOperation[StartRestore]) -> BackupRecord | None:
+    async def restore(
+        self, operation: RunningOperation[StartRestore], restic: Restic
+    ) -> BackupRecord | None:
         """Fill the operation's new copy with the database as it was at the requested time."""
         request = operation.request
         databases = self.databases
-        restic = self.repository()
         name = request.volume
         at_ms = request.until_ms
         is_uploaded = request.source != request.target or await self.loop.flush(name)
@@ -119,7 +121,7 @@ class NodeArchives:
         for backup in await restic.backups(request.snapshot_of(name)) if request.project else ():
             base = backup.snapshot
             owner_tag = archive.owner_tag(name, base.series[name], base.apps.get(name, ""))
-        found = await _read(restic, owner_tag)
+        found = await _read(self.repository(), owner_tag)
         if (replay := archive.replay_to(found, at_ms)) is None:
             is_pending = not is_uploaded and all(one.at_ms <= at_ms for one in found.pieces)
             code = FailureCode.NOT_UPLOADED if is_pending else FailureCode.NOT_ARCHIVED
@@ -201,10 +203,9 @@ def _users(state: ClusterState, request: StartRestore, name: str) -> Iterator[tu
 class _Store:
     """The implementation of cube.postgres.archive_loop.WalStore."""
 
-    def __init__(self, archives: NodeArchives, name: str, cache: ToolMount, memory: str) -> None:
+    def __init__(self, archives: NodeArchives, name: str, memory: str) -> None:
         self._repository = archives.repository
         self._name = name
-        self._cache = cache
         self._memory = memory  # a Docker volume
         self._databases = databases = archives.databases
         self._volume = databases.node.state.storage.data_of(databases.node.id, name).engine_name
@@ -239,7 +240,7 @@ class _Store:
         if not files:
             raise VolumeFailed(FailureCode.NO_DATA, self._name)
         async with self._staged(files) as volume:
-            mounts = ToolMount(volume, "wal"), self._cache
+            mounts = (ToolMount(volume, "wal"),)
             await self._repository().run(
                 *("backup", "--quiet", "--force", "--host=cube"),
                 *(f"--tag={self._owner_tag}", f"--tag={piece.tag}"),
@@ -289,8 +290,7 @@ async def list_backups(restic: Restic, names: str, id_: str) -> list[VolumeSnaps
             if listed.tags and (owner := archive.owner_in(listed.tags, name)):
                 by_owner.setdefault(owner, []).append((listed.id, listed.tags))
 
-    if await restic.identify():  # this has a shorter timeout than the listing
-        await restic.list_snapshots(add, id_)
+    await restic.open_and_list(add, id_, OPEN_TIMEOUT_S)
     spans: dict[str, WalSpan] = {}
     began_ms: dict[str, int] = {}
     for own in map(archive.archive_of, by_owner.values()):

@@ -26,6 +26,7 @@ from cube.model.storage.operations import (
     ForgetVolumeCopy,
     RecordNewRepository,
     RecordRepositoryCheck,
+    RecordUnchanged,
 )
 from cube.model.storage.requests import Request, StartProjectOperation
 from cube.model.storage.standbys import (
@@ -248,7 +249,9 @@ def _dispatch(draft: Draft, body: c.Body) -> Outcome:
             return volume_operations.start(draft, body)
         case ForgetVolumeCopy():
             return volume_operations.forget(draft, body)
-        case ClaimRepository() | RecordNewRepository() | RecordRepositoryCheck():
+        case (
+            ClaimRepository() | RecordNewRepository() | RecordRepositoryCheck() | RecordUnchanged()
+        ):
             return backup_repository.change(draft, body)
         case c.InitTrust():
             return trust.init(draft, body)

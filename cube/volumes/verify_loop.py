@@ -13,11 +13,12 @@ from cube.data.protection.failovers import is_gone
 from cube.data.recovery.isolated_specs import isolated
 from cube.data.recovery.project_backups import project_sets
 from cube.data.volumes.task_volumes import mounted_by
-from cube.model.cluster import ClusterState, Job
+from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.commands import Body
 from cube.model.errors import DriverFailed, Unavailable, VolumeFailed
 from cube.model.ids import JobId
 from cube.model.job import JobSpec
+from cube.model.levels import LEVEL_0_8
 from cube.model.outcome import Rejected
 from cube.model.sessions import one_line
 from cube.model.storage.operations import DETAIL_CHARS_MAX, FailureCode, VolumeFailure, id_from_seed
@@ -39,6 +40,8 @@ from cube.volumes.workers import Workers
 
 POLL_S = 1.0
 SCHEDULE_POLL_S = 30.0
+SAVE_POLL_S = 10.0
+SAVE_WAIT_MS = 120_000  # the cluster saves its state and images soon after a deploy
 
 
 @dataclass(kw_only=True)
@@ -48,6 +51,7 @@ class VerifyLoop:
     `snapshots` takes the names of volumes, separated by commas. `fetch_image` takes a group and a
     version. `callers` returns a job's groups that were refused a name outside the cluster. `hide`
     redacts a task's secrets. `checks` returns scripts like those in core.database_checks.
+    `check_rebuild` raises VolumeFailed unless the saved state and images can start the project.
     """
 
     node: NodeContext
@@ -60,6 +64,7 @@ class VerifyLoop:
     execute: Execute
     hide: Callable[[Task, str], str]
     checks: Callable[[], Sequence[str]]
+    check_rebuild: Callable[[str, JobVersion], Awaitable[None]]
 
     async def run_schedule(self) -> None:
         """Start the tests that are due here, and end those whose node has died."""
@@ -143,7 +148,10 @@ class _Run:
         result = await self._wait_for_services(restore.version.spec)
         if result.failure is not None:
             return result
-        return await self._check_databases(replace(result, omitted=restore.omitted))
+        result = await self._check_databases(replace(result, omitted=restore.omitted))
+        if state.level >= LEVEL_0_8:
+            await self._check_rebuild(restore.version)
+        return result
 
     async def watch_room(self) -> VerifyResult:
         """Return once the test must give way."""
@@ -212,6 +220,23 @@ class _Run:
                 unchecked.append(self.service)
         self.service = ""
         return replace(result, checked=tuple(checked), unchecked=tuple(unchecked))
+
+    async def _check_rebuild(self, version: JobVersion) -> None:
+        """Test the saved state and images, which may take a while to arrive after a deploy."""
+        clock = self._node.clock
+        until_ms = clock.monotonic_ms() + SAVE_WAIT_MS
+        while True:
+            try:
+                return await self._loop.check_rebuild(self._project, version)
+            except VolumeFailed as error:
+                if error.failure.code is not FailureCode.NOT_SAVED:
+                    raise
+                if clock.monotonic_ms() < until_ms:
+                    await asyncio.sleep(SAVE_POLL_S)
+                    continue
+                if verification.is_fresh(self._job(self._project), clock.now_ms()):
+                    raise VolumeFailed(FailureCode.NO_BACKUP) from None
+                raise
 
     async def _passes(self, task: Task, script: str) -> bool:
         try:

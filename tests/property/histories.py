@@ -481,6 +481,9 @@ def volume_bodies() -> st.SearchStrategy[c.Body]:
         st.builds(v.ClaimRepository, st.just(""), NODES),
         st.builds(v.RecordNewRepository, st.just("1d"), st.just(b"")),
         st.builds(v.RecordRepositoryCheck, repository=st.sampled_from(["", "other"])),
+        st.builds(
+            v.RecordUnchanged, node_id=NODES, snapshots=st.just({"data": "abc"}), at_ms=st.just(5)
+        ),
     )
 
 

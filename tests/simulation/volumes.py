@@ -275,6 +275,10 @@ class Disk:
         data = (await self._engine()).get(name)
         return None if data is None else data.size_bytes
 
+    async def has_changed(self, names: Sequence[str], within_ms: int) -> bool:
+        await self._engine()
+        return True  # simulated files have no times
+
     async def free_bytes(self) -> int:
         await self._engine()
         return 0 if self._host.disk.is_broken else 1 << 40

@@ -143,6 +143,11 @@ _TEXTS = {
         "check and repair the running database, which probably has it too; then:\n"
         "cube volume backup {name}\n{again}",
     ),
+    FailureCode.NOT_SAVED: (
+        "the repository has no usable copy of {detail}, which new hosts would need",
+        "cube status    (shows why the cluster's state or images are not being saved); then:\n"
+        "{again}",
+    ),
     FailureCode.NEEDS_UPGRADE: (
         "{detail}\n"
         "an upgrade stops the database while it is dumped into a new copy and its rows are counted\n"

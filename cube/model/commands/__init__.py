@@ -103,6 +103,7 @@ from cube.model.storage.operations import (
     ForgetVolumeCopy,
     RecordNewRepository,
     RecordRepositoryCheck,
+    RecordUnchanged,
 )
 from cube.model.storage.requests import StartProjectOperation, StartVolumeOperation
 from cube.model.storage.standbys import (
@@ -243,6 +244,7 @@ Body = (
     | ClaimRepository
     | RecordNewRepository
     | RecordRepositoryCheck
+    | RecordUnchanged
     | VerifyCommand
     | SubmitJob
     | ScaleJob

@@ -123,6 +123,7 @@ class FailureCode(enum.StrEnum):
     NOT_STARTED = "not_started"
     SERVICE_FAILED = "service_failed"  # the message of the copy's task
     DAMAGED = "damaged"  # the output of a database's own check
+    NOT_SAVED = "not_saved"  # the kind and name of what is lacking, such as "image shop-web"
     # These are for major upgrades.
     NEEDS_UPGRADE = "needs_upgrade"  # "DATA_MAJOR IMAGE_MAJOR BYTES"; the user has not agreed yet
     UNTRUSTED_ROLES = "untrusted_roles"  # their names or OIDs, separated by commas
@@ -179,12 +180,21 @@ class VolumeSettings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BackupRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """A finished backup, which holds the data as it was at `at_ms`."""
+    """A finished backup, which holds the data as it was at `at_ms`.
+
+    `unchanged_at_ms` is when the volume was last found to hold the same data, or 0.
+    """
 
     snapshot: str  # restic's snapshot id
     at_ms: int
     size_bytes: int = 0
     freeze_ms: int = 0
+    unchanged_at_ms: int = 0
+
+    @property
+    def good_until_ms(self) -> int:
+        """Return the time before which the backup has every write."""
+        return max(self.at_ms, self.unchanged_at_ms)
 
 
 class DataDirectory(msgspec.Struct, frozen=True):
@@ -455,6 +465,17 @@ class RecordRepositoryCheck(msgspec.Struct, frozen=True, kw_only=True, tag="repo
     stage: CheckStage = CheckStage.RESTORE
     volume: str = ""
     failure: VolumeFailure | None = None
+
+
+class RecordUnchanged(msgspec.Struct, frozen=True, kw_only=True, tag="backup_unchanged"):
+    """A command to record that the node's volumes held at `at_ms` what their backups do.
+
+    `snapshots` maps their names to the ids of those backups. Volumes with another one are skipped.
+    """
+
+    node_id: NodeId
+    snapshots: dict[str, str]
+    at_ms: int
 
 
 class ClaimRepository(msgspec.Struct, frozen=True, tag="repository_claim"):

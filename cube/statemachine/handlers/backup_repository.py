@@ -11,6 +11,7 @@ from cube.model.storage.operations import (
     FailureCode,
     RecordNewRepository,
     RecordRepositoryCheck,
+    RecordUnchanged,
     RepositoryCheck,
     RepositoryClaim,
     VolumeFailure,
@@ -21,13 +22,14 @@ from cube.model.storage.stored_values import StoredKind, StoredRef
 from cube.statemachine.actors import announce, failure_detail
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import volume_operations
-from cube.statemachine.handlers.volume_copies import drop_backups
+from cube.statemachine.handlers.volume_copies import drop_backups, put_data
 
 _PASSWORD_KEY = StoredRef(StoredKind.SECRET, PASSWORD_SECRET).key
 
 
 def change(
-    draft: Draft, body: ClaimRepository | RecordNewRepository | RecordRepositoryCheck
+    draft: Draft,
+    body: ClaimRepository | RecordNewRepository | RecordRepositoryCheck | RecordUnchanged,
 ) -> Outcome:
     match body:
         case ClaimRepository():
@@ -36,6 +38,8 @@ def change(
             return _record_new(draft, body)
         case RecordRepositoryCheck():
             return _record(draft, body)
+        case RecordUnchanged():
+            return _record_unchanged(draft, body)
 
 
 def _claim(draft: Draft, body: ClaimRepository) -> Outcome:
@@ -76,6 +80,17 @@ def _record(draft: Draft, body: RecordRepositoryCheck) -> Outcome:
     kind = "repository_check_done" if failure is None else "repository_check_failed"
     announce(draft, kind, body.volume, failure_detail(failure))
     return Done()
+
+
+def _record_unchanged(draft: Draft, body: RecordUnchanged) -> Outcome:
+    at_ms = min(draft.now_ms, draft.storage.clock_jumps.reported_ms(body.at_ms, draft.now_ms))
+    before = draft.storage
+    for name, snapshot in sorted(body.snapshots.items()):
+        data = draft.storage.data_of(body.node_id, name)
+        if data.backup is not None and data.backup.snapshot == snapshot:
+            backup = msgspec.structs.replace(data.backup, unchanged_at_ms=at_ms)
+            put_data(draft, msgspec.structs.replace(data, backup=backup))
+    return Done(changed=draft.storage != before)
 
 
 def _record_new(draft: Draft, body: RecordNewRepository) -> Outcome:

@@ -206,7 +206,9 @@ def _streaming(draft: Draft, standby: Standby, earlier: Standby | None) -> Stand
     if earlier is not None and earlier.stream is not None and standby.copy is not None:
         stream = msgspec.structs.replace(stream, database=earlier.stream.database)
     data = draft.storage.data_of(standby.source, name)
-    timeline = data.timeline if data.is_replicated else standby.id
+    # A database whose WAL is being archived must keep its timeline, or the archive starts anew.
+    keeps_timeline = data.is_replicated or (bool(data.timeline) and draft.level >= LEVEL_0_8)
+    timeline = data.timeline if keeps_timeline else standby.id
     put_data(draft, msgspec.structs.replace(data, is_replicated=True, timeline=timeline))
     if earlier is None and (old := reusable_copies(draft.storage, data).get(standby.target)):
         stream = msgspec.structs.replace(stream, since_ms=old.at_ms)

@@ -52,7 +52,7 @@ from cube.statemachine.draft import Draft
 # Fields that record when something happened.
 STAMPS: dict[type, tuple[str, ...]] = {
     RestoreTest: ("started_at_ms", "ended_at_ms"),
-    BackupRecord: ("at_ms",),
+    BackupRecord: ("at_ms", "unchanged_at_ms"),
     CaRotation: ("begun_at_ms",),
     Deployment: ("created_at_ms", "status_at_ms", "clock_at_ms"),
     Enrolled: ("at_ms",),

@@ -10,8 +10,9 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from cube.host import entropy
 from cube.model.errors import Unavailable, VolumeFailed
 from cube.model.storage.operations import CLAIM_MS, FailureCode
-from cube.ports.volume_backups import StoredBackup
+from cube.ports.volume_backups import SHARES, StoredBackup
 from cube.ports.volumes import CopyProgress, OnProgress
+from cube.volumes.adapters.restic_cache import ResticCache
 from cube.volumes.adapters.toolbox import (
     INTERRUPTED,
     SCRATCH,
@@ -26,11 +27,12 @@ from cube.volumes.core import restic_output as output
 from cube.volumes.core.locks import LEASED, has_ended, name_prefix
 from cube.volumes.core.restic_listing import ListedSnapshot, Listing
 from cube.volumes.core.restic_login import READ_VARIABLES, SET_UP_SSH
-from cube.volumes.core.tools import Purpose
+from cube.volumes.core.tools import CACHE, Purpose
 from cube.volumes.lock_loop import LockLoop
 
 OPEN_TIMEOUT_S = 25.0  # restic itself retries an unreachable repository for up to 15 minutes
 COMMAND_TIMEOUT_S = 120.0
+MERGE_TIMEOUT_S = 240.0  # uploads wait meanwhile, and are reported after five minutes
 # restic reads every snapshot to list them. Pruning must still succeed when there are very many.
 LIST_TIMEOUT_S = 3600.0
 WORK_TIMEOUT_S = 24 * 3600.0
@@ -45,6 +47,10 @@ LOCKS_MAX = 1_000  # that one sweep reads
 LOCK_REFUSALS_MAX = 3
 FIRST_LOCK_S = 240.0
 SSH_ATTEMPTS_MAX = 5  # restic sometimes loses the error message of an ssh that exits at once
+RESTARTS_MAX = 3  # of a reader without a lock, whose files another process has removed
+# Most of restic's requests are for small files, so their latency counts. A backup keeps restic's
+# default of 5, because each of its connections holds a pack in memory.
+CONNECTIONS = 16
 ERROR_LINES_MAX = 40
 ERROR_LINE_BYTES_MAX = 4096
 FORGET_BATCH_MAX = 1_000  # maximum number of snapshot ids on one command line
@@ -52,7 +58,7 @@ SNAPSHOT_ID_CHARS = 64
 RESTORE_ROOT = "/tmp"
 
 _HELPERS = {"sftp": ("ssh", "base64"), "rclone": ("rclone",)}  # the programs that a backend needs
-_LOCKING = ("backup", "check", "forget", "prune")
+_LOCKING = ("backup", "check", "forget", "prune", "rebuild-index")
 RUN = 'exec restic "$@" 2>&1'
 RUN_SILENTLY = 'exec restic "$@" 2>&1 >/dev/null'
 NO_ACCESS = Tool(purpose=Purpose.MANAGE_REPOSITORY)
@@ -78,6 +84,14 @@ class _LeaseEnded(VolumeFailed):
     """Raised when restic was stopped or not started, because the cluster granted no lease."""
 
 
+class _CacheFailed(VolumeFailed):
+    """Raised when restic was stopped, because its cache may be damaged or unwritable."""
+
+
+class _Overtaken(VolumeFailed):
+    """Raised when restic was stopped, because it would have waited for a file that is gone."""
+
+
 class Restic:
     """The implementation of cube.ports.volume_backups.BackupRepository.
 
@@ -86,6 +100,7 @@ class Restic:
     repository is never initialised. With `expected_id`, opening any other repository fails with
     REPOSITORY_GONE. `on_created` receives the id of a repository that this instance initialised.
     Without `locks`, restic's processes have no leases, and their locks are not recognised later.
+    Without `cache`, each command downloads all that it needs.
     """
 
     def __init__(
@@ -99,6 +114,7 @@ class Restic:
         on_created: Callable[[str], Awaitable[object]] | None = None,
         creating: asyncio.Lock | None = None,
         locks: LockLoop | None = None,
+        cache: ResticCache | None = None,
     ) -> None:
         """Initialise the adapter. All instances on one node must share the lock `creating`."""
         self._toolbox = toolbox
@@ -109,11 +125,12 @@ class Restic:
         self._on_created = on_created
         self._creating = creating or asyncio.Lock()
         self._locks = locks
+        self._cache = cache
 
-    async def identify(self) -> str:
+    async def identify(self, timeout_s: float = 0) -> str:
         """Open the repository and return its id, or "" if nothing is initialised at its address."""
         try:
-            config = await self._read_config()
+            config = await self._read_config(timeout_s or OPEN_TIMEOUT_S)
         except _ResticFailed as error:
             if not error.is_missing:
                 raise
@@ -125,13 +142,13 @@ class Restic:
             raise VolumeFailed(FailureCode.REPOSITORY_GONE, id_)
         return id_
 
-    async def _read_config(self, attempts: int = SSH_ATTEMPTS_MAX) -> bytes:
+    async def _read_config(self, timeout_s: float, attempts: int = SSH_ATTEMPTS_MAX) -> bytes:
         try:
-            return await self.run("cat", "config", "--no-lock", timeout_s=OPEN_TIMEOUT_S)
+            return await self.run("cat", "config", "--no-lock", timeout_s=timeout_s)
         except _ResticFailed as error:
             if not error.lacks_ssh_error or attempts == 1:
                 raise
-        return await self._read_config(attempts - 1)
+        return await self._read_config(timeout_s, attempts - 1)
 
     async def ensure(self) -> str:
         deadline_s = asyncio.get_running_loop().time() + 2 * CLAIM_MS / 1000
@@ -159,9 +176,26 @@ class Restic:
         return id_
 
     async def backups(self, snapshot: str = "") -> list[StoredBackup]:
-        if not await self.identify():  # this has a shorter timeout than the listing
-            return []
-        return await self._list(snapshot)
+        found = output.BackupList(keeps_sizes=bool(snapshot))
+        await self.open_and_list(found.add, snapshot)
+        return found.oldest_first()
+
+    async def open_and_list(
+        self, on_snapshot: Callable[[ListedSnapshot], None], id_: str = "", timeout_s: float = 0
+    ) -> bool:
+        """Run `identify` and `list_snapshots` at once. Return False if there is no repository.
+
+        `timeout_s` applies to `identify` alone, so a silent server fails long before a slow one.
+        """
+        listing = asyncio.create_task(self.list_snapshots(on_snapshot, id_))
+        try:
+            if not await self.identify(timeout_s):
+                return False
+            await listing
+            return True
+        finally:
+            listing.cancel()
+            await asyncio.gather(listing, return_exceptions=True)
 
     async def _list(self, snapshot: str) -> list[StoredBackup]:
         found = output.BackupList(keeps_sizes=bool(snapshot))
@@ -213,7 +247,7 @@ class Restic:
         arguments += [f"--time={output.format_time(at_ms)}", *(f"--tag={tag}" for tag in tags)]
         arguments += [f"{VOLUMES}/{name}" for name in volumes]
         mounts = tuple(ToolMount(engine_name, name) for name, engine_name in volumes.items())
-        access = Tool(purpose=Purpose.BACK_UP, mounts=mounts, has_scratch=True)
+        access = Tool(purpose=Purpose.BACK_UP, mounts=mounts)
         try:
             async with asyncio.timeout(stall_s) as stall:
                 await self.run(*arguments, access=access, on_line=on_line)
@@ -291,6 +325,27 @@ class Restic:
     async def check(self) -> None:
         await self.run("check", access=_SCRATCH_ONLY)
 
+    async def read_share(self, share: int) -> None:
+        # This can take hours, for which a lock would keep all backups waiting.
+        subset = f"--read-data-subset={share + 1}/{SHARES}"
+        await self.run("check", "--no-lock", subset, access=_SCRATCH_ONLY)
+
+    async def count_index_files(self) -> int:
+        script = f'restic "$@" 2>&1 >{SCRATCH}/ids && wc -l <{SCRATCH}/ids'
+        printed = await self.run(
+            "list",
+            "index",
+            "--no-lock",
+            access=_SCRATCH_ONLY,
+            script=script,
+            timeout_s=LIST_TIMEOUT_S,
+        )
+        return int(printed.split()[-1])
+
+    async def merge_index(self) -> None:
+        # This is `repair index` since restic 0.16, which keeps the old name too.
+        await self.run("rebuild-index", timeout_s=MERGE_TIMEOUT_S)
+
     async def sweep_locks(self) -> None:
         """Remove the locks of this cluster's ended processes. May also raise Unavailable."""
         assert self._locks is not None
@@ -335,21 +390,36 @@ class Restic:
         """Run restic, and return the tail of its combined stdout and stderr.
 
         `access` lists the volumes and directories that restic may use; its `argv` is ignored. If
-        the repository is locked or the lease ends, retry for up to LOCK_WAIT_S.
+        the repository is locked or the lease ends, retry for up to LOCK_WAIT_S. A command with a
+        scratch volume keeps its cache there, so it reads everything from the repository itself.
         """
-        tool = self._tool(arguments, access, script)
+        cache = self._cache.name if self._cache and not access.has_scratch else ""
+        tool = self._tool(arguments, access, script, cache)
+        is_unlocked = "--no-lock" in arguments
+        restarts_left = RESTARTS_MAX if is_unlocked else 0
         deadline_s = asyncio.get_running_loop().time() + LOCK_WAIT_S
         pause_s = 0.0
-        locks = self._locks if arguments[0] in _LOCKING else None
+        locks = self._locks if arguments[0] in _LOCKING and not is_unlocked else None
         is_leased = True
         while True:
             if locks is not None:
                 tool = _as_holder(tool, locks, is_leased=is_leased)
             may_leave_lock = True
             try:
-                printed = await self._run_once(tool, stdin, timeout_s, on_line, on_output)
+                printed = await self._run_once(
+                    tool, stdin, timeout_s, on_line, on_output, may_restart=restarts_left > 0
+                )
                 may_leave_lock = output.UNLOCK_FAILED in printed
                 return printed
+            except _Overtaken:
+                restarts_left -= 1
+                continue
+            except _CacheFailed as error:
+                assert self._cache is not None
+                _log.warning("repository_cache_discarded cause=%r", error.failure.detail)
+                self._cache.discard(cache)
+                tool = self._tool(arguments, access, script)
+                continue
             except _LeaseEnded:
                 # Backups must go on without a quorum. No other node removes their lock then.
                 is_leased = arguments[0] != "backup"
@@ -370,14 +440,17 @@ class Restic:
             pause_s = LOCK_POLL_S
             await self._unlock()
 
-    def _tool(self, arguments: Sequence[str], access: Tool, script: str) -> Tool:
-        has_cache = access.has_scratch or any(mount.path == SCRATCH for mount in access.mounts)
-        options = [f"--cache-dir={SCRATCH}/.cache" if has_cache else "--no-cache"]
+    def _tool(self, arguments: Sequence[str], access: Tool, script: str, cache: str = "") -> Tool:
+        options = [f"--cache-dir={CACHE}" if cache else "--no-cache"]
+        if access.has_scratch:
+            options = [f"--cache-dir={SCRATCH}/.cache"]
         if self._bandwidth_bytes_per_s:
             limit_kib = max(1, self._bandwidth_bytes_per_s // 1024)
             options += [f"--limit-upload={limit_kib}", f"--limit-download={limit_kib}"]
         address = self._variables["RESTIC_REPOSITORY"]
         backend = address.partition(":")[0]
+        if arguments[0] != "backup" and not address.startswith("/"):
+            options.append(f"--option={backend}.connections={CONNECTIONS}")
         script = READ_VARIABLES + (SET_UP_SSH if backend == "sftp" else "") + script
         return dataclasses.replace(
             access,
@@ -385,6 +458,7 @@ class Restic:
             programs=("restic", *_HELPERS.get(backend, ())),
             env={"RESTIC_PROGRESS_FPS": "1", "RCLONE_CONFIG": "/dev/null"},
             repository=address,
+            cache=cache,
         )
 
     async def _run_once(
@@ -394,6 +468,8 @@ class Restic:
         timeout_s: float,
         on_line: OnLine | None,
         on_output: OnOutput | None = None,
+        *,
+        may_restart: bool = False,
     ) -> bytes:
         lines: deque[str] = deque(maxlen=ERROR_LINES_MAX)
         secrets = [value for key, value in self._variables.items() if key != "RESTIC_REPOSITORY"]
@@ -403,6 +479,11 @@ class Restic:
         def watch(line: bytes) -> None:
             if len(line) <= ERROR_LINE_BYTES_MAX and (text := output.plain_text(line)):
                 lines.append(text)
+                if tool.cache and output.is_cache_fault(text):
+                    detail = output.failure_of(text, secrets).detail
+                    raise _CacheFailed(FailureCode.REPOSITORY, detail)
+                if may_restart and output.has_vanished(text):
+                    raise _Overtaken(FailureCode.REPOSITORY)
                 if output.is_permanent_error(text):
                     raise _ResticFailed(text, secrets)
                 if (

@@ -4,6 +4,7 @@ A state snapshot has the directory /cluster/state, and an images snapshot has /c
 """
 
 import asyncio
+import re
 import shutil
 from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
@@ -18,15 +19,16 @@ from cube.model.security.trust import NodeKeys
 from cube.model.storage.operations import FailureCode
 from cube.model.units import plural
 from cube.volumes.adapters.restic import Restic
-from cube.volumes.adapters.toolbox import Tool
+from cube.volumes.adapters.toolbox import SCRATCH, Tool
 from cube.volumes.core.cluster_backups import (
-    KEEP,
     ClusterSnapshot,
     Part,
     cluster_snapshots,
+    expired_snapshots,
     order_tag,
 )
-from cube.volumes.core.restic_output import format_time
+from cube.volumes.core.restic_listing import ListedSnapshot
+from cube.volumes.core.restic_output import BackupList, format_time
 from cube.volumes.core.tools import Purpose
 
 ROOT = "/cluster"
@@ -38,14 +40,16 @@ _RESTORE = (
     'for target; do :; done; restic "$@" 2>&1; code=$?; '
     'chown -hR --reference="$target" "$target" && exit $code'
 )
+_RESTORE_AND_HASH = (
+    f'restic "$@" 2>&1 && find {SCRATCH} -path "{SCRATCH}{ROOT}/*" -type f -exec sha256sum {{}} +'
+)
 
 
 async def list_snapshots(restic: Restic) -> list[ClusterSnapshot]:
     """Return the snapshots of all clusters in the repository. May raise VolumeFailed."""
-    if not await restic.identify():
-        raise VolumeFailed(FailureCode.REPOSITORY, "there is no repository at this address")
     found: list[ClusterSnapshot] = []
-    await restic.list_snapshots(lambda listed: found.extend(cluster_snapshots(listed)))
+    if not await restic.open_and_list(lambda listed: found.extend(cluster_snapshots(listed))):
+        raise VolumeFailed(FailureCode.REPOSITORY, "there is no repository at this address")
     return found
 
 
@@ -59,6 +63,18 @@ async def download(restic: Restic, snapshot: str, part: Part, parent: Path) -> P
     arguments = ("restore", snapshot, "--no-lock", "--verify", "--target", target)
     await restic.run(*arguments, access=access, script=_RESTORE)
     return Path(f"{target}{ROOT}/{part.value}")
+
+
+async def intact_blobs(restic: Restic, snapshot: str, digests: Iterable[str]) -> set[str]:
+    """Restore these blobs into a temporary volume, and return the digests of their contents.
+
+    Those that the images snapshot lacks are skipped. May raise VolumeFailed.
+    """
+    includes = (f"--include={ROOT}/{Part.IMAGES}/{one.partition(':')[2]}" for one in digests)
+    arguments = ("restore", "--no-lock", f"--target={SCRATCH}", *includes, "--", snapshot)
+    access = Tool(purpose=Purpose.TEST_IMAGES, has_scratch=True)
+    printed = await restic.run(*arguments, access=access, script=_RESTORE_AND_HASH)
+    return {f"sha256:{one.decode()}" for one in re.findall(rb"(?m)^([0-9a-f]{64})  ", printed)}
 
 
 class ResticArchive:
@@ -86,7 +102,6 @@ class ResticArchive:
         self._keys = keys
         self._encode = encode
         self._now_ms = now_ms
-        self._newest: dict[Part, str] = {}  # the order tag of each part's last snapshot
         self._incomplete: object = None  # identifies the last images snapshot that lacked blobs
 
     async def save(self, part: Part, state: ClusterState) -> None:
@@ -96,13 +111,20 @@ class ResticArchive:
             await self._save_state(restic, state, at_ms)
         else:
             await self._save_images(restic, state, at_ms)
-        self._newest[part] = order_tag(state)
 
     async def forget_old(self, part: Part, cluster_id: str) -> None:
-        policy = [f"--keep-{period}={count}" for period, count in KEEP.items()]
-        if part in self._newest:  # restic would prefer those that a fast clock has dated later
-            policy.append(f"--keep-tag={self._newest[part]}")
-        await self._restic().run("forget", f"--tag={part.tag(cluster_id)}", *policy)
+        restic = self._restic()
+        own: list[ClusterSnapshot] = []
+        backups = BackupList()
+
+        def add(listed: ListedSnapshot) -> None:
+            own.extend(one for one in cluster_snapshots(listed) if one.cluster_id == cluster_id)
+            backups.add(listed)
+
+        await restic.list_snapshots(add)
+        backups_ms = [backup.snapshot.at_ms for backup in backups.oldest_first()]
+        expired = expired_snapshots(own, backups_ms)
+        await restic.forget([one.id for one in expired if one.part is part])
 
     async def _save_state(self, restic: Restic, state: ClusterState, at_ms: int) -> None:
         keys = self._keys()  # read the keys before any await, so that they match `state`

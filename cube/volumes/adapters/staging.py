@@ -177,10 +177,10 @@ class EngineStaging:
         # Copies wait for each other rather than compete for space, but not for a slow one.
         self._turns = Turns(recent_max=1, total_max=COPIES_MAX, owner_max=COPIES_MAX, turn_s=TURN_S)
 
-    async def recover(self) -> None:
+    async def recover(self, kept: str = "") -> None:
         await self._shared.freezer.thaw_leftovers()
         for name in await self._disk.names():
-            if name.startswith(self._prefix) and name not in self._in_use:
+            if name.startswith(self._prefix) and name not in {kept, *self._in_use}:
                 await self._disk.remove(name)
 
     @contextlib.asynccontextmanager

@@ -36,10 +36,10 @@ from cube.host import entropy
 from cube.model.errors import DriverFailed, VolumeFailed
 from cube.model.ids import ClusterId, NodeId
 from cube.model.images.references import pinned
-from cube.model.storage.operations import DETAIL_CHARS_MAX, FailureCode
+from cube.model.storage.operations import DETAIL_CHARS_MAX, STAGING_PREFIX, FailureCode
 from cube.volumes.adapters.toolbox_image import ToolsImage, ensure_image, plan_image
 from cube.volumes.core.locks import LEASE_S
-from cube.volumes.core.tools import NAME_PREFIX, Mounts, Purpose, Trust
+from cube.volumes.core.tools import CACHE, NAME_PREFIX, Mounts, Purpose, Trust
 
 log = logging.getLogger(__name__)
 
@@ -116,6 +116,7 @@ class Tool:
     - `programs`: what the command runs besides argv[0] and toolbox_image.UTILITIES.
     - `repository`: the address of the repository whose credentials the command gets. The container
       then has the host's network, and mounts the repository if that is a directory.
+    - `cache`: the staging volume to mount at CACHE, which is created if necessary.
     - `has_scratch`: mounts an empty volume at /scratch, which is deleted with the container. /tmp is
       always writable, but counts as memory.
     - `host_directories`: existing directories of the host, which are writable at the same path.
@@ -134,6 +135,7 @@ class Tool:
     programs: tuple[str, ...] = ()
     env: Mapping[str, str] = field(default_factory=dict)
     repository: str = ""
+    cache: str = ""
     has_scratch: bool = False
     host_directories: tuple[str, ...] = ()
     readable_directories: Mapping[str, str] = field(default_factory=dict)
@@ -155,6 +157,8 @@ class Tool:
             raise ValueError(f"{purpose.name} must not mount a directory of the host")
         if self.repository and purpose.trust is not Trust.CREDENTIALS:
             raise ValueError(f"{purpose.name} must not use the repository")
+        if self.cache and not (self.repository and self.cache.startswith(STAGING_PREFIX)):
+            raise ValueError(f"{purpose.name} must not use {self.cache} as restic's cache")
         if bool(self.image) != (purpose.trust is Trust.JOB_IMAGE):
             raise ValueError(f"{purpose.name} has the wrong kind of image")
 
@@ -285,13 +289,13 @@ class PreparedTool:
                 total_bytes += len(piece)
                 stdout += piece
                 del stdout[: max(0, len(stdout) - bytes_max)]
-                if on_output is not None:
-                    on_output(piece)
                 if on_line is not None:
                     *lines, line = (line + piece).split(b"\n")
                     line = line[:LINE_BYTES_MAX]
                     for complete in lines:
                         on_line(complete)
+                if on_output is not None:  # last, so that it gets nothing after on_line has raised
+                    on_output(piece)
         if on_line is not None and line:
             on_line(line)
         return bytes(stdout), stderr, total_bytes > bytes_max
@@ -468,6 +472,12 @@ class Toolbox:
         with _engine_failures():
             is_remapped = (await self.engine.facts())["userns"] == "userns"
         name = tool.name or f"{NAME_PREFIX}{entropy.short_id()}"
+        config = host_config(tool, is_remapped=is_remapped)
+        if tool.cache:
+            options = {"NoCopy": True, "Labels": {LABEL_CLUSTER: self.cluster_id}}
+            config["Mounts"].append(
+                {"Type": "volume", "Source": tool.cache, "Target": CACHE, "VolumeOptions": options}
+            )
         request = {
             "Image": image,
             # restic treats a lock as stale if it has the same host name and an unknown process id,
@@ -480,7 +490,7 @@ class Toolbox:
             "Labels": self._labels,
             "OpenStdin": True,
             "StdinOnce": True,
-            "HostConfig": host_config(tool, is_remapped=is_remapped),
+            "HostConfig": config,
         }
         # A request cannot be cancelled, so let it finish before the container is removed.
         create = partial(_create, name, request, tool, self._check_mount)

@@ -1,5 +1,6 @@
 """Create, measure and remove the volumes in this node's engine."""
 
+import math
 import re
 from collections.abc import Sequence
 from functools import partial
@@ -51,6 +52,15 @@ class EngineVolumeDisk:
                 return None
             raise
         return size_bytes
+
+    async def has_changed(self, names: Sequence[str], within_ms: int) -> bool:
+        mounts = tuple(ToolMount(name, name) for name in names)
+        # A program can set a file's modification time, but not its change time.
+        newer = "-newerct", f"{math.ceil(within_ms / 1000)} seconds ago"
+        argv = "find", *(mount.path for mount in mounts), *newer, "-print", "-quit"
+        tool = Tool(purpose=Purpose.FIND_CHANGES, argv=argv, mounts=mounts)
+        result = await self._toolbox.run(tool, timeout_s=MEASURE_TIMEOUT_S)
+        return bool(result.exit_code or result.stdout)
 
     async def free_bytes(self) -> int:
         tool = Tool(

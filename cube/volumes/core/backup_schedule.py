@@ -16,7 +16,9 @@ from cube.data.recovery.volume_options import backup_options
 from cube.data.volumes.sets import VolumeSet, active_backups, owners_of_set, sets_on
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
+from cube.model.levels import LEVEL_0_8
 from cube.model.storage.operations import (
+    BackupRecord,
     CheckStage,
     FailureCode,
     RepositoryCheck,
@@ -26,7 +28,7 @@ from cube.model.storage.operations import (
 from cube.model.storage.repository import CREDENTIALS_SECRET
 from cube.model.storage.requests import StartProjectOperation, StartVolumeOperation
 from cube.model.storage.stored_values import StoredKind, StoredRef
-from cube.ports.volume_backups import StoredBackup
+from cube.ports.volume_backups import SHARES, StoredBackup
 from cube.statemachine.handlers.project_operations import refusal
 
 MINUTE_MS = 60_000
@@ -36,10 +38,14 @@ RETRY_MS_MAX = 60 * MINUTE_MS
 OUTAGE_RETRY_MS_MAX = 5 * MINUTE_MS  # an attempt that cannot open the repository freezes no task
 PROJECT_ATTEMPTS_MAX = 2  # after this many failures, a set is backed up without its project
 TURN_MS = 30_000
+# Only the first write to a mapped page changes its file's time, until the kernel has flushed the
+# page. It does so after 30 seconds (vm.dirty_expire_centisecs).
+LATE_WRITE_MS = 2 * MINUTE_MS
 NODE_BACKUPS_MAX = 8  # with this many running, a node starts no scheduled backup
 CHECK_INTERVAL_MS = 7 * 24 * 60 * MINUTE_MS
 TESTED_MS = 2 * CHECK_INTERVAL_MS  # for this long, a restore test stands in for the trial
 CHECK_RETRY_MS = 6 * 60 * MINUTE_MS  # after a failure that may be in the backups themselves
+INDEX_FILES_MIN = 200  # fewer are not worth merging, which locks the repository
 # With these failures, the repository cannot be opened.
 _OUTAGES = (
     FailureCode.UNREACHABLE,
@@ -54,14 +60,15 @@ def due_at_ms(state: ClusterState, volume_set: VolumeSet) -> int | None:
     interval_ms = backup_options(state, volume_set).backup_ms
     if not (state.settings.volumes.repository and interval_ms and volume_set.named_volumes):
         return None
-    if _needs_hourly_backup(state, volume_set):
-        interval_ms = HOURLY_MS
     volumes = [state.storage.data_of(volume_set.node_id, name) for name in volume_set.named_volumes]
     created_at_ms = max(record.created_at_ms for record in volume_set.records)
     first_ms = created_at_ms + min(interval_ms, NEW_VOLUME_MS)
     due_ms = min(
         first_ms if data.backup is None else data.backup.at_ms + interval_ms for data in volumes
     )
+    if _needs_hourly_backup(state, volume_set):
+        hourly_ms = (data.backup.good_until_ms + HOURLY_MS for data in volumes if data.backup)
+        due_ms = min([due_ms, *hourly_ms])
     failed = max(volumes, key=lambda data: data.backup_failures)
     return _retry_at_ms(failed, due_ms) if failed.backup_failures else due_ms
 
@@ -82,7 +89,7 @@ def _needs_hourly_backup(state: ClusterState, volume_set: VolumeSet) -> bool:
     """Return True if the project may have changed since the set's backup, and its standby is ready.
 
     A database is restored to the instant of the files, so its commits need a newer instant too.
-    On a single host, no standby tells whether the data has changed.
+    On a single host, no standby tells whether the data has changed; see comparable_backups.
     """
     if is_single_host(state):
         return has_hourly_backups(state, volume_set)
@@ -97,6 +104,28 @@ def _needs_hourly_backup(state: ClusterState, volume_set: VolumeSet) -> bool:
     return has_changed or any(
         is_replayable(state, found) for found in scheduled_with(state, volume_set)[1]
     )
+
+
+def comparable_backups(state: ClusterState, due: VolumeSet, now_ms: int) -> dict[str, BackupRecord]:
+    """Return the backups, by volume, that need not be repeated if their files have not changed.
+
+    Return {} if the set needs a backup in any case. The regular one is always made, so a change
+    that the files' times do not show is missed only until then.
+    """
+    if state.level < LEVEL_0_8 or not (is_single_host(state) and has_hourly_backups(state, due)):
+        return {}
+    sets = scheduled_with(state, due)[1] or [due]
+    if any(is_replayable(state, found) or found.node_id != due.node_id for found in sets):
+        return {}
+    backups = {}
+    for found in (found for found in sets if has_hourly_backups(state, found)):
+        interval_ms = backup_options(state, found).backup_ms
+        for name in found.named_volumes:
+            data = state.storage.data_of(found.node_id, name)
+            if not data.backup or data.backup_failures or now_ms >= data.backup.at_ms + interval_ms:
+                return {}
+            backups[name] = data.backup
+    return backups
 
 
 def next_backup(state: ClusterState, node_id: NodeId, now_ms: int) -> VolumeSet | None:
@@ -154,6 +183,29 @@ def is_check_due(state: ClusterState, node_id: NodeId, now_ms: int) -> bool:
     if last is not None and now_ms < last.at_ms + _check_wait_ms(state, last):
         return False
     return state.settings.volumes.makes_backups and node_id == checking_node(state)
+
+
+def next_share(state: ClusterState) -> int:
+    """Return the share of the data that the next check reads. It is the same until a check passes."""
+    last = state.storage.check
+    return (0 if last is None else last.passed_at_ms) // CHECK_INTERVAL_MS % SHARES
+
+
+def may_merge_index(state: ClusterState, node_id: NodeId) -> bool:
+    """Return True if this node tidies the repository, which is not known to be damaged."""
+    last = state.storage.check
+    is_damaged = last is not None and last.failure is not None and last.stage is CheckStage.CHECK
+    is_writer = state.settings.volumes.makes_backups and node_id == checking_node(state)
+    return is_writer and not is_damaged
+
+
+def is_merge_due(index_files: int, left_files: int) -> bool:
+    """Return True if the index has grown enough since the last attempt left `left_files` files.
+
+    A repository that refuses deletions gains a copy of its index with each attempt, so the
+    attempts must become rarer.
+    """
+    return index_files >= 2 * left_files + INDEX_FILES_MIN
 
 
 def _check_wait_ms(state: ClusterState, last: RepositoryCheck) -> int:

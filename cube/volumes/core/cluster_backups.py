@@ -1,9 +1,10 @@
 """Decide when to back up the cluster's state and images, and which snapshots to restore."""
 
+import bisect
 import datetime
 import enum
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 
@@ -17,8 +18,9 @@ INTERVAL_MS = 86_400_000  # an unchanged cluster is saved this often
 GAP_MS = 30_000  # the shortest time between two backups
 RETRY_MS = 60_000
 OLDER_IMAGES_MAX = 2  # how many older image snapshots a restore searches for missing blobs
-# restic's retention policy, which applies to state and image snapshots separately
-KEEP = {"last": 10, "hourly": 24, "daily": 7, "weekly": 4, "monthly": 6}
+LAST_KEPT = 10
+# How many hours, days, weeks and months keep their last snapshot, by the format of their names.
+PERIODS_KEPT = {"%Y-%j %H": 24, "%Y-%j": 7, "%G-%V": 4, "%Y-%m": 6}
 _ORDER = re.compile(r"cluster-order:([0-9]{1,18})-([0-9]{1,18})")
 
 
@@ -161,3 +163,36 @@ def images_for(snapshots: Sequence[ClusterSnapshot], state: ClusterSnapshot) -> 
     position = ids.index(state.id)
     before, after = ids[:position][::-1], ids[position + 1 :]
     return before[:1] + after[:1] + before[1 : 1 + OLDER_IMAGES_MAX]
+
+
+def expired_snapshots(
+    snapshots: Sequence[ClusterSnapshot], backups_ms: Iterable[int]
+) -> list[ClusterSnapshot]:
+    """Return those of one cluster's snapshots that may be deleted.
+
+    `backups_ms` has the times of the volumes' backups. Each keeps the states just before and after
+    it, because a deploy is saved with a delay. Each state that is kept keeps its images.
+    """
+    states = [one for one in snapshots if one.part is Part.STATE]
+    images = [one for one in snapshots if one.part is Part.IMAGES]
+    kept = {*_recent(states), *_recent(images)}
+    states.sort(key=lambda one: one.at_ms)
+    for at_ms in backups_ms:
+        after = bisect.bisect(states, at_ms, key=lambda one: one.at_ms)
+        kept.update(one.id for one in states[max(0, after - 1) : after + 1])
+    for state in states:
+        if state.id in kept:
+            kept.update(images_for(images, state)[:2])
+    return [one for one in snapshots if one.id not in kept]
+
+
+def _recent(snapshots: Sequence[ClusterSnapshot]) -> Iterator[str]:
+    """Yield the ids that LAST_KEPT and PERIODS_KEPT keep. Periods without snapshots do not count."""
+    newest_first = _oldest_first(snapshots)[::-1]
+    yield from (one.id for one in newest_first[:LAST_KEPT])
+    for pattern, count in PERIODS_KEPT.items():
+        last: dict[str, str] = {}
+        for snapshot in newest_first:
+            at = datetime.datetime.fromtimestamp(snapshot.at_ms // 1000, datetime.UTC)
+            last.setdefault(at.strftime(pattern), snapshot.id)
+        yield from list(last.values())[:count]

@@ -13,6 +13,7 @@ from cube.ports.volume_backups import Retention, StoredBackup
 from cube.ports.volumes import VolumeSnapshot
 from cube.volumes.core.locks import Lock
 from cube.volumes.core.restic_listing import ListedSnapshot
+from cube.volumes.core.tools import CACHE
 
 HIDDEN = "***"
 SECRET_CHARS_MIN = 4  # hiding a shorter value would only garble the message
@@ -58,6 +59,12 @@ _MISSING = re.compile(
     r"(key|bucket|blob|container|file|config/?>?) does not exist|not ?found|doesn't exist|[ (]404\b"
     r"|config: no such file)",
     re.IGNORECASE,
+)
+_CACHE_FAULT = re.compile(
+    rf"invalid data returned|ciphertext verification failed|unable to open cache| {CACHE}/"
+)
+_VANISHED = re.compile(
+    r"Load\(<(index|snapshot)/.*(not exist|no such file|not ?found|\b404\b)", re.IGNORECASE
 )
 
 
@@ -180,6 +187,17 @@ def is_missing(text: str) -> bool:
 
 def is_locked(text: str) -> bool:
     return "repository is already locked" in text
+
+
+def is_cache_fault(line: str) -> bool:
+    """Return True if a damaged cache, or a full disk below it, can explain the line."""
+    is_race = line.startswith("error clearing")  # two processes have removed the same old file
+    return not is_race and _CACHE_FAULT.search(line) is not None
+
+
+def has_vanished(line: str) -> bool:
+    """Return True if the line says that a snapshot or an index file was listed, but is gone."""
+    return _VANISHED.search(line) is not None
 
 
 def lacks_ssh_error(text: str) -> bool:

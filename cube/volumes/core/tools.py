@@ -11,10 +11,11 @@ from cube.data.specs.project_files import is_copy_name
 from cube.model.storage.operations import STAGING_PREFIX
 
 NAME_PREFIX = "cube-tool-"
+CACHE = "/cache"  # where restic has the node's cache, which only restic writes to
 
 
 class Mounts(enum.Enum):
-    """The data that a helper container may mount, besides a scratch volume and its repository."""
+    """The data that a helper container may mount, besides scratch, its repository and a cache."""
 
     NOTHING = enum.auto()
     AGENT_DIRECTORY = enum.auto()
@@ -37,20 +38,22 @@ class Trust(enum.Enum):
 class Purpose(enum.Enum):
     """A row of the table. Each belongs to one place in the code."""
 
-    MANAGE_REPOSITORY = "create, list, unlock and forget", Mounts.NOTHING, Trust.CREDENTIALS
+    MANAGE_REPOSITORY = "create, list, tidy and unlock", Mounts.NOTHING, Trust.CREDENTIALS
     CHECK_REPOSITORY = "check, prune and try a restore", Mounts.NOTHING, Trust.CREDENTIALS
     BACK_UP = "back up a staging or standby copy", Mounts.IDLE_COPIES, Trust.CREDENTIALS
     RESTORE = "restore a backup", Mounts.NEW_COPIES, Trust.CREDENTIALS
     BACK_UP_CLUSTER = "back up the state or the images", Mounts.AGENT_DIRECTORY, Trust.CREDENTIALS
     RESTORE_CLUSTER = "restore the state or the images", Mounts.AGENT_DIRECTORY, Trust.CREDENTIALS
+    TEST_IMAGES = "try a restore of saved images", Mounts.NOTHING, Trust.CREDENTIALS
     UPLOAD_WAL = "upload staged WAL", Mounts.STAGING, Trust.CREDENTIALS
     DOWNLOAD_WAL = "download WAL", Mounts.STAGING, Trust.CREDENTIALS
 
     MEASURE_DISK = "measure the free space", Mounts.NOTHING, Trust.PLAIN
     MEASURE_VOLUME = "measure a volume", Mounts.ANY_VOLUME, Trust.PLAIN
+    FIND_CHANGES = "look for files that are newer than a backup", Mounts.ANY_VOLUME, Trust.PLAIN
     COPY = "copy data that was set aside", Mounts.ANY_VOLUME, Trust.PLAIN
     FLUSH = "flush a restored copy", Mounts.NEW_COPIES, Trust.PLAIN
-    FLUSH_OPTIONS = "flush the options of a new volume", Mounts.STAGING, Trust.PLAIN
+    FLUSH_OPTIONS = "flush the options of a new volume", Mounts.NOTHING, Trust.PLAIN
     STAGE = "fill a staging copy, or send rounds to a standby", Mounts.ANY_VOLUME, Trust.PLAIN
     SEND = "send a move's volumes through the agent", Mounts.ANY_VOLUME, Trust.PLAIN
     RECEIVE = "receive a move or a round through the agent", Mounts.ANY_VOLUME, Trust.PLAIN

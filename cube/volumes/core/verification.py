@@ -206,6 +206,11 @@ def _version_at(job: Job, at_ms: int) -> JobVersion:
     return max(earlier or job.versions[:1], key=lambda entry: (entry.stable, entry.version))
 
 
+def is_fresh(job: Job, now_ms: int) -> bool:
+    """Return True if the job was deployed so recently that its images may still be uploading."""
+    return now_ms < job.versions[-1].created_at_ms + QUIET_MS
+
+
 def memory_needed_bytes(spec: JobSpec) -> int:
     reservations = (group.resources.memory_bytes for group in services_of(spec).values())
     return sum(max(reserved, SERVICE_MEMORY_BYTES) for reserved in reservations)

@@ -8,8 +8,13 @@ import msgspec
 import pytest
 
 from cube.agent.offline.restore import read_keys
+from cube.agent.rebuild_checks import check_rebuild
+from cube.model import commands as c
 from cube.model.cluster import ClusterState
-from cube.model.errors import Unavailable
+from cube.model.errors import Unavailable, VolumeFailed
+from cube.model.storage.operations import FailureCode, VolumeFailure
+from cube.model.storage.stored_values import StoredKind
+from cube.trust.adapters.envelope import seal_envelope
 from cube.volumes.adapters.restic_cluster import list_snapshots
 from cube.volumes.core.cluster_backups import Part
 from tests.contract.volumes.backup_rig import BackupRig
@@ -20,6 +25,8 @@ from tests.support.servers.s3 import CREDENTIALS, s3_server
 from tests.support.volumes.cluster_restore import Site
 
 pytestmark = [pytest.mark.root, pytest.mark.docker]
+
+WIKI = {"driver": "docker", "image": "code:1", "ports": {}, "env": {"KEY": {"secret": "key"}}}
 
 
 @pytest.fixture
@@ -64,3 +71,44 @@ async def test_restore_writes_nothing_unless_one_saved_cluster_is_chosen(site: S
     first = done.err.partition(" --snapshot ")[2].split()[0]
     assert (await site.restore("--snapshot", first)).code == 0
     assert restored_state(site.data_dir)[1].cluster_id == "one"
+
+
+async def test_rebuild_check_names_what_the_repository_lacks_and_finds_damage(
+    node: BackupRig, tmp_path: Path
+) -> None:
+    (repository := tmp_path / "repository").mkdir()
+    site, world = Site(node, str(repository), "", tmp_path), a_world()
+    await site.restic.ensure()
+    await site.archive.save(Part.STATE, world.state)
+    site.push(world, "code")
+    sealed = seal_envelope(KEYS.cluster_key, "secret/key", b"value")
+    world.do(c.StoreVersion(StoredKind.SECRET, "key", sealed, 5, bytes(32)))
+    world.submit(job_spec("wiki", web=WIKI))
+
+    async def failure() -> VolumeFailure | None:
+        version = world.state.job_named("wiki").versions[-1]
+        cluster_id = world.state.cluster_id
+        try:
+            await check_rebuild(site.restic, node.disk, tmp_path, cluster_id, "wiki", version)
+        except VolumeFailed as error:
+            return error.failure
+        return None
+
+    assert await failure() == VolumeFailure(FailureCode.NOT_SAVED, "project wiki")
+    await site.archive.save(Part.STATE, world.state)
+    assert await failure() == VolumeFailure(FailureCode.NOT_SAVED, "image code")
+    before = set(repository.glob("data/*/*"))
+    await site.archive.save(Part.IMAGES, world.state)
+    packs = set(repository.glob("data/*/*")) - before
+    assert await failure() is None
+    assert not (tmp_path / "testing").exists()
+
+    for pack in packs:
+        with pack.open("r+b") as file:
+            file.write(bytes(32))
+    assert (await failure()).code is FailureCode.REPOSITORY
+
+    world.do(c.StoreVersion(StoredKind.SECRET, "key", bytes(64), 5, b"1" * 32))
+    world.submit(job_spec("wiki", web=WIKI | {"count": 2}))
+    await site.archive.save(Part.STATE, world.state)
+    assert await failure() == VolumeFailure(FailureCode.NOT_SAVED, "secret key")

@@ -289,3 +289,25 @@ async def test_next_agent_cleans_up_when_agent_and_guard_are_killed(node: Backup
     await node.staging.recover()
     assert node.status(container) == "running"
     assert await node.disk.names() == [volume]
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        pytest.param(lambda file: file.write_text("new"), id="written"),
+        pytest.param(lambda file: file.unlink(), id="deleted"),
+        pytest.param(lambda file: os.utime(file, (0, 0)), id="backdated"),
+    ],
+)
+async def test_change_in_any_volume_is_noticed(node: BackupRig, change) -> None:
+    volumes = [await node.new_volume(), await node.new_volume()]
+    (file := node.path(volumes[1]) / "deep/file").parent.mkdir()
+    file.write_text("old")
+    written_s = time.monotonic()
+    assert await node.disk.has_changed(volumes, 600_000)
+    async with asyncio.timeout(60):
+        while await node.disk.has_changed(volumes, 3_000):
+            pass
+    assert time.monotonic() - written_s >= 3
+    change(file)
+    assert await node.disk.has_changed(volumes, int((time.monotonic() - written_s) * 1000) - 1_000)

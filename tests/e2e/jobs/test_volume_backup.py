@@ -1,6 +1,7 @@
 """Tests that a real agent backs up a volume to an S3 server, and restores it."""
 
 import json
+import re
 from functools import partial
 from pathlib import Path
 
@@ -85,9 +86,10 @@ def test_backup_trial_and_prune_run_by_themselves_and_report_a_damaged_repositor
     with s3_server(tmp_path) as s3:
         s3.restic("init")
         tag = f"--tag=volume:trial_data@{node['id']}"
-        s3.restic("backup", tag, "--time=2020-01-01 00:00:00", __file__)
+        s3.restic("backup", tag, "--time=2020-01-01 12:00:00", __file__)
         [expired] = json.loads(s3.restic("snapshots", "--json"))
-        s3.restic("backup", tag, "--time=2021-01-01 00:00:00", __file__)
+        for year in 2020, 2021:  # each is the first of its day
+            s3.restic("backup", tag, f"--time={year}-01-01 00:00:00", __file__)
         for name, value in (("password", PASSWORD), ("credentials", CREDENTIALS)):
             (tmp_path / name).write_text(value)
             cluster.cube("secret", "set", f"backup/{name}", str(tmp_path / name))
@@ -98,7 +100,7 @@ def test_backup_trial_and_prune_run_by_themselves_and_report_a_damaged_repositor
 
         wait_for("a check has passed", lambda: has_event("repository_check_done"), SCHEDULE_WAIT_S)
         kept = json.loads(s3.restic("snapshots", "--json", "--no-lock", tag))
-        assert len(kept) == 2  # today's backup is too new to expire that of 2021
+        assert len(kept) == 3
         assert expired["id"] not in {snapshot["id"] for snapshot in kept}
         assert "weekly" not in cluster.cube("status").stdout
 
@@ -110,8 +112,9 @@ def test_backup_trial_and_prune_run_by_themselves_and_report_a_damaged_repositor
         wait_for(
             "a check has failed", lambda: has_event("repository_check_failed"), SCHEDULE_WAIT_S
         )
-        warning = "the weekly trial restore of volume trial_data failed"
-        assert warning in cluster.cube("status", code=None).stdout
+        # The damage may also come between a check's trial and its share of all data.
+        stage = "trial restore of volume trial_data|check of the backup repository"
+        assert re.search(f"the weekly ({stage}) failed", cluster.cube("status", code=None).stdout)
         cluster.stop()
 
 

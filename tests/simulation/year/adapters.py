@@ -112,8 +112,11 @@ class Backups(NodeBackups):
         self._tools = tools
         self.staging = cast("Any", tools)
 
-    def repository(self, address: str = "") -> Any:
+    def repository(self, address: str = "", *, is_test: bool = False) -> Any:
         return Repository(self._tools)
+
+    async def check_rebuild(self, project: str, version: object) -> None:
+        """Do nothing, because a simulated cluster does not save its state."""
 
 
 class Tools:
@@ -216,7 +219,7 @@ class Tools:
     async def sizes(self, volumes: Mapping[str, str]) -> dict[str, int]:
         return dict.fromkeys(volumes, WRITE_BYTES)
 
-    async def recover(self) -> None:
+    async def recover(self, kept: str = "") -> None:
         for name in self.volumes.keys() - self._staged:
             if name.startswith(STAGING_PREFIX):
                 del self.volumes[name]
@@ -279,6 +282,16 @@ class Repository:
             if snapshot.listed.id.startswith(id_):
                 add(snapshot.listed)
 
+    async def open_and_list(
+        self, add: Callable[[ListedSnapshot], None], id_: str = "", _timeout_s: float = 0
+    ) -> bool:
+        await self.list_snapshots(add, id_)
+        return True
+
+    async def count_index_files(self) -> int:
+        await self._connect()
+        return len(self._snapshots)
+
     async def backups(self, snapshot: str = "") -> list[StoredBackup]:
         found = BackupList(keeps_sizes=bool(snapshot))
         await self.list_snapshots(found.add, snapshot)
@@ -329,7 +342,7 @@ class Repository:
     async def check(self, *_: object, **__: object) -> None:
         await self._connect()
 
-    prune = try_restore = sweep_locks = check
+    prune = try_restore = sweep_locks = read_share = merge_index = check
 
 
 class Shell:

@@ -1,23 +1,36 @@
 """Tests of `max_loss` in a cluster that has too few hosts for a streaming standby."""
 
+import asyncio
+import contextlib
+from unittest.mock import AsyncMock, Mock
+
 import pytest
 from msgspec.structs import replace
 
 from cube.data.recovery.volume_options import archives_wal
 from cube.data.volumes.sets import set_or_alone
+from cube.manager.backup_costs import troubled
 from cube.manager.forecast import forecast
 from cube.model import commands as c
 from cube.model.spelling import Spelling
-from cube.model.storage.operations import FailureCode, VolumeFailure, VolumeSettings
+from cube.model.storage.operations import (
+    FailureCode,
+    RecordUnchanged,
+    VolumeFailure,
+    VolumeSettings,
+)
 from cube.model.storage.streams import RecordArchive
 from cube.scheduler import weakenings
 from cube.scheduler.project_plans import obstacle
-from cube.volumes.core.backup_schedule import due_at_ms
+from cube.volumes.backup_schedule_loop import BackupScheduleLoop
+from cube.volumes.core.backup_schedule import comparable_backups, due_at_ms
 from tests.support.builders import facts
 from tests.support.compose_cluster import LINE, VOTERS, ComposeCluster
 from tests.support.scheduler.project_verdicts import POSTGRES
+from tests.support.virtual_time import run_virtual
 from tests.support.volumes.restore_tests import WEB, Verifying
 
+HOUR_MS = 3_600_000
 SERVICES = {"web": WEB, "db": POSTGRES}
 
 
@@ -57,6 +70,70 @@ def test_files_are_backed_up_hourly_without_a_standby() -> None:
     cluster = Verifying(SERVICES)
     uploads = set_or_alone(cluster.state, cluster.node("a"), "shop_uploads")
     assert due_at_ms(cluster.state, uploads) == cluster.backups[0].at_ms + 3_600_000
+
+
+def hourly_commands(cluster: Verifying, hours: int, *, has_changed: bool) -> list[str]:
+    """Run the schedule until it starts a backup, at most once an hour. Return what it proposed."""
+    proposed = []
+
+    async def propose(body: c.Body, **_: object) -> None:
+        proposed.append(type(body).__name__)
+        cluster.do(body)
+        raise asyncio.CancelledError  # which ends the loop
+
+    async def run() -> None:
+        disk = AsyncMock(**{"has_changed.return_value": has_changed})
+        node = Mock(id=cluster.node("a"), state=cluster.state, caught_up=AsyncMock())
+        node.clock.now_ms.return_value = cluster.now_ms
+        node.new_id.return_value = "abcdef123456"
+        node.try_to_propose = propose
+        with contextlib.suppress(asyncio.CancelledError):
+            await BackupScheduleLoop(node, repository=Mock(), disk=lambda: disk).run_backups()
+
+    while len(proposed) < hours and not cluster.state.storage.active():
+        cluster.now_ms += HOUR_MS
+        run_virtual(run())
+    return proposed
+
+
+def test_unchanged_project_is_backed_up_only_daily_and_is_not_called_late() -> None:
+    cluster = Verifying()
+    assert hourly_commands(cluster, 23, has_changed=False) == ["RecordUnchanged"] * 23
+    uploads = set_or_alone(cluster.state, cluster.node("a"), "shop_uploads")
+    assert troubled(cluster.state, [uploads]) == []
+    assert hourly_commands(cluster, 1, has_changed=False) == ["StartBackup"]
+
+
+def test_changed_project_is_backed_up_after_an_hour() -> None:
+    assert hourly_commands(Verifying(), 2, has_changed=True) == ["StartBackup"]
+
+
+def test_files_beside_an_archived_database_get_a_new_instant_for_its_commits() -> None:
+    cluster = Verifying(SERVICES)
+    cluster.do(RecordArchive(node_id=cluster.node("a"), name="shop_tables"))
+    uploads = set_or_alone(cluster.state, cluster.node("a"), "shop_uploads")
+    assert comparable_backups(cluster.state, uploads, cluster.now_ms + HOUR_MS) == {}
+
+
+def test_look_at_the_files_does_not_vouch_for_another_backup() -> None:
+    cluster = Verifying()
+    cluster.now_ms += HOUR_MS
+    node_id, snapshots = cluster.node("a"), {"shop_uploads": "0" * 64}
+    cluster.do(RecordUnchanged(node_id=node_id, snapshots=snapshots, at_ms=cluster.now_ms))
+    backup = cluster.state.storage.data_of(node_id, "shop_uploads").backup
+    assert backup.good_until_ms == cluster.backups[0].at_ms
+
+
+def test_added_hosts_continue_the_wal_archive() -> None:
+    cluster = Verifying(SERVICES)
+    cluster.do(RecordArchive(node_id=cluster.node("a"), name="shop_tables"))
+    before = cluster.state.storage.data_of(cluster.node("a"), "shop_tables")
+    for name in "bc":
+        cluster.do(c.RegisterNode(facts(name)))
+    cluster.fill_standbys()
+    after = cluster.state.storage.data_of(cluster.node("a"), "shop_tables")
+    assert after.is_replicated
+    assert after.timeline == before.timeline != ""
 
 
 def test_added_hosts_bring_failover_without_a_deploy() -> None:

@@ -4,7 +4,7 @@ import contextlib
 import json
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import Mock
 
 import pytest
 
@@ -48,13 +48,13 @@ async def serving(own: Stored) -> AsyncIterator[Served]:
     cluster = Streaming()
     cluster.do(c.ChangeSettings(volumes=VolumeSettings(repository="/backups")))
 
-    async def list_snapshots(add: Callable[[ListedSnapshot], None], id_: str) -> None:
+    async def open_and_list(add: Callable[[ListedSnapshot], None], *_: object) -> None:
         for stored in own:
             add(listed(stored, data_on(cluster, "a").series))
         for stored in base("other", 1.5, 55), piece("other's", 1, 30, 59):
             add(listed(stored, "another"))
 
-    restic = Mock(identify=AsyncMock(), list_snapshots=list_snapshots)
+    restic = Mock(open_and_list=open_and_list)
     async with served(cluster, "a") as api:
         api.shared.volumes = FakeLocalVolumes(backups=await list_backups(restic, "data", ""))
         yield api

@@ -225,7 +225,7 @@ async def test_refusal_blames_a_failed_upload_only_for_times_after_the_archive(
     monkeypatch.setattr(wal_archives, "_owner_tag", Mock())
     request = Mock(names=("data",), until_ms=at_s * 1000, source="a", target="a", project="")
     with pytest.raises(VolumeFailed) as refused:
-        await archives.restore(Mock(request=request))
+        await archives.restore(Mock(request=request), Mock())
     assert refused.value.failure.code is code
 
 

@@ -94,7 +94,7 @@ NOT_FOR_APPS = """InitCluster ChangeSettings RaiseLevel StartRebalance CorrectTi
     NoteTokenUse AdvanceVolumeOperation ForgetVolumeCopy ClaimRepository
     RecordDnsNames TakeOverRecords
     RecordNewRepository AddNotifyTarget RemoveNotifyTarget RecordFindings RecordDelivery
-    RecordRepositoryCheck AssignStandby EndStandby RecordStandbyRound FenceFailover
+    RecordRepositoryCheck RecordUnchanged AssignStandby EndStandby RecordStandbyRound FenceFailover
     LeaseAddress RecordStream ReleaseCommits StartStandbyTask RecordArchive RecordCommits
     RecordSalvage RecordStandbyProgress RecordSaving RecordServer StartTestCopy EndVerification
     AcknowledgeFailover ReportVolumes AdoptVolume AnnounceShutdown ReportImage RecordLookups"""

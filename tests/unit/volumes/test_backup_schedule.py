@@ -30,7 +30,7 @@ from cube.model.storage.operations import (
 from cube.model.storage.repository import CREDENTIALS_SECRET
 from cube.model.storage.requests import UPGRADE_KINDS, OperationKind
 from cube.model.storage.stored_values import StoredKind
-from cube.ports.volume_backups import StoredBackup
+from cube.ports.volume_backups import SHARES, StoredBackup
 from cube.ports.volumes import VolumeSnapshot
 from cube.volumes import backup_runners
 from cube.volumes.backup_schedule_loop import BackupScheduleLoop
@@ -365,3 +365,63 @@ async def test_restore_creates_nothing_when_room_or_backup_is_missing(
             running_restore, AsyncMock(**{"backups.return_value": stored}), disk
         )
     disk.create.assert_not_called()
+
+
+@pytest.mark.parametrize(
+    ("after_merge", "merged_at"),
+    [
+        pytest.param(lambda files: 1, [300, 301, 301], id="an ordinary repository"),
+        pytest.param(lambda files: files + 1, [300, 901], id="it refuses deletions"),
+    ],
+)
+async def test_index_is_merged_when_it_has_grown(after_merge, merged_at: list[int]) -> None:
+    repository = AsyncMock(**{"count_index_files.return_value": 0})
+    files = repository.count_index_files
+    seen = []
+
+    async def merge() -> None:
+        seen.append(files.return_value)
+        files.return_value = after_merge(files.return_value)
+
+    repository.merge_index = merge
+    loop = BackupScheduleLoop(MagicMock(), repository=lambda: repository, disk=MagicMock())
+    for _ in range(7):
+        files.return_value += 150
+        await loop.merge_index()
+    assert seen == merged_at
+
+
+@pytest.mark.parametrize(
+    ("stage", "is_merged"), [(CheckStage.CHECK, False), (CheckStage.PRUNE, True)]
+)
+def test_only_one_node_merges_the_index_and_never_that_of_a_damaged_repository(
+    stage: CheckStage, is_merged: bool
+) -> None:
+    cluster = running(spec("data"))
+    back_up(cluster)
+    cluster.do(RecordRepositoryCheck(repository=ADDRESS, stage=stage, failure=FAILURE))
+    assert [schedule.may_merge_index(cluster.state, node) for node in (A, B)] == [is_merged, False]
+
+
+def test_weekly_checks_read_every_share_and_repeat_the_one_that_failed() -> None:
+    cluster = running(spec("data"))
+    shares = []
+    for failure in [None] * SHARES + [FAILURE]:
+        cluster.now_ms += schedule.CHECK_INTERVAL_MS
+        cluster.do(RecordRepositoryCheck(repository=ADDRESS, failure=failure))
+        shares.append(schedule.next_share(cluster.state))
+    assert sorted(shares[:SHARES]) == list(range(SHARES))
+    assert shares[-1] == shares[-2]
+
+
+async def test_check_deletes_nothing_if_its_share_of_the_data_is_damaged() -> None:
+    cluster = running(spec("data"))
+    back_up(cluster)
+    repository = AsyncMock(**{"backups.return_value": [STORED]})
+    repository.read_share.side_effect = VolumeFailed(FailureCode.REPOSITORY)
+    result = await check(cluster.state, repository)
+    assert (result.stage, result.failure) == (
+        CheckStage.CHECK,
+        VolumeFailure(FailureCode.REPOSITORY),
+    )
+    repository.forget.assert_not_called()

@@ -4,6 +4,7 @@ import json
 from collections.abc import Callable
 
 import pytest
+from msgspec.structs import replace
 
 from cube.model import commands as c
 from cube.model.errors import VolumeFailed
@@ -16,6 +17,7 @@ from cube.volumes.core.cluster_backups import (
     ClusterSnapshot,
     Part,
     cluster_snapshots,
+    expired_snapshots,
     images_for,
     states_matching,
 )
@@ -128,3 +130,36 @@ def test_state_that_a_wrong_clock_has_dated_is_ordered_by_the_log() -> None:
     assert (newest.id, images_for(snapshots, newest)[0]) == ("corrected", "images")
     assert states_matching([*snapshots, saved("behind", 1999, "0-300")], "")[0].id == "behind"
     assert states_matching([*snapshots, saved("rebuilt", 2028, "7-150")], "")[0].id == "rebuilt"
+
+
+def kept_days(days: int, backup_days: list[float], part: Part) -> list[int]:
+    """Return the days whose snapshots are kept, if each day from 1 January 1970 has one of each."""
+    snapshots = [
+        snapshot(f"{one} {day}", day * INTERVAL_MS + (one is Part.STATE), one)
+        for day in range(days)
+        for one in Part
+    ]
+    expired = expired_snapshots(snapshots, [int(day * INTERVAL_MS) for day in backup_days])
+    kept = (one for one in snapshots if one.part is part and one not in expired)
+    return [one.at_ms // INTERVAL_MS for one in kept]
+
+
+def test_states_of_the_last_six_months_are_thinned_out() -> None:
+    # The last 24 have an hour each. Sunday, 6 December is day 339, and 31 July is day 211.
+    assert kept_days(365, [], Part.STATE) == [211, 242, 272, 303, 333, *range(341, 365)]
+
+
+@pytest.mark.parametrize("part", Part)
+def test_old_backup_keeps_the_states_and_images_around_it(part: Part) -> None:
+    kept = kept_days(800, [31.5, 59.5], part)
+    assert {31, 32, 59, 60} <= set(kept)
+    assert not {1, 30, 45, 100} & set(kept)
+
+
+def test_newest_state_is_kept_although_a_fast_clock_has_dated_the_others_later() -> None:
+    ahead = [
+        replace(snapshot(f"{index}", (4_000 + index) * INTERVAL_MS), era="0", index=index)
+        for index in range(400)
+    ]
+    newest = replace(snapshot("newest", INTERVAL_MS), era="0", index=400)
+    assert newest not in expired_snapshots([*ahead, newest], [])

@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -419,11 +419,11 @@ def test_wal_up_to_the_freeze_is_kept_as_long_as_its_backup(batch: str, expired:
 async def test_listing_finds_the_batch_and_the_servers_clock() -> None:
     tags: Sequence[str] = "volume:db@s", "batch:b", owner_tag("db", "s", ""), base("A", 1, 10).tag
 
-    async def list_snapshots(add: Callable[[ListedSnapshot], None], id_: str) -> None:
+    async def open_and_list(add: Callable[[ListedSnapshot], None], *_: object) -> None:
         add(ListedSnapshot("A", "1970-01-01T00:00:08Z", tuple(tags)))
         add(ListedSnapshot("B", "1970-01-01T00:00:20Z", ("volume:files@s", "batch:b")))
 
-    restic = Mock(identify=AsyncMock(), list_snapshots=list_snapshots)
+    restic = Mock(open_and_list=open_and_list)
     database, files = await list_backups(restic, "db,files", "")
     assert database.clock_ahead_ms == -3000 and database.batch == files.batch != ""
 

@@ -149,3 +149,31 @@ def test_deeply_nested_line_is_treated_as_plain_text(key: str, depth: int) -> No
     line = f'{{"{key}":{"[" * depth}{"]" * depth}}}'.encode()
     assert output.parse_message(line) is None
     assert isinstance(output.plain_text(line), str)
+
+
+@pytest.mark.parametrize(
+    ("line", "is_cache_fault", "has_vanished"),
+    [
+        ("could not load snapshot 1a2b: load <snapshot/1a2b>: invalid data returned", True, False),
+        ("decrypting blob 1a2b failed: ciphertext verification failed", True, False),
+        ('unable to open cache: readVersion: strconv.ParseUint: parsing ""', True, False),
+        ("Fatal: unable to save: write /cache/1a/tmp-1: no space left on device", True, False),
+        ("error clearing index files in cache: remove /cache/1a: no such file", False, False),
+        ("error: open /volumes/db/cache/file: permission denied", False, False),
+        ("Load(<index/1a2b>, 0, 0) failed: The specified key does not exist.", False, True),
+        (
+            "Load(<snapshot/1a2b>, 0, 0) failed: open /b/1a2b: no such file or directory",
+            False,
+            True,
+        ),
+        ("Load(<index/1a2b>, 0, 0) returned error, retrying after 1s: i/o timeout", False, False),
+        ("Load(<data/1a2b>, 9, 0) failed: The specified key does not exist.", False, False),
+    ],
+)
+def test_line_that_another_attempt_can_cure(
+    line: str, is_cache_fault: bool, has_vanished: bool
+) -> None:
+    assert (output.is_cache_fault(line), output.has_vanished(line)) == (
+        is_cache_fault,
+        has_vanished,
+    )

@@ -222,9 +222,30 @@ async def test_slow_removal_of_a_helper_container_does_not_delay_the_response(
         async with asyncio.timeout(60):
             plan = await shop.run("volume move data n1 --dry-run")
             assert plan.code == 0 and "could not be measured in time" in plan.out, plan.err
-            assert "did not respond within" in (await shop.run("volume restore data -y")).err
+            assert "is slow" in (await shop.run("volume restore data -y --timeout 1ms")).err
     finally:
         can_clean_up.set()
+
+
+async def test_slow_repository_shows_progress_and_is_not_blamed_on_the_login(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    timeouts = iter([TimeoutError(), TimeoutError()])
+
+    def slowly(listing: Callable[..., Any]) -> Callable[..., Any]:
+        async def list_or_time_out(*arguments: str) -> Any:
+            if error := next(timeouts, None):
+                raise error
+            return await listing(*arguments)
+
+        return list_or_time_out
+
+    for volumes in (shop.n1, shop.n2):
+        monkeypatch.setattr(volumes, "snapshots", slowly(volumes.snapshots))
+    done = await shop.run("volume history data")
+    assert done.code == 0, done.err
+    assert done.err.count("the repository is slow") == 2
+    assert "credentials" not in done.err
 
 
 @pytest.mark.parametrize(("hours", "snapshot"), [(None, NEW), (0, NEW), (3, NEW), (4, OLD)])
@@ -444,7 +465,7 @@ async def test_restore_by_whole_id_works_when_the_repository_cannot_be_listed(
     await shop.back_up()
     monkeypatch.setattr(shop.n1, "snapshots", only_by_id)
     monkeypatch.setattr(shop.n2, "snapshots", only_by_id)
-    failed = await shop.run("volume restore data --yes")
+    failed = await shop.run("volume restore data --yes --timeout 1ms")
     [line] = re.findall(r"cube (volume restore .*[0-9a-f]{64})", failed.err)
     command, request = await shop.started(f"{line} --yes")
     shop.finish(request)

@@ -15,7 +15,7 @@ from cube.api.handlers.storage.lookup import (
     require_plain_default,
     require_repository,
 )
-from cube.api.handlers.storage.snapshots import read_snapshots
+from cube.api.handlers.storage.snapshots import SLOW, read_snapshots
 from cube.api.handlers.storage.space import space_of
 from cube.api.lookup import find_node
 from cube.api.render import rfc3339
@@ -36,7 +36,7 @@ from cube.model.errors import VolumeFailed
 from cube.model.job import DriverName, JobType, MountType
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import RejectReason
-from cube.model.storage.operations import FailureCode, SetAsideCopy, VolumeData
+from cube.model.storage.operations import SetAsideCopy, VolumeData
 from cube.model.storage.requests import (
     OperationKind,
     StartClone,
@@ -219,12 +219,12 @@ async def plan_restore(
         snapshots = await read_snapshots(call, data.name, choice.snapshot)
     except VolumeFailed as error:
         failure = describe_failure(error.failure, OperationKind.RESTORE, data.name, target.name)
-        hint = failure.hint
-        if error.failure.code is FailureCode.REPOSITORY and data.backup and not choice.snapshot:
-            # The repository may only have too many snapshots to list in time.
-            hint = f"cube volume restore {choice.reference} --at {data.backup.snapshot}"
-            hint += "    (its last backup)"
-        raise Problem("refused", failure.why, hint=hint) from None
+        raise Problem("refused", failure.why, hint=failure.hint) from None
+    except Problem as problem:
+        if problem.code == SLOW and data.backup and not choice.snapshot:
+            command = f"cube volume restore {choice.reference} --at {data.backup.snapshot}"
+            problem.hint += f"\n{command}    (its last backup, which needs no list)"
+        raise
     if choice.is_default:
         require_plain_default(state, snapshots, data, choice.reference)
     snapshot = choose_snapshot(snapshots, data, choice.snapshot, choice.at_ms)

@@ -18,6 +18,7 @@ from cube.ports.volumes import VolumeSnapshot
 from cube.volumes.core.restore_points import with_corrected_times
 
 SNAPSHOTS_TIMEOUT_S = 20  # shorter than a client's timeout, so that the user learns the cause
+SLOW = "repository_slow"
 
 _SNAPSHOT_ID = re.compile(r"[0-9a-f]{64}")
 
@@ -30,7 +31,8 @@ class SnapshotListing(msgspec.Struct, frozen=True):
 async def read_snapshots(call: Call, name: str, prefix: str = "") -> list[VolumeSnapshot]:
     """Return the backups of all volumes with this name, oldest first. May raise VolumeFailed.
 
-    If `prefix` is a whole snapshot id, the other snapshots are not read.
+    If `prefix` is a whole snapshot id, the other snapshots are not read. Raise Problem if the
+    repository is too slow. The node keeps what it has read, so the next request gets further.
     """
     id_ = prefix if _SNAPSHOT_ID.fullmatch(prefix) else ""
     reader = _other_reader(call)
@@ -70,8 +72,12 @@ async def _ask(call: Call, node: Node, name: str, id_: str) -> SnapshotListing:
     limit_s = SNAPSHOTS_TIMEOUT_S + FORWARDING_S
     parameters = {"volume": name} | ({"snapshot": id_} if id_ else {})
     try:
-        return await read_from(call, node, path, SnapshotListing, limit_s, parameters)
+        return await read_from(
+            call, node, path, SnapshotListing, limit_s, parameters, passes=(SLOW,)
+        )
     except Problem as problem:
+        if problem.code == SLOW:
+            raise
         return SnapshotListing(failure=VolumeFailure(FailureCode.UNREACHABLE, problem.detail))
 
 
@@ -87,8 +93,8 @@ async def _list_here(call: Call, name: str, id_: str) -> SnapshotListing:
             SNAPSHOTS_TIMEOUT_S,
         )
     except TimeoutError:
-        detail = f"it did not respond within {SNAPSHOTS_TIMEOUT_S}s"
-        return SnapshotListing(failure=VolumeFailure(FailureCode.REPOSITORY, detail))
+        detail = "the repository is slow, and its list of backups is still being read"
+        raise Problem(SLOW, detail, hint="the same command, which continues from there") from None
     except VolumeFailed as error:
         return SnapshotListing(failure=error.failure)
     return SnapshotListing(tuple(snapshots))

@@ -12,7 +12,7 @@ from cube.cli.commands.cluster.backup_password import CHECK_TIMEOUT_S
 from cube.cli.commands.cluster.restore_repository import Original
 from cube.cli.commands.hosts import health
 from cube.cli.commands.hosts.repository import Login
-from cube.cli.commands.volumes.progress import wait_for
+from cube.cli.commands.volumes.progress import once_listed, wait_for
 from cube.cli.context import Settings
 from cube.cli.errors import to_command_error
 from cube.cli.exits import FAILED, NO_CLUSTER, CommandError, clean
@@ -142,7 +142,7 @@ def restore_volumes(settings: Settings, times: DataTimes) -> list[CommandError]:
                 note(f"{clean(volume.name)} starts empty, because previews are not backed up")
                 client.recover_volume(volume.name, "", volume.node_id)
             else:
-                operation, at = _start_restore(client, volume)
+                operation, at = _start_restore(settings, volume)
                 handled.update((name, volume.node_id) for name in operation.volumes)
                 wait_for(settings, operation)
                 times |= dict.fromkeys(operation.volumes, at)
@@ -155,12 +155,13 @@ def restore_volumes(settings: Settings, times: DataTimes) -> list[CommandError]:
     return problems
 
 
-def _start_restore(client: Client, volume: VolumeView) -> tuple[OperationView, str | None]:
+def _start_restore(settings: Settings, volume: VolumeView) -> tuple[OperationView, str | None]:
     """Return the operation that restores the volume, and the time of the data that it restores."""
+    client = settings.client
     if volume.operation:  # an interrupted run has started it
         operation = client.volume_operation(volume.operation)
         return operation, _time_of(client, operation)
-    plan = _plan_newest(client, volume)
+    plan = once_listed(settings, lambda: _plan_newest(client, volume))
     at = plan.until or plan.backup.at
     note(f"restoring {clean(volumes_named(plan.volumes))} as of {local_time(at)} ({age(at)} ago)")
     for warning in plan.warnings:

@@ -8,7 +8,14 @@ from collections.abc import Iterator
 import click
 
 from cube.cli.backup_time import SNAPSHOT_CHARS, local_time, parse_at, utc_time
-from cube.cli.commands.volumes.progress import LOCKED, source_of, starting, subject, wait_for
+from cube.cli.commands.volumes.progress import (
+    LOCKED,
+    once_listed,
+    source_of,
+    starting,
+    subject,
+    wait_for,
+)
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command
 from cube.cli.errors import to_command_error
@@ -177,8 +184,11 @@ def volume_restore(
     wanted = "" if at is None else parse_at(at, now())
     snapshot, latest = (wanted, "") if isinstance(wanted, str) else ("", wanted.isoformat())
     with explaining(f"cannot restore {name}"):
-        plan = client.plan_restore(
-            name, snapshot=snapshot, at=latest, node=node_name, as_name=as_name
+        plan = once_listed(
+            settings,
+            lambda: client.plan_restore(
+                name, snapshot=snapshot, at=latest, node=node_name, as_name=as_name
+            ),
         )
         origin = f"from the backup of {local_time(plan.backup.at)} ({age(plan.backup.at)} ago)"
         if plan.set_aside:
@@ -318,7 +328,7 @@ def volume_cancel(settings: Settings, name: str) -> None:
 def volume_history(settings: Settings, name: str) -> None:
     """List the backups, recent operations and old copies of a project or a volume."""
     with explaining(f"cannot show the history of {name}"):
-        history = settings.client.volume_history(name)
+        history = once_listed(settings, lambda: settings.client.volume_history(name))
     print_json_result(settings, history)
     if settings.output == "name":
         for backup in history.backups:

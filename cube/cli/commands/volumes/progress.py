@@ -2,7 +2,7 @@
 
 import contextlib
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from http import HTTPStatus
 
 import click
@@ -16,6 +16,7 @@ from cube.cli.waiting.progress import Display
 from cube.cli.waiting.watching import display, retry_during_outages
 from cube.client.errors import ApiProblem, ClientError, NoAgent
 from cube.data.specs.project_files import main_volume
+from cube.model.units import format_duration
 from cube.model.views.tasks import TaskView
 from cube.model.views.volumes import OperationView
 
@@ -26,6 +27,7 @@ LOCKED = (
     "  try: restic unlock --remove-all    (only if no restic process is using the repository)"
 )
 POLL_S = 0.2
+LISTING_S_MAX = 1_800.0  # without --timeout
 RESTART_TIMEOUT_S = 300.0  # how long to wait for the tasks once their data is in place
 
 
@@ -164,3 +166,17 @@ def _until_running(
                 f"cube why {waiting[0].partition('.')[0]}",
             )
         time.sleep(POLL_S)
+
+
+def once_listed[T](settings: Settings, ask: Callable[[], T]) -> T:
+    """Repeat a request for as long as its node is still reading the list of backups."""
+    began_s = time.monotonic()
+    limit_s = settings.timeout_s or LISTING_S_MAX
+    while True:
+        try:
+            return ask()
+        except ApiProblem as problem:
+            waited_s = time.monotonic() - began_s
+            if problem.code != "repository_slow" or waited_s >= limit_s:
+                raise
+            note(f"{problem.detail} ({format_duration(round(waited_s) * 1000)})")

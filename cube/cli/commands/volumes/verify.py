@@ -28,6 +28,7 @@ def volume_verify(settings: Settings, project: str) -> None:
     Cube restores the backup, starts it with the images and settings of that time, waits for the
     health checks, lets the databases check their data, and deletes the copy. The copy can reach
     nothing outside itself, and has no sites, ports or schedules. The project is not affected.
+    Cube also reads the saved state, secrets and images that new hosts would need.
 
     Projects with max_loss are tested in this way every week.
     """
