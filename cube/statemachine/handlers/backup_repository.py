@@ -31,6 +31,7 @@ def change(
     draft: Draft,
     body: ClaimRepository | RecordNewRepository | RecordRepositoryCheck | RecordUnchanged,
 ) -> Outcome:
+    """Apply a command about the repository or the backups in it."""
     match body:
         case ClaimRepository():
             return _claim(draft, body)
