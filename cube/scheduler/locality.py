@@ -12,7 +12,7 @@ import msgspec
 from cube.data.protection.unchanged_files import is_loose
 from cube.data.volumes.claims import records_named, unassigned_copies
 from cube.data.volumes.contents import needs_existing
-from cube.data.volumes.owners import shared_records
+from cube.data.volumes.ownership import shared_records
 from cube.data.volumes.task_volumes import anonymous_volumes, is_resumable, may_keep_data
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.derived import once_per_object

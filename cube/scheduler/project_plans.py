@@ -9,7 +9,6 @@ from msgspec.structs import replace
 from cube.data.protection.leases import stopped_within_ms, with_project_lease
 from cube.data.protection.set_plans import (
     FAILOVER_NODES_MIN,
-    borrowed_volumes,
     has_spare_node,
     has_two_hosts,
     is_single_host,
@@ -36,6 +35,7 @@ from cube.data.specs.plan import (
 from cube.data.specs.project_files import copied_volumes
 from cube.data.specs.written_names import is_project_path, written_name
 from cube.data.volumes.claims import NAMES_SHOWN_MAX, records_named
+from cube.data.volumes.ownership import borrowed_volumes
 from cube.data.volumes.sets import jobs_of_set, set_or_alone
 from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.ids import JobId

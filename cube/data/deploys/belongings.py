@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from cube.data.volumes.owners import external_volumes, is_prefixed
+from cube.data.volumes.ownership import external_volumes, is_prefixed
 from cube.model.cluster import ClusterState, Job
 from cube.model.ids import NodeId
 from cube.model.images.references import digest_in

@@ -4,6 +4,7 @@ from typing import NamedTuple
 
 from cube.data.deploys.belongings import is_from_project
 from cube.data.deploys.mount_changes import nests_volumes
+from cube.data.volumes.ownership import is_owner
 from cube.model.cluster import ClusterState, Job
 from cube.model.images.repository import split_own
 from cube.model.security.app_names import image_aliases, names_in
@@ -40,9 +41,10 @@ def plan_handover(state: ClusterState, app: str, job: Job) -> Handover:
         # The token may have written this spec. It must not gain a name that way, or regain one.
         used = {name for name in used if record.may_use(name) and has_prefix(job.name, name)}
     shared = _used_by_others(state, app, job)
+    foreign = _volumes_of_others(state, job)
     assign = {
         name
-        for name in used - owners(state.apps).keys()
+        for name in used - owners(state.apps).keys() - foreign
         if _belongs_to(job.name, name, is_shared=name in shared)
     }
     grant = {name for name in (used & current) - assign if not record.may_use(name)}
@@ -63,6 +65,12 @@ def _used_by_others(state: ClusterState, app: str, job: Job) -> set[str]:
     if proxy := split_own(state.settings.ingress.source):
         names.add(NameKind.IMAGE.of(proxy[0]))
     return names
+
+
+def _volumes_of_others(state: ClusterState, job: Job) -> set[str]:
+    """Return the volumes that the job mounts and another job owns, whatever their names suggest."""
+    records = state.volumes.get(job.id, {}).values()
+    return {NameKind.VOLUME.of(record.name) for record in records if not is_owner(state, record)}
 
 
 def _belongs_to(job: str, name: str, *, is_shared: bool) -> bool:

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from msgspec.structs import replace
 
 from cube.data.specs.plan import Part, parts_by_volume, parts_of, streamed_volume
-from cube.data.volumes.owners import ownership_rank
+from cube.data.volumes.ownership import borrowed_volumes, guests_of
 from cube.data.volumes.sets import VolumeSet, app_of, is_tied_to_node, jobs_of_set, sets_on
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.derived import once_per_change
@@ -20,7 +20,6 @@ from cube.model.lifecycle import NodeStatus
 from cube.model.security.apps import NameKind
 from cube.model.storage.copy_names import is_test_volume
 from cube.model.storage.protected_sets import ProtectedSet
-from cube.model.storage.volumes import Volume
 
 FAILOVER_NODES_MIN = 3  # the nodes that remain after a failure must be a quorum
 
@@ -156,30 +155,9 @@ def is_single_host(state: ClusterState) -> bool:
 def protecting_jobs(state: ClusterState, volume_set: VolumeSet) -> list[Job]:
     """Return the set's jobs other than its guests, or [] unless each of them protects it."""
     jobs = jobs_of_set(state, volume_set)
-    guests = _guest_ids(state, volume_set) if len(jobs) > 1 else set()
+    guests = guests_of(state, volume_set) if len(jobs) > 1 else set()
     owners = [job for job in jobs if job.id not in guests]
     return owners if all(_parts_in(job, volume_set) for job in owners) else []
-
-
-def _guest_ids(state: ClusterState, volume_set: VolumeSet) -> set[JobId]:
-    """Return the jobs that mount a volume to which another job has a better claim."""
-
-    def rank(record: Volume) -> tuple[int, ...]:
-        is_borrowed = bool(borrowed_volumes(state, record.job, [record.name]))
-        return is_borrowed, *ownership_rank(state, record)
-
-    records = [record for record in volume_set.records if record.job_id in state.jobs]
-    owners: dict[str, JobId] = {}
-    for record in sorted(records, key=rank):
-        owners.setdefault(record.name, record.job_id)
-    return {record.job_id for record in records if record.job_id != owners[record.name]}
-
-
-def borrowed_volumes(state: ClusterState, job: str, names: Iterable[str]) -> list[str]:
-    """Return the volumes among `names` that the job's application may use but does not own."""
-    app = app_of(state.apps, NameKind.JOB.of(job))
-    granted = state.apps[app].granted if app else ()
-    return [name for name in names if NameKind.VOLUME.of(name) in granted]
 
 
 def is_disposable(state: ClusterState, volume: str) -> bool:

@@ -15,7 +15,7 @@ slot then starts empty, and the old copy expires.
 from itertools import takewhile
 
 from cube.data.protection.failovers import is_gone, is_stranded
-from cube.data.volumes.owners import is_external
+from cube.data.volumes.ownership import is_external
 from cube.data.volumes.sets import VolumeSet, copies_in, set_or_alone, standbys_of
 from cube.model.cluster import ClusterState, Job
 from cube.model.levels import LEVEL_0_7

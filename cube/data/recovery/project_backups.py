@@ -9,12 +9,10 @@ from collections.abc import Iterable
 from cube.data.recovery.volume_options import archives_wal, backup_options
 from cube.data.specs.plan import Exemption, parts_of
 from cube.data.volumes.claims import names_protected_project, records_named
-from cube.data.volumes.owners import claim_of
-from cube.data.volumes.sets import VolumeSet, app_of, jobs_of_set, set_or_alone
+from cube.data.volumes.ownership import is_owner, is_withheld
+from cube.data.volumes.sets import VolumeSet, jobs_of_set, set_or_alone
 from cube.model.cluster import ClusterState
 from cube.model.job import JobSpec
-from cube.model.levels import LEVEL_0_7
-from cube.model.security.apps import NameKind
 from cube.model.storage.operations import OperationStep
 from cube.model.storage.requests import StartBackup, StartVolumeOperation
 from cube.model.storage.volumes import Volume, VolumeKind, retired_id, written_by
@@ -26,7 +24,9 @@ def project_records(state: ClusterState, project: str) -> list[Volume]:
     records = state.volumes.get(retired_id(project) if job is None else job.id)
     if not records:
         return []
-    return [records[key] for key in sorted(records) if _is_own(state, records[key])]
+    kept = (record for _, record in sorted(records.items()) if not record.is_dropped)
+    volumes = (record for record in kept if record.kind is not VolumeKind.HOST_DIRECTORY)
+    return [record for record in volumes if is_owner(state, record)]
 
 
 def retired_records(state: ClusterState, project: str) -> list[Volume]:
@@ -35,30 +35,8 @@ def retired_records(state: ClusterState, project: str) -> list[Volume]:
         record
         for record in state.volumes.get(retired_id(project), {}).values()
         if all(other.job == project for other in records_named(state, record.name))
-        if not _is_withheld(state, record)
+        if not is_withheld(state, record)
     ]
-
-
-def _is_own(state: ClusterState, record: Volume) -> bool:
-    if record.is_dropped or record.kind is VolumeKind.HOST_DIRECTORY:
-        return False
-    if _is_withheld(state, record):
-        return False
-    others = (other for other in records_named(state, record.name) if other.job != record.job)
-    rivals = (claim_of(state, other) for other in others if not other.is_retired)
-    # Equal claims both count, because two projects from Cube 0.6 may each have data of this name.
-    return all(claim_of(state, record) <= rival for rival in rivals)
-
-
-def _is_withheld(state: ClusterState, record: Volume) -> bool:
-    """Return True if the volume is another application's, or the job's has lost its grant."""
-    name = NameKind.VOLUME.of(record.name)
-    app = app_of(state.apps, NameKind.JOB.of(record.job))
-    if app_of(state.apps, name) not in ("", app):
-        return True
-    if state.level < LEVEL_0_7 or not app or record.is_anonymous:
-        return False
-    return not state.apps[app].may_use(name)
 
 
 def project_sets(state: ClusterState, project: str) -> list[VolumeSet]:

@@ -9,7 +9,7 @@ import msgspec
 
 from cube.data.specs.database_servers import are_rivals, running_server, server_of
 from cube.data.volumes.claims import records_named
-from cube.data.volumes.owners import shared_records
+from cube.data.volumes.ownership import shared_records
 from cube.data.volumes.task_volumes import anonymous_volumes
 from cube.model.cluster import ClusterState, Job
 from cube.model.ids import NodeId

@@ -4,19 +4,17 @@ A volume belongs to the job that mounted it first, even after that job has been 
 deploy adds is checked, so projects that shared a volume under Cube 0.6 can still be deployed.
 """
 
-import enum
 import itertools
 from collections.abc import Iterator
 from typing import NamedTuple
 
 from cube.data.specs.database_servers import are_rivals, servers_in, updates_side_by_side
 from cube.data.volumes.claims import records_named
+from cube.data.volumes.ownership import is_external
 from cube.model.cluster import ClusterState, Job
 from cube.model.job import JobSpec, MountType, UpdateOrder
-from cube.model.levels import LEVEL_0_7
-from cube.model.security.apps import NameKind, has_prefix
 from cube.model.spelling import Spelling
-from cube.model.storage.volumes import Volume, named_volumes_of
+from cube.model.storage.volumes import named_volumes_of
 
 
 class Refusal(NamedTuple):
@@ -24,14 +22,6 @@ class Refusal(NamedTuple):
 
     why: str
     hint: str
-
-
-class Claim(enum.IntEnum):
-    """A job's claim to a volume that other jobs mount too. The strongest comes first."""
-
-    OWNER = 0
-    FIXED_NAME = 1  # the volume is not named after the job
-    GUEST = 2  # the job declares the volume external
 
 
 def refusal(state: ClusterState, spec: JobSpec, spelling: Spelling) -> Refusal | None:
@@ -43,68 +33,6 @@ def refusal(state: ClusterState, spec: JobSpec, spelling: Spelling) -> Refusal |
         *_second_servers(state, old, spec, spelling),
     )
     return next(iter(refusals), None)
-
-
-def is_external(spec: JobSpec, name: str) -> bool:
-    options = spec.volumes.get(name)
-    return options is not None and options.external
-
-
-def external_volumes(job: Job) -> set[str]:
-    """Return the volumes that any version of the job mounts but does not own.
-
-    A compose job's volume also counts as external if it is not named after the project.
-    """
-    names: set[str] = set()
-    for entry in job.versions:
-        names.update(name for name, options in entry.spec.volumes.items() if options.external)
-        if entry.format == "compose":
-            names.update(
-                name for name in named_volumes_of(entry.spec) if not is_prefixed(job.name, name)
-            )
-    return names
-
-
-def is_prefixed(job: str, name: str) -> bool:
-    """Return True if the name begins with the job's, as Compose would write it."""
-    return has_prefix(job, NameKind.VOLUME.of(name.replace("_", "-")))
-
-
-def claim_of(state: ClusterState, record: Volume) -> Claim:
-    """Return the job's claim to the volume, according to the last version that mounted it."""
-    job = state.jobs.get(record.job_id)
-    if job is None or state.level < LEVEL_0_7:
-        return Claim.GUEST if record.is_external else Claim.OWNER
-    specs = (entry.spec for entry in reversed(job.versions))
-    spec = next((spec for spec in specs if record.name in named_volumes_of(spec)), job.spec)
-    if is_external(spec, record.name):
-        return Claim.GUEST
-    # The record's `is_external` changes only with the job's next version, so ask the job too.
-    is_marked = record.is_external or record.name in external_volumes(job)
-    return Claim.FIXED_NAME if is_marked else Claim.OWNER
-
-
-def ownership_rank(state: ClusterState, record: Volume) -> tuple[bool, Claim, int]:
-    """Return a key that sorts the records of a shared volume, with the owner's first."""
-    return record.is_retired, claim_of(state, record), record.created_at_ms
-
-
-def shared_records(state: ClusterState, job: Job, name: str) -> list[Volume]:
-    """Return the owner's records of a volume that `job` shares with it, sorted by slot.
-
-    Two jobs share a volume if either declares it external.
-    """
-    is_guest = is_external(job.spec, name)
-
-    def is_shared(record: Volume) -> bool:
-        other = state.jobs.get(record.job_id)
-        return is_guest or (other is not None and is_external(other.spec, name))
-
-    records = records_named(state, name)
-    others = [one for one in records if one.job != job.name and is_shared(one)]
-    owner = min(others, key=lambda one: (ownership_rank(state, one), one.job), default=None)
-    found = (one for one in others if owner is not None and one.job_id == owner.job_id)
-    return sorted(found, key=lambda one: (one.slot, one.group))
 
 
 def _declared(spec: JobSpec) -> set[str]:
@@ -121,7 +49,7 @@ def _foreign_volumes(
     state: ClusterState, old: JobSpec | None, spec: JobSpec, spelling: Spelling
 ) -> Iterator[Refusal]:
     for name in sorted(_declared(spec) - (_declared(old) if old else set())):
-        if owner := _owner(state, spec.name, name):
+        if owner := _first_user(state, spec.name, name):
             noun = spelling.job_noun
             is_removed = owner not in state.job_names
             whose = f"the removed {noun} {owner}" if is_removed else f"{noun} {owner}"
@@ -135,7 +63,7 @@ def _foreign_volumes(
             yield Refusal(f"volume {name} belongs to {whose}", "\n".join(hints))
 
 
-def _owner(state: ClusterState, job: str, name: str) -> str:
+def _first_user(state: ClusterState, job: str, name: str) -> str:
     """Return the other job that has the volume which a deploy of `job` would get, or ""."""
     others = _other_jobs(state, job)
     guests = {other.name for other in others if is_external(other.spec, name)}

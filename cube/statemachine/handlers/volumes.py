@@ -17,7 +17,7 @@ from cube.data.specs.anonymous_volumes import is_scratch, keeps_volume_at
 from cube.data.volumes import owners as volume_owners
 from cube.data.volumes.claims import records_named
 from cube.data.volumes.dropped_volumes import is_due_back, is_due_to_drop
-from cube.data.volumes.owners import external_volumes
+from cube.data.volumes.ownership import external_volumes
 from cube.data.volumes.replaced_volumes import replaced_volumes
 from cube.data.volumes.sets import VolumeSet, set_or_alone, tasks_of_set
 from cube.model.cluster import Job, Node

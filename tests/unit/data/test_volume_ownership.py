@@ -6,10 +6,12 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from cube.data.deploys.handover import plan_handover
 from cube.data.protection.set_plans import protecting_jobs
 from cube.data.recovery.project_backups import project_records
 from cube.data.specs.database_servers import server_of
 from cube.data.volumes import owners as volume_owners
+from cube.data.volumes import ownership
 from cube.data.volumes.sets import sets_on
 from cube.model import commands as c
 from cube.model.levels import OLDEST_LEVEL
@@ -297,3 +299,39 @@ def test_start_first_is_refused_for_a_database_and_ignored_if_it_was_deployed(se
     assert not overlaps(cluster, server | START_FIRST)
     assert volume_owners.overlap_refusal(cluster.state, spec, COMPOSE_FILE) is None
     assert list(volume_owners.overlap_warnings(spec, COMPOSE_FILE))
+
+
+def mounting(cluster: ComposeCluster, project: str, volume: str, *, is_external: bool) -> None:
+    volumes = {"uploads": {"name": volume, "external": is_external}}
+    assert isinstance(submit(cluster, project, {"web": WEB}, volumes), JobAccepted)
+
+
+@pytest.mark.parametrize(
+    ("volume", "users", "owner"),
+    [
+        # Each user is a project, in the order of their deploys. A star declares the volume external.
+        ("shop_files", "shop", "shop"),
+        ("files", "shop*", "shop"),
+        ("shop_files", "shop blog*", "shop"),
+        ("files", "shop blog*", "shop"),
+        ("blog_files", "shop blog*", "shop"),
+        ("shop_files", "shop blog* wiki*", "shop"),
+    ],
+)
+def test_backups_protection_placement_and_handover_agree_on_the_owner(
+    volume: str, users: str, owner: str
+) -> None:
+    cluster = ComposeCluster()
+    for user in users.split():
+        mounting(cluster, user.rstrip("*"), volume, is_external=user.endswith("*"))
+    state = cluster.state
+    [volume_set] = (found for node_id in state.nodes for found in sets_on(state, node_id))
+    for job in state.jobs.values():
+        is_owner = job.name == owner
+        assert bool(project_records(state, job.name)) == is_owner
+        assert (job.id not in ownership.guests_of(state, volume_set)) == is_owner
+        if not is_owner:
+            assert {one.job for one in ownership.shared_records(state, job, volume)} == {owner}
+            assert f"volume={volume}" not in plan_handover(state, job.name, job).assign
+    late = submit(cluster, "late", {"web": WEB}, {"uploads": {"name": volume}})
+    assert f"belongs to project {owner}" in message(late)
