@@ -11,7 +11,6 @@ from cube.model.cluster import JobVersion
 from cube.model.errors import OutcomeUnknown, Unavailable, VolumeFailed
 from cube.model.launch import ExecResult
 from cube.model.outcome import Done
-from cube.model.storage.copy_names import is_test_copy
 from cube.model.storage.operations import (
     BackupRecord,
     ClaimRepository,
@@ -101,7 +100,9 @@ class NodeBackups:
 
     def source_for(self, request: StartRestore) -> Restic:
         """Return the client with which this restore reads the repository."""
-        return self.repository(is_test=is_test_copy(new_name(request)))
+        running = self._base.feed.state.storage.running_tests()
+        checked = {test.copy for _, test in running if not test.service}
+        return self.repository(is_test=new_name(request) in checked)
 
     async def check_rebuild(self, project: str, version: JobVersion) -> None:
         """Raise VolumeFailed unless a rebuild from the repository could start the project."""

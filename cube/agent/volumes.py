@@ -395,6 +395,7 @@ class NodeVolumes:
             hide=lambda task, text: outside.values.hide(task.id, text, outside.time.monotonic_ms()),
             checks=checks,
             check_rebuild=self.backups.check_rebuild,
+            is_in_use=lambda job_id: node.local_tasks.has_sessions(job_id),
         )
 
     def _runners(self, node: Node, outside: Outside, standbys: StandbyLoop) -> Runners:

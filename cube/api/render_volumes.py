@@ -22,6 +22,7 @@ from cube.data.specs.project_files import main_volume
 from cube.data.volumes.data_names import data_label
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
+from cube.model.storage.copy_names import is_test_copy
 from cube.model.storage.operations import (
     MOVED_COPY_KEEP_MS,
     ORIGINAL_SUFFIX,
@@ -55,6 +56,11 @@ from cube.volumes.core.owners import changed_owners
 
 def _name_of(state: ClusterState, node_id: NodeId, recorded: str) -> str:
     return state.nodes[node_id].name if node_id in state.nodes else recorded or node_id
+
+
+def listed_operations(state: ClusterState) -> list[VolumeOperation]:
+    """Return the operations for a history, without the restores that fill temporary copies."""
+    return [one for one in state.storage.operations if not is_test_copy(new_name(one.request))]
 
 
 def operation_view(state: ClusterState, operation: VolumeOperation) -> OperationView:

@@ -294,6 +294,14 @@ _VOLUME_DATA = (
         "POST", "/v1/volumes/{volume}/verify", _DEPLOYER, _WRITE, verifications.verify_project,
         statuses=(202,),
     ),
+    _route(
+        "POST", "/v1/volumes/{volume}/copies", _OPERATOR, _WRITE, verifications.start_copy,
+        body=verifications.CopyBody, statuses=(202,),
+    ),
+    _route("GET", "/v1/volumes/{volume}/copies/{copy}", _VIEWER, _READ, verifications.show_copy),
+    _route(
+        "DELETE", "/v1/volumes/{volume}/copies/{copy}", _OPERATOR, _WRITE, verifications.delete_copy
+    ),
     _route("GET", "/v1/volumes/{volume}/failover", _VIEWER, _READ, failovers.plan_failover),
     _route(
         "POST", "/v1/volumes/{volume}/failover", _OPERATOR, _WRITE, failovers.fail_over_volume,

@@ -95,6 +95,7 @@ EXAMPLES: dict[str, str] = {
         cube exec shop.web.0  # a shell in the task
         cube exec shop/web -- ls -l /etc  # in any healthy task of the group
         cube exec shop.web.0 -- sh -c 'cat > /tmp/notes' < notes.txt
+        cube exec --at 14:02 shop/db psql  # in a copy of that time
         """,
     "port-forward": """
         cube port-forward shop/db 15432:5432  # then: psql -h localhost -p 15432
@@ -103,6 +104,7 @@ EXAMPLES: dict[str, str] = {
     "cp": """
         cube cp shop.web.0:/etc/hostname .  # from a task
         cube cp notes.txt shop.web.0:/tmp/  # to a task
+        cube cp --at 02:00 shop/web:/uploads/logo.png .  # from a backup
         """,
     "top": """
         cube top  # live view; press q to quit
@@ -361,7 +363,10 @@ EXAMPLES: dict[str, str] = {
         cube volume move blog_blog-db@n1 n2  # if it is on several nodes
     """,
     "volume backup": "cube volume backup shop",
-    "volume verify": "cube volume verify shop",
+    "volume verify": """
+        cube volume verify shop
+        cube volume verify shop --keep 8h  # as an isolated staging site
+        """,
     "volume history": "cube volume history blog_blog-db",
     "volume restore": """
         cube volume restore shop  # the whole project

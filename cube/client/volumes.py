@@ -70,6 +70,17 @@ class VolumeClient(BaseClient):
     def verification(self, project: str) -> VerificationView:
         return self._get(_volume(project, "verify"), VerificationView)
 
+    def start_copy(self, project: str, **choice: str) -> VerificationView:
+        """Start a temporary copy. See cube.api.handlers.storage.verifications.CopyBody."""
+        body = given(**choice)
+        return self._write_json("POST", _volume(project, "copies"), VerificationView, body)
+
+    def temporary_copy(self, project: str, id_: str) -> VerificationView:
+        return self._get(_volume(project, f"copies/{id_}"), VerificationView)
+
+    def delete_copy(self, project: str, id_: str) -> VerificationView:
+        return self._write("DELETE", _volume(project, f"copies/{id_}"), VerificationView)
+
     def plan_restore(
         self, volume: str, *, snapshot: str = "", at: str = "", node: str = "", as_name: str = ""
     ) -> RestorePlan:

@@ -31,7 +31,7 @@ def preview_ids(state: ClusterState) -> frozenset[JobId]:
     """Return the ids of the previews' jobs, including deleted jobs that still have tasks."""
     ids = _app_preview_ids(state.apps, state.jobs)
     records = state.storage.verifications.values()
-    tests = (test for one in records for test in (one.running, one.last) if test)
+    tests = (test for one in records for test in one.tests)
     copies = [test.copy_id for test in tests if test.copy_id in state.jobs]
     return ids.union(copies) if copies else ids
 

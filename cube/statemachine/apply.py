@@ -48,6 +48,7 @@ from cube.model.storage.streams import (
 )
 from cube.model.storage.verifications import (
     EndVerification,
+    OpenTestCopy,
     StartTestCopy,
     StartVerification,
     VerifyCommand,
@@ -310,7 +311,7 @@ def _dispatch_cluster_command(draft: Draft, body: _ClusterCommand) -> Outcome:
             return failovers.change(draft, body)
         case StartProjectOperation():
             return project_operations.start(draft, body)
-        case StartVerification() | StartTestCopy() | EndVerification():
+        case StartVerification() | StartTestCopy() | OpenTestCopy() | EndVerification():
             return verifications.change(draft, body)
         case LeaseAddress():
             return floating.lease(draft, body)

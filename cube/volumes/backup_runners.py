@@ -209,8 +209,9 @@ async def open_set_aside(operation: RunningOperation[StartClone], disk: VolumeDi
     if size_bytes is None:
         raise VolumeFailed(FailureCode.NO_DATA, request.set_aside)
     await check_space(disk, size_bytes)
-    target = engine_name(request.as_name, request.id)
-    await disk.create(target, app_of_volume(operation.state, request.as_name))
+    (written,) = written_names(request)
+    target = engine_name(written, request.id)
+    await disk.create(target, app_of_volume(operation.state, written))
     await disk.copy(request.set_aside, target)
 
 

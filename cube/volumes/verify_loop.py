@@ -24,6 +24,7 @@ from cube.model.sessions import one_line
 from cube.model.storage.operations import DETAIL_CHARS_MAX, FailureCode, VolumeFailure, id_from_seed
 from cube.model.storage.verifications import (
     EndVerification,
+    OpenTestCopy,
     RestoreTest,
     StartTestCopy,
     VerifyResult,
@@ -33,12 +34,13 @@ from cube.ports.cluster import MemberStats
 from cube.ports.volumes import VolumeDisk, VolumeSnapshot
 from cube.volumes.backup_schedule_loop import TRIAL_SPACE_FACTOR
 from cube.volumes.context import NodeContext
-from cube.volumes.core import database_checks, verification
+from cube.volumes.core import copy_plans, database_checks, verification
 from cube.volumes.core.moves import space_needed_bytes
 from cube.volumes.redis_loop import Execute
 from cube.volumes.workers import Workers
 
 POLL_S = 1.0
+OPENING_POLL_S = 0.2  # a user is waiting
 SCHEDULE_POLL_S = 30.0
 SAVE_POLL_S = 10.0
 SAVE_WAIT_MS = 120_000  # the cluster saves its state and images soon after a deploy
@@ -52,6 +54,7 @@ class VerifyLoop:
     version. `callers` returns a job's groups that were refused a name outside the cluster. `hide`
     redacts a task's secrets. `checks` returns scripts like those in core.database_checks.
     `check_rebuild` raises VolumeFailed unless the saved state and images can start the project.
+    `is_in_use` returns whether a user's command runs in one of a job's tasks.
     """
 
     node: NodeContext
@@ -65,6 +68,7 @@ class VerifyLoop:
     hide: Callable[[Task, str], str]
     checks: Callable[[], Sequence[str]]
     check_rebuild: Callable[[str, JobVersion], Awaitable[None]]
+    is_in_use: Callable[[JobId], bool]
 
     async def run_schedule(self) -> None:
         """Start the tests that are due here, and end those whose node has died."""
@@ -91,11 +95,14 @@ class VerifyLoop:
 
     def _wanted(self, state: ClusterState) -> dict[str, object]:
         running = state.storage.running_tests()
-        return {project: one.id for project, one in running if one.node_id == self.node.id}
+        return {test.id: project for project, test in running if test.node_id == self.node.id}
 
-    async def _run(self, project: str) -> None:
-        if (test := self.node.state.storage.verification_of(project).running) is None:
-            return
+    async def _run(self, id_: str) -> None:
+        for project, test in self.node.state.storage.running_tests():
+            if test.id == id_:
+                await self._run_test(project, test)
+
+    async def _run_test(self, project: str, test: RestoreTest) -> None:
         run = _Run(self, project, test)
         steps = asyncio.create_task(run.run()), asyncio.create_task(run.watch_room())
         try:
@@ -125,31 +132,59 @@ class _Run:
         self._project = project
         self._test = test
         self.service = ""
-        self.at_ms = 0
+        self.at_ms = test.result.backup_at_ms
 
     async def run(self) -> VerifyResult:
-        """Restore the backup, start it, and check it. May raise VolumeFailed."""
+        """Run the test to its end. An open copy outlives the agent. May raise VolumeFailed."""
+        test = self._test
+        result = test.result if test.opened_at_ms else await self._start_and_check()
+        keep_ms = test.choice.keep_ms if test.choice else 0
+        if result.failure is not None or not keep_ms:
+            return result
+        if not test.opened_at_ms:
+            opened = replace(result, backup_at_ms=self.at_ms)
+            await self._require(OpenTestCopy(self._project, test.id, opened))
+        await self._keep_open((test.opened_at_ms or self._node.clock.now_ms()) + keep_ms)
+        return result
+
+    async def _keep_open(self, until_ms: int) -> None:
+        """Wait until this time, and for the commands in the copy, unless someone removes it."""
+        with contextlib.suppress(VolumeFailed):
+            while self._node.clock.now_ms() < until_ms or self._loop.is_in_use(self._test.copy_id):
+                self._job(self._project)
+                self._job(self._test.copy)
+                await asyncio.sleep(POLL_S)
+
+    async def _start_and_check(self) -> VerifyResult:
         state = self._node.state
         test = self._test
         if state.storage.operation(test.id) or test.copy_id in state.jobs:
             raise VolumeFailed(FailureCode.INTERRUPTED, state.name_of_node(self._node.id))
         names = {name for found in project_sets(state, self._project) for name in found.names}
-        snapshots = await self._loop.snapshots(",".join(sorted(names)))
+        snapshots = []
+        if state.settings.volumes.repository:  # data that was set aside needs none
+            snapshots = await self._loop.snapshots(",".join(sorted(names)))
         job = self._job(self._project)
-        restore = verification.plan_restore(self._node.state, job, test, snapshots)
+        restore = copy_plans.plan_restore(self._node.state, job, test, snapshots)
         self.at_ms = restore.at_ms
-        await self._check_room(restore)
-        for self.service in isolated(restore.version.spec, test.copy, test.node_id).groups:
+        spec = isolated(restore.version.spec, test.copy, test.node_id, test.service)
+        if test.service and test.service not in spec.groups:
+            return VerifyResult(failure=VolumeFailure(FailureCode.NO_SERVICE), service=test.service)
+        await self._check_room(restore.size_bytes, spec if test.service else restore.version.spec)
+        for self.service in spec.groups:
             await self._loop.fetch_image(state, job, self.service, restore.version.version)
         self.service = ""
         await self._require(restore.command)
         await self._wait_for_restore()
         await self._require(StartTestCopy(self._project, test.id, restore.version.version))
+        if test.service:
+            result = await self._wait_for_service(restore.version.spec)
+            return replace(result, omitted=restore.omitted)
         result = await self._wait_for_services(restore.version.spec)
         if result.failure is not None:
             return result
         result = await self._check_databases(replace(result, omitted=restore.omitted))
-        if state.level >= LEVEL_0_8:
+        if state.level >= LEVEL_0_8 and test.choice is None:
             await self._check_rebuild(restore.version)
         return result
 
@@ -168,13 +203,13 @@ class _Run:
             raise VolumeFailed(FailureCode.CANCELLED)
         return job
 
-    async def _check_room(self, restore: verification.Restore) -> None:
-        needed_bytes = TRIAL_SPACE_FACTOR * space_needed_bytes(restore.size_bytes)
+    async def _check_room(self, size_bytes: int, spec: JobSpec) -> None:
+        needed_bytes = TRIAL_SPACE_FACTOR * space_needed_bytes(size_bytes)
         if needed_bytes > (free_bytes := await self._loop.disk().free_bytes()):
             raise VolumeFailed(FailureCode.NO_SPACE, f"{needed_bytes} {free_bytes}")
         with contextlib.suppress(Unavailable):
             spare_bytes = verification.spare_memory_bytes(self._loop.measure())
-            if spare_bytes < verification.memory_needed_bytes(restore.version.spec):
+            if spare_bytes < verification.memory_needed_bytes(spec):
                 raise VolumeFailed(FailureCode.NO_MEMORY)
 
     async def _require(self, body: Body) -> None:
@@ -195,13 +230,40 @@ class _Run:
                 raise VolumeFailed(failure.code, failure.detail)
 
     async def _wait_for_services(self, original: JobSpec) -> VerifyResult:
+        while (result := self._verdict(original)) is None:  # noqa: ASYNC110
+            await asyncio.sleep(POLL_S)
+        return result
+
+    def _verdict(self, original: JobSpec) -> VerifyResult | None:
+        copy = self._job(self._test.copy)
+        callers = self._loop.callers(copy.id)
+        now_ms = self._node.clock.now_ms()
+        return verification.judge(self._node.state, copy, original, callers, now_ms)
+
+    async def _wait_for_service(self, original: JobSpec) -> VerifyResult:
+        """Wait until the chosen service is up and the databases answer, or else for the verdict."""
+        service = self._test.service
+        clock = self._node.clock
+        until_ms = clock.monotonic_ms() + verification.START_MS_MAX
         while True:
             copy = self._job(self._test.copy)
-            callers = self._loop.callers(copy.id)
-            now_ms = self._node.clock.now_ms()
-            if result := verification.judge(self._node.state, copy, original, callers, now_ms):
-                return result
-            await asyncio.sleep(POLL_S)
+            servers = verification.servers_awaited(self._node.state, copy, service)
+            codes = {await self._ask(task) for task in servers or ()}
+            if servers is not None and codes <= {0}:
+                return VerifyResult()
+            is_recovering = database_checks.RECOVERING in codes and clock.monotonic_ms() < until_ms
+            if not is_recovering and (verdict := self._verdict(original)):
+                return verification.result_for_service(self._node.state, copy, service, verdict)
+            await asyncio.sleep(OPENING_POLL_S)
+
+    async def _ask(self, server: Task) -> int | None:
+        """Return the exit code of database_checks.ANSWERS, or None if it cannot run."""
+        argv = "sh", "-c", database_checks.ANSWERS
+        try:
+            result = await self._loop.execute(server, argv, database_checks.ANSWER_TIMEOUT_MS)
+        except DriverFailed:
+            return None
+        return result.exit_code
 
     async def _check_databases(self, result: VerifyResult) -> VerifyResult:
         """Add the databases' own verdicts to the result. Raise VolumeFailed if one finds damage."""
@@ -235,7 +297,7 @@ class _Run:
                     await asyncio.sleep(SAVE_POLL_S)
                     continue
                 if verification.is_fresh(self._job(self._project), clock.now_ms()):
-                    raise VolumeFailed(FailureCode.NO_BACKUP) from None
+                    raise VolumeFailed(FailureCode.BEING_SAVED, error.failure.detail) from None
                 raise
 
     async def _passes(self, task: Task, script: str) -> bool:

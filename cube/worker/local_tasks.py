@@ -12,7 +12,7 @@ from cube.model.autoscaling import CpuSample
 from cube.model.cluster import ClusterState
 from cube.model.diagnostics.forecast import ExternalImage
 from cube.model.errors import DriverFailed
-from cube.model.ids import NodeId, TaskId
+from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.images.references import canonical, digest_in, digest_named
 from cube.model.launch import LogChunk, TaskStats
 from cube.model.lifecycle import TaskState
@@ -98,7 +98,7 @@ class DriverTasks:
             lambda: asyncio.Semaphore(STATS_REQUESTS_MAX)
         )
         self._lookups = asyncio.Semaphore(LOOKUPS_MAX)
-        self._sessions = 0  # number of open exec sessions
+        self._sessions: list[JobId] = []  # the job of each open exec session
         self._closing: set[asyncio.Task[None]] = set()
         self._session_number = 0
 
@@ -142,6 +142,9 @@ class DriverTasks:
         await within(CPU_SAMPLES_TIMEOUT_S, asyncio.gather(*map(sample, tasks)))
         return tuple(samples)
 
+    def has_sessions(self, job_id: JobId) -> bool:
+        return job_id in self._sessions
+
     def past_stats(self, task: Task) -> tuple[PastStats, ...]:
         return self.usage.of(task)
 
@@ -175,17 +178,17 @@ class DriverTasks:
     async def _session(
         self, task: Task, order: ExecOrder, caller: ExecCaller
     ) -> AsyncIterator[Session]:
-        if self._sessions >= SESSIONS_MAX:
+        if len(self._sessions) >= SESSIONS_MAX:
             raise DriverFailed(
                 "too_many_sessions",
                 f"this node is already running {SESSIONS_MAX} commands in tasks",
                 transient=True,
             )
-        self._sessions += 1
+        self._sessions.append(task.job_id)
         try:
             session = await self._open_session(task, order)
         except BaseException as error:
-            self._sessions -= 1
+            self._sessions.remove(task.job_id)
             # The caller disconnected while the command was starting, so the command may have run.
             if not isinstance(error, DriverFailed):
                 self._on_exec(task, order, caller)
@@ -210,7 +213,7 @@ class DriverTasks:
             # Close the session in a separate asyncio task, because the caller may be cancelled, and
             # the session must count towards the limit until it has ended.
             closing = asyncio.create_task(
-                self._close_session(session, number, caller.actor, started_ms)
+                self._close_session(session, task.job_id, number, caller.actor, started_ms)
             )
             self._closing.add(closing)
             closing.add_done_callback(self._closing.discard)
@@ -224,12 +227,12 @@ class DriverTasks:
         return await self.attachments.open(self._driver(task), task, order)
 
     async def _close_session(
-        self, session: Session, number: int, actor: str, started_ms: int
+        self, session: Session, job_id: JobId, number: int, actor: str, started_ms: int
     ) -> None:
         try:
             await session.close()
         finally:
-            self._sessions -= 1
+            self._sessions.remove(job_id)
             duration_ms = self._clock.monotonic_ms() - started_ms
             log.info("exec_ended session=%d actor=%s lasted_ms=%d", number, actor, duration_ms)
 

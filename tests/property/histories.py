@@ -450,7 +450,14 @@ def volume_bodies() -> st.SearchStrategy[c.Body]:
         st.builds(sb.EndStandby, OPERATIONS),
         st.builds(sb.RecordStandbyRound, id=OPERATIONS, round=st.integers(0, 2)),
         st.builds(sb.RecordStandbyProgress, OPERATIONS, st.integers(0, 2), st.none()),
-        st.builds(vf.StartVerification, st.just("web"), st.just("0123abcd"), NODES),
+        st.builds(
+            vf.StartVerification,
+            st.just("web"),
+            st.just("0123abcd"),
+            NODES,
+            st.sampled_from([None, vf.CopyChoice(keep_ms=1)]),
+        ),
+        st.builds(vf.OpenTestCopy, st.just("web"), st.just("0123abcd"), st.just(vf.VerifyResult())),
         st.builds(vf.StartTestCopy, st.just("web"), st.just("0123abcd"), st.integers(0, 2)),
         st.builds(
             vf.EndVerification, st.just("web"), st.just("0123abcd"), st.just(vf.VerifyResult())

@@ -77,6 +77,7 @@ GET /v1/nodes/{node}/volume-space
 GET /v1/volumes/set-aside
 GET /v1/volumes/{volume}/history
 GET /v1/volumes/{volume}/verify
+GET /v1/volumes/{volume}/copies/{copy}
 GET /v1/volumes/{volume}/move
 GET /v1/volumes/{volume}/restore
 GET /v1/volumes/{volume}/failover
@@ -154,6 +155,8 @@ DELETE /v1/nodes/{node}/volumes/{name}
 POST /v1/volumes/recover
 POST /v1/volumes/{volume}/move
 POST /v1/volumes/{volume}/restore
+POST /v1/volumes/{volume}/copies
+DELETE /v1/volumes/{volume}/copies/{copy}
 POST /v1/volumes/{volume}/failover
 POST /v1/volumes/{volume}/ack
 GET /v1/volumes/{volume}/salvage

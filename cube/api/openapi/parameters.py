@@ -47,6 +47,7 @@ PATHS: Mapping[str, tuple[str, Schema]] = {
     "tokens.name": ("Id of an API token.", _example("f9c96930")),
     "volumes.name": ("Name of a volume.", _example("data")),
     "volume": ("Name of a volume; `NAME@NODE` if several nodes have one.", _example("shop_db")),
+    "copy": ("Id of a temporary copy.", _example("0123abcd")),
     "operation": ("Id of a move, backup or restore.", _example("3fa9c1d27b")),
     "node": ("Name, id or id prefix of a node.", _example("n1")),
     "port": ("Number or name of a TCP port of the task.", _example("5432")),

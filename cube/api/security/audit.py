@@ -53,6 +53,8 @@ ACTIONS: Mapping[tuple[str, str], str] = {
     ("POST", "/v1/volumes/{volume}/move"): "move volume",
     ("POST", "/v1/volumes/{volume}/backup"): "back up volume",
     ("POST", "/v1/volumes/{volume}/verify"): "test backup",
+    ("POST", "/v1/volumes/{volume}/copies"): "start temporary copy",
+    ("DELETE", "/v1/volumes/{volume}/copies/{copy}"): "delete temporary copy",
     ("POST", "/v1/volumes/{volume}/restore"): "restore volume",
     ("POST", "/v1/volumes/{volume}/failover"): "fail over volume",
     ("POST", "/v1/volumes/{volume}/undo"): "undo volume replacement",

@@ -128,6 +128,15 @@ _TEXTS = {
         "check volume_repository in cube cluster settings, and the secret backup/credentials",
     ),
     FailureCode.NO_BACKUP: ("there is no complete backup yet", "cube volume backup {name}"),
+    FailureCode.BEING_SAVED: (
+        "the last deploy's {detail} is not in the repository yet",
+        "wait a few minutes, then: {again}",
+    ),
+    FailureCode.NO_SUCH_BACKUP: ("no backup has all of the data", "cube volume history {name}"),
+    FailureCode.NO_SERVICE: (
+        "it was not a service with a running container at that time",
+        "name another service that mounts the data, or choose a later time",
+    ),
     FailureCode.NO_MEMORY: ("{node} has too little free memory for a copy", "{again}"),
     FailureCode.GAVE_WAY: ("{node} was needed for production", "{again}"),
     FailureCode.NOT_STARTED: (

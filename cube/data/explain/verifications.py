@@ -2,12 +2,16 @@
 
 from collections.abc import Iterator
 
+from msgspec.structs import replace
+
 from cube.data.explain.failures import describe_command_failure
+from cube.data.recovery.isolated_specs import runs_alone
+from cube.data.recovery.project_backups import project_records
 from cube.data.volumes.claims import NAMES_SHOWN_MAX
 from cube.model.cluster import ClusterState, Job
 from cube.model.storage.operations import FailureCode
 from cube.model.storage.verifications import Excuse, RestoreTest, Verification
-from cube.model.units import format_duration, listed
+from cube.model.units import format_duration, format_time, listed
 from cube.model.views.volumes import FailureView
 
 _EXCUSES = {
@@ -37,7 +41,7 @@ def tests_of(state: ClusterState, job: Job) -> Verification:
         test if test and test.started_at_ms >= job.created_at_ms else None
         for test in (found.decided, found.skipped)
     )
-    return Verification(running=found.running, decided=decided, skipped=skipped)
+    return replace(found, decided=decided, skipped=skipped)
 
 
 def describe_test_failure(
@@ -48,16 +52,34 @@ def describe_test_failure(
     if (failure := result.failure) is None:
         return None
     node = state.name_of_node(test.node_id)
-    why, hint = describe_command_failure(failure, project, node, f"cube volume verify {project}")
-    if failure.code is FailureCode.WAL_GAP:
+    again = "the same command" if test.choice else f"cube volume verify {project}"
+    name = _history_name(state, project, test.service)
+    why, hint = describe_command_failure(failure, name, node, again)
+    if failure.code is FailureCode.NO_SUCH_BACKUP and (choice := test.choice):
+        is_id = bool(choice.snapshot)
+        why += " under that id" if is_id else f" from {format_time(choice.at_ms)} or earlier"
+    elif failure.code is FailureCode.WAL_GAP:
         why = f"volume {failure.detail}: {why}"
     elif result.service:
         why = f"service {result.service}: {why}"
     what = f"cannot test the backup of {project}"
-    if result.is_conclusive:
+    if test.opened_at_ms:
+        what = f"the copy of {project} was deleted"
+    elif test.choice:
+        what = f"cannot start a copy of {project}"
+    elif result.is_conclusive:
         what = f"the backup of {project} has failed its test"
-    hint = _HINTS[failure.code].format(project=project) if failure.code in _HINTS else hint
+    is_newest = test.choice is None or test.choice.is_newest  # a new backup would then help
+    if is_newest and failure.code in _HINTS:
+        hint = _HINTS[failure.code].format(project=project)
     return FailureView(code=failure.code.value, what=what, why=why, hint=hint)
+
+
+def _history_name(state: ClusterState, project: str, service: str) -> str:
+    """Return the project, or a lone database's volume, whose history shows the times of its WAL."""
+    job = state.job_named(project)
+    names = {one.name for one in project_records(state, project) if one.group == service}
+    return names.pop() if job and len(names) == 1 and runs_alone(job.spec, service) else project
 
 
 def describe_gaps(test: RestoreTest) -> Iterator[str]:
@@ -90,6 +112,8 @@ def summarize_tests(state: ClusterState, job: Job, now_ms: int) -> str:
         parts.append("a restore test is running")
     elif tests.skipped and (failure := describe_test_failure(state, job.name, tests.skipped)):
         parts.append(f"{'not tested since' if decided else 'restore not tested'}: {failure.why}")
+    if copies := [test.copy for test in tests.unfinished if test.choice]:
+        parts.append(f"temporarily copied as {listed(copies, NAMES_SHOWN_MAX)}")
     return "; ".join(parts)
 
 

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
+from cube.data.specs.database_servers import server_of
 from cube.model.ids import NodeId
 from cube.model.job import (
     RESTARTS_UNLIMITED,
@@ -60,13 +61,22 @@ def names_outside(spec: JobSpec, group: GroupSpec) -> bool:
     return any(map(_ADDRESS.search, texts)) or bool(jobs - {spec.name})
 
 
-def isolated(spec: JobSpec, copy: str, node_id: NodeId) -> JobSpec:
-    """Return the spec of the job `copy`, whose tasks run on this node."""
+def runs_alone(spec: JobSpec, service: str) -> bool:
+    """Return True for a database that needs no other group. Applications seldom list all of theirs."""
+    group = spec.groups.get(service)
+    if group is None or server_of(group) is None or group.partner:
+        return False
+    return services_of(spec).keys().isdisjoint(_dependencies(spec, service))
+
+
+def isolated(spec: JobSpec, copy: str, node_id: NodeId, service: str = "") -> JobSpec:
+    """Return the spec of the job `copy`, which runs on this node with what `service` may need."""
     placement = Placement(constraints=(Constraint("node.id", value=node_id),))
     containers = {
         name: _isolated_group(spec, name, copy)
         for name, group in services_of(spec).items()
         if group.driver is DriverName.DOCKER
+        if name == service or not runs_alone(spec, service)
     }
     # An option that _without_privileges() does not know yet must not open a way out.
     names = {name for name, group in containers.items() if not needs_host(group)}

@@ -35,6 +35,7 @@ _CLUSTER = {
     "image_removed": "image {name} was removed",
     "notify_added": "notification target {name} was added",
     "notify_removed": "notification target {name} was removed",
+    "temporary_copy_started": "a temporary copy of {name} is being made",
     "restore_test_started": "the backup of {name} is being tested",
     "restore_test_passed": "the backup of {name} passed its test",
     "restore_test_failed": "the backup of {name} failed its test",

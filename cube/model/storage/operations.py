@@ -124,6 +124,9 @@ class FailureCode(enum.StrEnum):
     SERVICE_FAILED = "service_failed"  # the message of the copy's task
     DAMAGED = "damaged"  # the output of a database's own check
     NOT_SAVED = "not_saved"  # the kind and name of what is lacking, such as "image shop-web"
+    BEING_SAVED = "being_saved"  # the same, soon after a deploy
+    NO_SUCH_BACKUP = "no_such_backup"  # no detail; none has the chosen id, or is old enough
+    NO_SERVICE = "no_service"  # no detail; the backup's version lacks the chosen service
     # These are for major upgrades.
     NEEDS_UPGRADE = "needs_upgrade"  # "DATA_MAJOR IMAGE_MAJOR BYTES"; the user has not agreed yet
     UNTRUSTED_ROLES = "untrusted_roles"  # their names or OIDs, separated by commas

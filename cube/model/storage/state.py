@@ -56,7 +56,8 @@ class Storage(msgspec.Struct, frozen=True, kw_only=True):
 
     def running_tests(self) -> list[tuple[str, RestoreTest]]:
         """Return each running restore test with the name of its project."""
-        return [(name, one.running) for name, one in self.verifications.items() if one.running]
+        records = self.verifications.items()
+        return [(name, test) for name, record in records for test in record.unfinished]
 
     def copies(self) -> list[VolumeData | SetAsideCopy]:
         """Return the records of the current Docker volumes, then those of the set-aside ones."""

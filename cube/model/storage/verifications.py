@@ -2,6 +2,9 @@
 
 A test restores a project's newest backup as a *test copy*, which is a job of Cube's own on one node.
 The copy is a preview (see cube.model.previews) without a way out, and is deleted when the test ends.
+
+With a CopyChoice, the copy is of any time, and is *open* for `cube exec` and `cube cp` once it runs.
+Such a test gives no verdict on the project's backups.
 """
 
 import enum
@@ -12,8 +15,11 @@ from cube.model.ids import JobId, NodeId
 from cube.model.storage.copy_names import COPY_PREFIX
 from cube.model.storage.operations import FailureCode, VolumeFailure
 
+CHOSEN_MAX = 8  # running tests with a choice, in the cluster; a project keeps as many ended ones
+
 # These failures say nothing about the backup.
 _INCONCLUSIVE = (
+    FailureCode.BEING_SAVED,
     FailureCode.CANCELLED,
     FailureCode.ENGINE,
     FailureCode.GAVE_WAY,
@@ -59,12 +65,32 @@ class VerifyResult(msgspec.Struct, frozen=True, kw_only=True):
         return self.failure is None or self.failure.code not in _INCONCLUSIVE
 
 
+class CopyChoice(msgspec.Struct, frozen=True, kw_only=True):
+    """What a user wants in a test copy. Without any of the first three, it gets the newest backup.
+
+    With a `service`, the copy opens as soon as that runs, and its data is not checked. It stays open
+    for `keep_ms`, and then until the last command in it has ended.
+    """
+
+    at_ms: int = 0
+    snapshot: str = ""  # the beginning of a backup's id
+    set_aside: str = ""  # a Docker volume on the test's node
+    service: str = ""
+    keep_ms: int = 0
+
+    @property
+    def is_newest(self) -> bool:
+        return not (self.at_ms or self.snapshot or self.set_aside)
+
+
 class RestoreTest(msgspec.Struct, frozen=True, kw_only=True):
-    """One test. `result` and `ended_at_ms` are set when it ends."""
+    """One test. `result` is set when its copy opens, and when it ends."""
 
     id: str
     node_id: NodeId
     started_at_ms: int
+    choice: CopyChoice | None = None
+    opened_at_ms: int = 0
     ended_at_ms: int = 0
     result: VerifyResult = VerifyResult()
 
@@ -77,13 +103,30 @@ class RestoreTest(msgspec.Struct, frozen=True, kw_only=True):
     def copy_id(self) -> JobId:
         return JobId(self.copy)
 
+    @property
+    def service(self) -> str:
+        """Return the group for which the copy is made, or "" if it is for the whole project."""
+        return self.choice.service if self.choice else ""
+
 
 class Verification(msgspec.Struct, frozen=True, kw_only=True):
-    """A project's running test, its last verdict, and any test that was skipped since then."""
+    """A project's running test, its last verdict, and any test that was skipped since then.
+
+    The tests with a choice are in `chosen` instead, in the order of their last change.
+    """
 
     running: RestoreTest | None = None
     decided: RestoreTest | None = None
     skipped: RestoreTest | None = None
+    chosen: tuple[RestoreTest, ...] = ()
+
+    @property
+    def tests(self) -> list[RestoreTest]:
+        return [test for test in (self.running, self.decided, self.skipped, *self.chosen) if test]
+
+    @property
+    def unfinished(self) -> list[RestoreTest]:
+        return [test for test in self.tests if not test.ended_at_ms]
 
     @property
     def last(self) -> RestoreTest | None:
@@ -101,6 +144,7 @@ class StartVerification(msgspec.Struct, frozen=True, tag="verify_start"):
     project: str
     id: str
     node_id: NodeId
+    choice: CopyChoice | None = None
 
 
 class StartTestCopy(msgspec.Struct, frozen=True, tag="verify_copy"):
@@ -111,6 +155,14 @@ class StartTestCopy(msgspec.Struct, frozen=True, tag="verify_copy"):
     version: int
 
 
+class OpenTestCopy(msgspec.Struct, frozen=True, tag="verify_open"):
+    """A command to record that a chosen copy is ready for its user."""
+
+    project: str
+    id: str
+    result: VerifyResult
+
+
 class EndVerification(msgspec.Struct, frozen=True, tag="verify_end"):
     """A command to record the result of a test, and to delete its copy."""
 
@@ -119,4 +171,4 @@ class EndVerification(msgspec.Struct, frozen=True, tag="verify_end"):
     result: VerifyResult
 
 
-VerifyCommand = StartVerification | StartTestCopy | EndVerification
+VerifyCommand = StartVerification | StartTestCopy | OpenTestCopy | EndVerification

@@ -460,7 +460,7 @@ class VerificationView(msgspec.Struct, frozen=True, kw_only=True):
     """A test of a project's backup, in a temporary job named `copy`.
 
     - `status`: `restoring` or `starting` while it runs; then `passed`, `failed`, or `skipped` if
-      it has ended without a verdict on the backup.
+      it has ended without a verdict on the backup. A copy that is kept is `open` until it ends.
     - `checked`: the services whose databases have passed their own checks.
     - `untested`: a sentence for each service, database and volume that the test left out.
     """

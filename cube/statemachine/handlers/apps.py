@@ -197,7 +197,7 @@ def _changed_names(draft: Draft, body: c.Body, app: str) -> list[str] | None:
             return [NameKind(body.kind.value).of(body.name)]
         case c.PushImage() | c.RemoveImage():
             return [NameKind.IMAGE.of(body.repository)]
-        case StartVerification():
+        case StartVerification(choice=None):
             return [NameKind.JOB.of(body.project)]
         case StartProjectOperation():
             parts = [_changed_names(draft, part, app) for part in body.parts]

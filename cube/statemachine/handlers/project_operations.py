@@ -9,6 +9,7 @@ from cube.data.recovery.project_backups import project_records, written_original
 from cube.data.volumes.claims import records_named
 from cube.model.cluster import ClusterState
 from cube.model.job import JobSpec
+from cube.model.levels import LEVEL_0_8
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.security.apps import NameKind, owner_of
 from cube.model.storage.copy_names import copied_name
@@ -24,6 +25,7 @@ from cube.model.storage.operations import (
 from cube.model.storage.requests import (
     OperationKind,
     StartBackup,
+    StartClone,
     StartProjectOperation,
     StartRestore,
     StartUndo,
@@ -37,6 +39,7 @@ from cube.statemachine.handlers import apps, volume_operations, volumes
 from cube.statemachine.handlers.volume_copies import put_data
 
 _KINDS = ({StartBackup}, {StartRestore}, {StartUndo})
+_KINDS_0_8 = (*_KINDS, {StartClone}, {StartClone, StartRestore})
 
 
 def start(draft: Draft, body: StartProjectOperation) -> Outcome:
@@ -54,7 +57,8 @@ def refusal(state: ClusterState, body: StartProjectOperation) -> Rejected | None
     if len(requests) > PARTS_MAX:
         why = f"it has more than {PARTS_MAX} sets of volumes; name them one at a time"
         return Rejected(RejectReason.LIMIT, why)
-    if not body.project or {type(request) for request in requests} not in _KINDS:
+    kinds = _KINDS_0_8 if state.level >= LEVEL_0_8 else _KINDS
+    if not body.project or {type(request) for request in requests} not in kinds:
         return Rejected(RejectReason.INVALID, "the parts must all be backups, restores or undos")
     read = [(request.source, name) for request in requests for name in request.names]
     written = [(request.target, name) for request in requests for name in written_names(request)]
@@ -100,11 +104,10 @@ def _copy_obstacle(state: ClusterState, request: StartVolumeOperation) -> str:
 
 
 def _originals(state: ClusterState, request: StartVolumeOperation) -> list[Volume]:
-    return [
-        record
-        for record in project_records(state, request.project)
-        if record.node_id == request.source and record.name in request.names
-    ]
+    records = [one for one in project_records(state, request.project) if one.name in request.names]
+    if isinstance(request, StartClone):
+        return records  # a failover has left its data on another node
+    return [record for record in records if record.node_id == request.source]
 
 
 def advance(draft: Draft, body: AdvanceVolumeOperation) -> Outcome | None:

@@ -51,7 +51,7 @@ from cube.statemachine.draft import Draft
 
 # Fields that record when something happened.
 STAMPS: dict[type, tuple[str, ...]] = {
-    RestoreTest: ("started_at_ms", "ended_at_ms"),
+    RestoreTest: ("started_at_ms", "opened_at_ms", "ended_at_ms"),
     BackupRecord: ("at_ms", "unchanged_at_ms"),
     CaRotation: ("begun_at_ms",),
     Deployment: ("created_at_ms", "status_at_ms", "clock_at_ms"),
@@ -126,7 +126,7 @@ PARTS: dict[type, tuple[str, ...]] = {
     Stored: ("versions",),
     Task: ("history", "next_image"),
     TrustState: ("tokens", "join_tokens", "rotation"),
-    Verification: ("running", "decided", "skipped"),
+    Verification: ("running", "decided", "skipped", "chosen"),
     VolumeData: ("backup",),
 }
 _TIMES = {

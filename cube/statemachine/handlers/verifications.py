@@ -14,7 +14,9 @@ from cube.model.storage.operations import DETAIL_CHARS_MAX, FailureCode, VolumeF
 from cube.model.storage.requests import new_name
 from cube.model.storage.standbys import DISCARDED_MAX, DiscardedCopy
 from cube.model.storage.verifications import (
+    CHOSEN_MAX,
     EndVerification,
+    OpenTestCopy,
     RestoreTest,
     StartTestCopy,
     StartVerification,
@@ -32,12 +34,18 @@ def change(draft: Draft, body: VerifyCommand) -> Outcome:
     """Apply a command. One for a test that is no longer running changes nothing."""
     if isinstance(body, StartVerification):
         return _start(draft, body)
-    test = draft.storage.verification_of(body.project).running
-    if test is None or test.id != body.id:
-        return Rejected(RejectReason.NOT_FOUND, "the test has ended")
-    if isinstance(body, StartTestCopy):
-        return _start_copy(draft, test, body)
-    _end(draft, test, body)
+    unfinished = draft.storage.verification_of(body.project).unfinished
+    test = next((test for test in unfinished if test.id == body.id), None)
+    match body:
+        case StartTestCopy() if test:
+            return _start_copy(draft, test, body)
+        case OpenTestCopy() if test and test.choice:
+            opened = replace(test, opened_at_ms=draft.now_ms, result=body.result)
+            _put_chosen(draft, body.project, opened)
+        case EndVerification() if test:
+            _end(draft, test, body)
+        case _:
+            return Rejected(RejectReason.NOT_FOUND, "the test has ended")
     return Done()
 
 
@@ -56,10 +64,16 @@ def refusal(state: ClusterState, body: StartVerification) -> str:
     node = state.nodes.get(body.node_id)
     if node is None or not (node.accepts_tasks and can_isolate(state, node)):
         return "the node cannot run an isolated copy"
-    for project, test in state.storage.running_tests():
+    running = state.storage.running_tests()
+    for project, test in running:
+        take_turns = test.choice is None and body.choice is None
+        is_in_the_way = take_turns and (project == job.name or test.node_id == node.id)
         # A caller can choose the id, and would get the other project's copy by repeating it.
-        if project == job.name or test.node_id == node.id or test.id == body.id:
+        if is_in_the_way or test.id == body.id:
             return f"another test is running on {state.name_of_node(test.node_id)}"
+    chosen = [test for _, test in running if test.choice]
+    if body.choice and len(chosen) >= CHOSEN_MAX:
+        return f"{CHOSEN_MAX} temporary copies are running; end one: cube rm {chosen[0].copy}"
     copy = RestoreTest(id=body.id, node_id=node.id, started_at_ms=0)
     is_free = is_test_copy(copy.copy) and copy.copy_id not in state.jobs
     return "" if is_free and not project_records(state, copy.copy) else "the test's id is invalid"
@@ -71,6 +85,10 @@ def _start(draft: Draft, body: StartVerification) -> Outcome:
     test = RestoreTest(id=body.id, node_id=body.node_id, started_at_ms=draft.now_ms)
     if rejection := apps.own_copy(draft, body.project, test.copy):
         return rejection
+    if body.choice:
+        _put_chosen(draft, body.project, replace(test, choice=body.choice))
+        announce(draft, "temporary_copy_started", body.project)
+        return Done()
     _put(draft, body.project, replace(draft.storage.verification_of(body.project), running=test))
     announce(draft, "restore_test_started", body.project)
     return Done()
@@ -85,7 +103,7 @@ def _start_copy(draft: Draft, test: RestoreTest, body: StartTestCopy) -> Outcome
         return Rejected(RejectReason.FORBIDDEN, why)
     if draft.job(test.copy_id) is not None or draft.job_count() >= JOBS_MAX:
         return Rejected(RejectReason.LIMIT, "the cluster has no room for another job")
-    spec = isolated(entry.spec, test.copy, test.node_id)
+    spec = isolated(entry.spec, test.copy, test.node_id, test.service)
     if not spec.groups:
         return Rejected(RejectReason.REFUSED, f"{body.project} has no service in a container")
     version = JobVersion(
@@ -114,12 +132,15 @@ def _end(draft: Draft, test: RestoreTest, body: EndVerification) -> None:
     failure = failure and replace(failure, detail=failure.detail[:DETAIL_CHARS_MAX])
     result = replace(body.result, failure=failure)
     ended = replace(test, ended_at_ms=draft.now_ms, result=result)
+    if test.choice:
+        _put_chosen(draft, body.project, ended)
+        return
+    record = replace(draft.storage.verification_of(body.project), running=None)
     if result.is_conclusive:
-        _put(draft, body.project, Verification(decided=ended))
+        _put(draft, body.project, replace(record, decided=ended, skipped=None))
         kind = "restore_test_failed" if failure else "restore_test_passed"
     else:
-        decided = draft.storage.verification_of(body.project).decided
-        _put(draft, body.project, Verification(decided=decided, skipped=ended))
+        _put(draft, body.project, replace(record, skipped=ended))
         kind = "restore_test_skipped"
     announce(draft, kind, body.project, failure_detail(failure))
 
@@ -149,12 +170,21 @@ def _delete_copy(draft: Draft, test: RestoreTest) -> None:
     apps.release_copy(draft, test.copy)
 
 
+def _put_chosen(draft: Draft, project: str, test: RestoreTest) -> None:
+    """Store a test that has a choice, and drop the oldest of those that have ended."""
+    record = draft.storage.verification_of(project)
+    tests = [*(one for one in record.chosen if one.id != test.id), test]
+    dropped = [one for one in tests if one.ended_at_ms][:-CHOSEN_MAX]
+    kept = tuple(one for one in tests if one not in dropped)
+    _put(draft, project, replace(record, chosen=kept))
+
+
 def _put(draft: Draft, project: str, verification: Verification) -> None:
     """Store the project's record, and drop those of the projects that have been removed."""
     records = {**draft.storage.verifications, project: verification}
     kept = {
         name: records[name]
         for name in sorted(records)
-        if records[name].running or draft.job_named(name)
+        if records[name].unfinished or draft.job_named(name)
     }
     draft.storage = replace(draft.storage, verifications=kept)

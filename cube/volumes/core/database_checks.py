@@ -27,3 +27,16 @@ printf '%s\\n' "$report" | while read -r line; do
 done
 exit {DAMAGED}
 """
+
+# Exit with 0 if the server accepts connections, and with RECOVERING while it replays its log.
+RECOVERING = 75
+ANSWER_TIMEOUT_MS = 10_000
+ANSWERS = f"""
+if command -v pg_isready >/dev/null; then
+    pg_isready -q
+    code=$?
+    [ $code != 1 ] || exit {RECOVERING}
+    exit $code
+fi
+admin=$(command -v mariadb-admin || command -v mysqladmin) && exec "$admin" ping
+"""

@@ -172,6 +172,16 @@ def _lacks_set(state: ClusterState, sources: Sequence[Source], point: Point) -> 
     )
 
 
+def points_with_id(points: Sequence[Point], prefix: str) -> list[Point]:
+    """Return the points whose id begins with this, or else the first with such a snapshot."""
+    if named := [point for point in points if point.id.startswith(prefix)]:
+        return named
+    for point in points:
+        if any(pick.snapshot.id.startswith(prefix) for pick in point.picks.values()):
+            return [point]
+    return []
+
+
 def best_point(points: Sequence[Point]) -> Point:
     """Return the newest recent point whose volumes are consistent, or else the newest point."""
     newest = points[-1]

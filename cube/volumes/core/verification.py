@@ -1,11 +1,9 @@
-"""Decide when and where to test a project's backup, what to restore, and whether the copy works.
+"""Decide when and where to test a project's backup, and whether the copy works.
 
 See cube.model.storage.verifications.
 """
 
-import itertools
 from collections.abc import Container, Sequence
-from typing import NamedTuple
 
 from cube.data.recovery.isolated_specs import names_outside, needs_host, services_of
 from cube.data.recovery.migrations import dependents_of
@@ -14,28 +12,25 @@ from cube.data.specs.database_servers import server_of
 from cube.data.specs.redis_settings import redis_settings
 from cube.data.volumes.sets import standbys_of
 from cube.data.volumes.task_volumes import mounted_by
-from cube.model.cluster import ClusterState, Job, JobVersion, Node
-from cube.model.errors import VolumeFailed
+from cube.model.cluster import ClusterState, Job, Node
 from cube.model.ids import NodeId
 from cube.model.job import JobSpec
 from cube.model.lifecycle import Health, TaskState
 from cube.model.storage.copy_names import ID_CHARS
-from cube.model.storage.operations import FailureCode, OperationStep, VolumeFailure
-from cube.model.storage.requests import OperationKind, StartProjectOperation, StartRestore, new_name
-from cube.model.storage.verifications import Excuse, RestoreTest, StartVerification, VerifyResult
+from cube.model.storage.operations import FailureCode, VolumeFailure
+from cube.model.storage.requests import OperationKind
+from cube.model.storage.verifications import (
+    CopyChoice,
+    Excuse,
+    RestoreTest,
+    StartVerification,
+    VerifyResult,
+)
 from cube.model.task import Task
 from cube.ports.cluster import MemberStats
-from cube.ports.volumes import VolumeSnapshot
 from cube.scheduler.filters import is_suitable_for
 from cube.statemachine.handlers.verifications import can_isolate, refusal
-from cube.volumes.core.restore_points import (
-    Pick,
-    Source,
-    best_point,
-    restore_points,
-    sources_of,
-    with_corrected_times,
-)
+from cube.volumes.core.copy_plans import needed_volumes
 
 HOUR_MS = 3_600_000
 INTERVAL_MS = 7 * 24 * HOUR_MS
@@ -50,37 +45,31 @@ SPARE_MEMORY_PERCENT = 10  # of the host's, which a test leaves to production
 NO_ISOLATION = "no node can isolate a copy, because none that accepts tasks has the task network"
 
 
-class Restore(NamedTuple):
-    """The backup that a test restores: the data as of `at_ms`, and the version that ran then.
-
-    `omitted` lists the project's volumes that the backup lacks.
-    """
-
-    command: StartProjectOperation
-    at_ms: int
-    size_bytes: int
-    version: JobVersion
-    omitted: tuple[str, ...]
-
-
-def request_for(state: ClusterState, job: Job, id_: str) -> StartVerification | None:
+def request_for(
+    state: ClusterState, job: Job, id_: str, choice: CopyChoice | None = None
+) -> StartVerification | None:
     """Return the command that starts a test, or None if no node can isolate a copy.
 
-    A standby's node is best, because it has the images and does not serve the project.
+    A standby's node is best, because it has the images and does not serve the project. But for a
+    chosen time, a database's own node is, because only that can upload the latest WAL.
     """
-    sets = project_sets(state, job.name)
+    names = needed_volumes(state, job, choice.service if choice else "")
+    sets = [found for found in project_sets(state, job.name) if not names.isdisjoint(found.names)]
+    is_timed = bool(choice and choice.at_ms) and all(is_replayable(state, found) for found in sets)
     homes = {found.node_id for found in sets}
     targets = {standby.target for found in sets for standby in standbys_of(state, found)}
-    busy = {test.node_id for _, test in state.storage.running_tests()}
+    busy = {test.node_id for _, test in state.storage.running_tests() if test.choice is None}
     skipped = state.storage.verification_of(job.name).skipped
 
-    def rank(node: Node) -> tuple[int, bool, bool, bool, bool, str]:
+    def rank(node: Node) -> tuple[int | str, ...]:
         groups = services_of(job.spec).values()
         misfits = sum(
             not is_suitable_for(one, node, state.platforms_of(job, one)) for one in groups
         )
         was_tried = skipped is not None and skipped.node_id == node.id
         is_foreign = node.id not in homes | targets
+        if is_timed:
+            return misfits, node.id not in homes, is_foreign, node.name
         return misfits, node.id in busy, was_tried, is_foreign, node.id in homes, node.name
 
     able = (
@@ -89,7 +78,7 @@ def request_for(state: ClusterState, job: Job, id_: str) -> StartVerification | 
         if node.accepts_tasks and can_isolate(state, node) and not node.engine_down_at_ms
     )
     best = min(able, key=rank, default=None)
-    return None if best is None else StartVerification(job.name, id_[:ID_CHARS], best.id)
+    return None if best is None else StartVerification(job.name, id_[:ID_CHARS], best.id, choice)
 
 
 def due_at_ms(state: ClusterState, job: Job) -> int | None:
@@ -133,77 +122,6 @@ def next_test(
         if request and request.node_id == node_id and not refusal(state, request):
             return request
     return None
-
-
-def plan_restore(
-    state: ClusterState, job: Job, test: RestoreTest, snapshots: Sequence[VolumeSnapshot]
-) -> Restore:
-    """Choose the backup that `cube volume restore` would. Raise VolumeFailed if it is incomplete."""
-    sources = list(sources_of(state, job.name, with_corrected_times(state, snapshots)))
-    if not (points := [point for point in restore_points(state, sources) if not point.is_foreign]):
-        recorded = (one.data.name for one in sources if one.data.backup and not one.snapshots)
-        if vanished := next(recorded, ""):
-            raise VolumeFailed(FailureCode.NO_DATA, vanished)
-        raise VolumeFailed(FailureCode.NO_BACKUP)
-    point = best_point(points)
-    own = [source for source in sources if source.is_own and source.key in point.picks]
-    for source in own:
-        if _has_gap(state, source):
-            raise VolumeFailed(FailureCode.WAL_GAP, source.data.name)
-    picks = point.picks
-    if all(source.is_database for source in own):
-        picks = {source.key: _last_commit(source) for source in own}
-    parts = []
-    for volume_set, members in itertools.groupby(own, lambda source: source.volume_set):
-        of_set = {source.data.name: picks[source.key] for source in members}
-        parts.append(
-            StartRestore(
-                id=test.id,
-                names=tuple(of_set),
-                source=volume_set.node_id,
-                target=test.node_id,
-                snapshot=point.id,
-                snapshots=tuple((name, pick.snapshot.id) for name, pick in of_set.items()),
-                until_ms=max(pick.until_ms for pick in of_set.values()),
-                as_name=test.copy,
-            )
-        )
-    used = [picks[source.key] for source in own]
-    at_ms = max(pick.at_ms for pick in used)
-    sizes = {pick.snapshot.id: pick.snapshot.size_bytes for pick in used}
-    command = StartProjectOperation(job.name, tuple(parts))
-    omitted = tuple(one.data.name for one in sources if one.is_own and one not in own)
-    return Restore(command, at_ms, sum(sizes.values()), _version_at(job, at_ms), omitted)
-
-
-def _has_gap(state: ClusterState, source: Source) -> bool:
-    """Return True if the database's WAL is cut, unless its data was replaced after the backup.
-
-    New data always begins a new archive, and gets a backup of its own within minutes.
-    """
-    newest = _farthest(source)
-    is_replaced = any(
-        one.step is OperationStep.DONE and one.step_at_ms > newest.at_ms
-        for one in state.storage.operations
-        if one.request.kind is not OperationKind.BACKUP and not new_name(one.request)
-        if source.data.name in one.request.names
-    )
-    return is_replayable(state, source.volume_set) and newest.wal.is_cut and not is_replaced
-
-
-def _farthest(source: Source) -> VolumeSnapshot:
-    return max(source.snapshots, key=lambda snapshot: snapshot.reach_ms)
-
-
-def _last_commit(source: Source) -> Pick:
-    snapshot = _farthest(source)
-    return Pick(snapshot, snapshot.reach_ms, snapshot.wal.last_ms)
-
-
-def _version_at(job: Job, at_ms: int) -> JobVersion:
-    """Return the newest version that had been deployed by then, preferably one that has worked."""
-    earlier = [entry for entry in job.versions if entry.created_at_ms <= at_ms]
-    return max(earlier or job.versions[:1], key=lambda entry: (entry.stable, entry.version))
 
 
 def is_fresh(job: Job, now_ms: int) -> bool:
@@ -275,6 +193,28 @@ def should_be_checked(state: ClusterState, task: Task) -> bool:
     """Return True if the task seems to run a database that does not check itself when it starts."""
     group = state.group_of(task)
     return group is not None and server_of(group) is not None and not redis_settings(state, group)
+
+
+def servers_awaited(state: ClusterState, copy: Job, service: str) -> list[Task] | None:
+    """Return the databases that must answer before `service` is used, or None until all are up."""
+    tasks = newest_tasks(state, copy)
+    up = {name: task for name, task in tasks.items() if task.live and task.is_up}
+    servers = [name for name, group in copy.spec.groups.items() if server_of(group)]
+    if not up.keys() >= {service, *servers}:
+        return None
+    return [up[name] for name in servers if name == service or should_be_checked(state, up[name])]
+
+
+def result_for_service(
+    state: ClusterState, copy: Job, service: str, verdict: VerifyResult
+) -> VerifyResult:
+    """Return success if the service runs, healthy or not, and otherwise why it does not."""
+    task = newest_tasks(state, copy).get(service)
+    if task is not None and task.live and task.state is TaskState.RUNNING:
+        return VerifyResult()
+    if verdict.failure is not None:
+        return verdict
+    return VerifyResult(failure=VolumeFailure(FailureCode.NOT_STARTED), service=service)
 
 
 def _is_steady(task: Task, now_ms: int) -> bool:

@@ -209,3 +209,33 @@ def test_each_planted_fault_fails_the_test_and_is_named(bank: Bank) -> None:
     damage_repository(bank)
     assert "repository" in failure()
     bank.wait("the copies are deleted", lambda: not remains_of_copies(bank))
+
+
+def test_one_command_gets_a_row_or_a_file_back_and_leaves_production_alone(bank: Bank) -> None:
+    cube = bank.team.cube
+
+    def notes_at(at: str) -> str:
+        query = "psql", "-U", "bank", "-Atc", "select 'notes:' || string_agg(n, ',') from notes"
+        return cube("exec", "--at", at, "bank/db", "--", *query)
+
+    deploy(bank, db=DATABASE, web=WEB)
+    bank.sql("create table notes as select 'first' as n")
+    cube("exec", "bank/web", "--", "sh", "-c", "echo invoice >/files/upload")
+    back_up(bank)
+    bank.sql("insert into notes values ('second')")
+    before_the_mistake = finished_second(bank.sql)
+    bank.sql("delete from notes", "insert into notes values ('third')")
+    cube("exec", "bank/web", "--", "rm", "/files/upload")
+    tasks = cube("ps", "bank", "-o", "name")
+
+    assert "notes:first,second\n" in notes_at(before_the_mistake)
+    upload = bank.team.checkout / "upload"
+    cube("cp", "--at", before_the_mistake, "bank/web:/files/upload", str(upload))
+    assert upload.read_text() == "invoice\n"
+    assert "cube volume history bank_db" in cube("exec", "--at", "9d", "bank/db", "true", code=1)
+    assert bank.sql("select n from notes") == "third"
+    assert cube("ps", "bank", "-o", "name") == tasks
+
+    cube("volume", "restore", "bank_db", "--at", before_the_mistake, "--yes")
+    assert "notes:third\n" in notes_at("bank_db.cube-original")
+    bank.wait("the copies are deleted", lambda: not remains_of_copies(bank))

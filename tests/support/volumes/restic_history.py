@@ -49,7 +49,7 @@ class History:
             self._store("snapshots", self._seal(json.dumps(snapshot).encode()))
 
     def add_pack(self) -> str:
-        """Add a pack with one directory, as a forgotten upload leaves it. Return the blob's id."""
+        """Add a pack with one directory that no snapshot uses. Return the blob's id."""
         node = {"name": os.urandom(8).hex(), "type": "file", "mode": 0o644, "content": []}
         tree = json.dumps({"nodes": [node]}).encode() + b"\n"
         digest = hashlib.sha256(tree)

@@ -20,7 +20,7 @@ from cube.model.storage.verifications import (
     VerifyResult,
 )
 from cube.ports.volumes import VolumeSnapshot
-from cube.volumes.core import verification
+from cube.volumes.core import copy_plans, verification
 from tests.fakes.mesh_cluster import ON, mesh_facts
 from tests.support.compose_cluster import LINE, ComposeCluster, Tree, service
 from tests.support.volume_operations import advance, start
@@ -63,7 +63,7 @@ class Verifying(ComposeCluster):
     def start_copy(self) -> None:
         """Begin a test, restore the backup, and run the copy."""
         self.begin()
-        restore = verification.plan_restore(self.state, self.shop, self.test, self.backups)
+        restore = copy_plans.plan_restore(self.state, self.shop, self.test, self.backups)
         self.do(restore.command)
         for part in self.state.storage.active():
             advance(self, "done", part.id)

@@ -47,6 +47,7 @@ from cube.ports.volumes import CopyProgress, VolumeSnapshot
 from tests.fakes.dns_cluster import with_foreign_record
 from tests.fakes.failures import failure
 from tests.fakes.local_volumes import FakeLocalVolumes
+from tests.fakes.mesh_cluster import mesh_facts
 from tests.fakes.served import Served, served
 from tests.support.api.auth import IDS, bearer
 from tests.support.api.ca import init_ca
@@ -189,6 +190,9 @@ STORY: list[Any] = [
     ("GET", "/v1/volumes/blog_db/history"), ("GET", "/v1/volumes/set-aside"),
     lambda api: with_restore_test(api), ("POST", "/v1/volumes/blog/verify"),
     lambda api: finish_restore_test(api), ("GET", "/v1/volumes/blog/verify"),
+    lambda api: set_task_network(api, True), ("POST", "/v1/volumes/blog/copies", {"keep": "8h"}),
+    ("GET", "/v1/volumes/blog/copies/{made}"), ("DELETE", "/v1/volumes/blog/copies/{made}"),
+    lambda api: set_task_network(api, False),
     ("GET", "/v1/volumes/blog_db/move?node=n2"), ("POST", "/v1/volumes/blog_db/move", {"node": "n2"}),
     lambda api: with_lost_home(api), ("GET", "/v1/volumes/mail_db/failover"),
     ("POST", "/v1/volumes/mail_db/failover"), lambda api: finish_failover(api.world),
@@ -274,6 +278,17 @@ def with_restore_test(api: Served) -> None:
         state.storage, verifications={"blog": Verification(running=test)}
     )
     api.world.state = msgspec.structs.replace(state, storage=storage)
+
+
+def set_task_network(api: Served, is_enabled: bool) -> None:
+    """Put n1 in the task network for a few steps, so that the other examples stay simple."""
+    replace = msgspec.structs.replace
+    state = api.world.state
+    node = state.nodes[state.node_names["n1"]]
+    mesh = (mesh_facts("n1") if is_enabled else node_facts("n1", 1)).mesh
+    node = replace(node, number=int(is_enabled), facts=replace(node.facts, mesh=mesh))
+    settings = replace(state.settings, network=replace(state.settings.network, enabled=is_enabled))
+    api.world.state = replace(state, settings=settings, nodes=state.nodes.set(node.id, node))
 
 
 def finish_restore_test(api: Served) -> None:
@@ -396,7 +411,7 @@ async def run_steps(*, is_behind: bool = False) -> dict[str, Any]:
                 second = await stack.enter_async_context(served(world, "n2"))
                 second.shared.volumes = FakeLocalVolumes()
             example = await ask(api, f"step-{number}", method, path, *body)
-            if path.endswith(("tokens", "codes", "/backup", "/import")):
+            if path.endswith(("tokens", "codes", "/backup", "/import", "/copies")):
                 created_id = example["answer"].get("id") or example["answer"].get("code", "")
             examples.setdefault(operation(method, path), example)
         # the examples for these operations contain random secrets

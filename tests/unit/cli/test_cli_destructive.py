@@ -150,7 +150,8 @@ HARMLESS_ROUTES = """
     PATCH /v2/{name}/blobs/uploads/{upload}, PUT /v2/{name}/blobs/uploads/{upload},
     DELETE /v2/{name}/blobs/uploads/{upload}, POST /v1/volumes/{volume}/move,
     POST /v1/volumes/{volume}/backup, POST /v1/volume-operations/{operation}/cancel,
-    POST /v1/volumes/{volume}/verify,
+    POST /v1/volumes/{volume}/verify, POST /v1/volumes/{volume}/copies,
+    DELETE /v1/volumes/{volume}/copies/{copy},
     POST /v1/volumes/{volume}/ack, POST /v1/volumes/{volume}/salvage, POST /v1/volumes/{volume}/export"""
 
 

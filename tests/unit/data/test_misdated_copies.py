@@ -21,7 +21,7 @@ from cube.model.storage.standbys import MISSED_ROUNDS_MAX
 from cube.model.storage.verifications import RestoreTest
 from cube.scheduler.failovers import next_step
 from cube.scheduler.standbys import standby_target
-from cube.volumes.core.verification import plan_restore
+from cube.volumes.core.copy_plans import plan_restore
 from tests.support.builders import Machine
 from tests.support.failovers import LEASE_MS, StandbyCluster, database, postgres
 from tests.support.scheduler.project_verdicts import MARIADB

@@ -108,7 +108,7 @@ def test_changed_project_is_backed_up_after_an_hour() -> None:
     assert hourly_commands(Verifying(), 2, has_changed=True) == ["StartBackup"]
 
 
-def test_files_beside_an_archived_database_get_a_new_instant_for_its_commits() -> None:
+def test_unchanged_files_are_backed_up_hourly_if_the_project_has_an_archived_database() -> None:
     cluster = Verifying(SERVICES)
     cluster.do(RecordArchive(node_id=cluster.node("a"), name="shop_tables"))
     uploads = set_or_alone(cluster.state, cluster.node("a"), "shop_uploads")

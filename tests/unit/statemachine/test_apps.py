@@ -97,7 +97,7 @@ NOT_FOR_APPS = """InitCluster ChangeSettings RaiseLevel StartRebalance CorrectTi
     RecordRepositoryCheck RecordUnchanged AssignStandby EndStandby RecordStandbyRound FenceFailover
     LeaseAddress RecordStream ReleaseCommits StartStandbyTask RecordArchive RecordCommits
     RecordSalvage RecordStandbyProgress RecordSaving RecordServer StartTestCopy EndVerification
-    AcknowledgeFailover ReportVolumes AdoptVolume AnnounceShutdown ReportImage RecordLookups"""
+    OpenTestCopy AcknowledgeFailover ReportVolumes AdoptVolume AnnounceShutdown ReportImage RecordLookups"""
 
 
 def is_forbidden(outcome: Outcome) -> bool:

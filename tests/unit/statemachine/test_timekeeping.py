@@ -32,6 +32,7 @@ HASH = b"h" * 32
 YEARS_MS = 73 * 365 * 24 * HOUR_MS
 FOREIGN = {  # Fields that have their own correction rule or are not in cluster time.
     ("Abandonment", "since_ms"),  # compared with the times of files
+    ("CopyChoice", "at_ms"),  # compared with the times of backups
     ("CronState", "after_ms"),
     ("JoinTokenRecord", "expires_at_ms"),
     ("TokenRecord", "expires_at_ms"),

@@ -1,6 +1,8 @@
 """Tests of restore tests: the copy's isolation, the verdict, the schedule and the clean-up."""
 
+import asyncio
 import contextlib
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -15,7 +17,7 @@ from cube.model.outcome import Done, Rejected
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.security.privileges import required_privileges
 from cube.model.security.trust import TokenRole, secret_hash
-from cube.model.storage.operations import FailureCode, data_key
+from cube.model.storage.operations import FailureCode, VolumeFailure, data_key
 from cube.model.storage.verifications import (
     EndVerification,
     Excuse,
@@ -24,11 +26,13 @@ from cube.model.storage.verifications import (
     VerifyResult,
 )
 from cube.network.core.plan import Planner
-from cube.volumes.core import backup_schedule, verification
+from cube.volumes import verify_loop
+from cube.volumes.core import backup_schedule, copy_plans, verification
 from tests.fakes.served import served
 from tests.support.api.auth import SECRET, bearer
 from tests.support.command_line import cube
 from tests.support.compose_cluster import LINE, ComposeCluster, Tree, service
+from tests.support.virtual_time import run_virtual
 from tests.support.volume_operations import data_on, start
 from tests.support.volumes.project_backups import DB, Shop
 from tests.support.volumes.restore_tests import WEB, Verifying
@@ -172,7 +176,7 @@ def test_volume_that_is_newer_than_the_backup_is_named() -> None:
     cluster.now_ms += HOUR_MS
     cluster.deploy({"web": service("web", "uploads:/uploads", "tables:/new")}, **LINE)
     cluster.begin()
-    restore = verification.plan_restore(cluster.state, cluster.shop, cluster.test, cluster.backups)
+    restore = copy_plans.plan_restore(cluster.state, cluster.shop, cluster.test, cluster.backups)
     assert restore.omitted == ("shop_tables",)
 
 
@@ -196,7 +200,7 @@ def test_backup_that_has_vanished_from_the_repository_fails_the_test() -> None:
     cluster = Verifying()
     cluster.begin()
     with pytest.raises(VolumeFailed) as raised:
-        verification.plan_restore(cluster.state, cluster.shop, cluster.test, [])
+        copy_plans.plan_restore(cluster.state, cluster.shop, cluster.test, [])
     assert VerifyResult(failure=raised.value.failure).is_conclusive
 
 
@@ -216,7 +220,7 @@ async def test_cut_archive_fails_the_test_unless_a_restore_has_just_cut_it(
     backups = [replace(base, wal=replace(base.wal, is_cut=True)), files]
     test = RestoreTest(id="0123abcd", node_id=cluster.node("b"), started_at_ms=0)
     with contextlib.nullcontext() if is_restored else pytest.raises(VolumeFailed, match="wal_gap"):
-        verification.plan_restore(state, state.jobs[state.job_names["shop"]], test, backups)
+        copy_plans.plan_restore(state, state.jobs[state.job_names["shop"]], test, backups)
 
 
 def is_due(cluster: Verifying, in_ms: int) -> bool:
@@ -315,3 +319,39 @@ async def test_cluster_that_cannot_isolate_a_copy_refuses_the_test() -> None:
     async with served(cluster, "a") as api:
         result = await cube(api, "volume verify shop")
     assert result.code and "no node can isolate a copy" in result.err
+
+
+@pytest.mark.parametrize(
+    ("deployed_ago_ms", "saved_after_s", "code"),
+    [
+        (0, 60, None),
+        (0, 600, FailureCode.BEING_SAVED),
+        (2 * HOUR_MS, 600, FailureCode.NOT_SAVED),
+    ],
+)
+def test_image_that_is_not_saved_fails_the_test_unless_it_was_just_deployed(
+    deployed_ago_ms: int, saved_after_s: int, code: FailureCode | None
+) -> None:
+    cluster = Verifying()
+    cluster.begin()
+
+    async def run() -> VolumeFailure | None:
+        elapsed_s = asyncio.get_running_loop().time
+        began_s = elapsed_s()
+
+        async def check_rebuild(*_: object) -> None:
+            if elapsed_s() < began_s + saved_after_s:
+                raise VolumeFailed(FailureCode.NOT_SAVED, "image shop-web")
+
+        loop = Mock(check_rebuild=check_rebuild, node=Mock(state=cluster.state))
+        loop.node.clock.monotonic_ms = lambda: elapsed_s() * 1000
+        loop.node.clock.now_ms = lambda: cluster.now_ms + deployed_ago_ms
+        try:
+            await verify_loop._Run(loop, "shop", cluster.test)._check_rebuild(Mock())
+        except VolumeFailed as error:
+            return error.failure
+        return None
+
+    failure = run_virtual(run())
+    assert failure == (code and VolumeFailure(code, "image shop-web"))
+    assert VerifyResult(failure=failure).is_conclusive == (code is not FailureCode.BEING_SAVED)

@@ -24,6 +24,7 @@ from cube.api.handlers.storage.snapshots import read_snapshots
 from cube.api.lookup import shown
 from cube.api.render_volumes import (
     failover_view,
+    listed_operations,
     operation_view,
     restorable_times,
     set_aside_view,
@@ -132,7 +133,7 @@ async def plan_restore(call: Call) -> Reply[RestorePlan]:
     choice = plans.RestoreChoice(
         reference=call.path("volume"),
         snapshot=call.query.get("snapshot", ""),
-        at_ms=_parse_time_ms(call.query["at"]) if "at" in call.query else None,
+        at_ms=parse_time_ms(call.query["at"]) if "at" in call.query else None,
         node=call.query.get("node", ""),
         as_name=call.query.get("as_name", ""),
     )
@@ -148,7 +149,7 @@ async def _plan_restore(
     return await plans.plan_restore(call, id_, choice)
 
 
-def _parse_time_ms(text: str) -> int:
+def parse_time_ms(text: str) -> int:
     with contextlib.suppress(ValueError, OverflowError):
         moment = datetime.datetime.fromisoformat(text)
         if moment.tzinfo is not None:
@@ -162,7 +163,7 @@ async def restore_volume(call: Call) -> Reply[OperationView]:
     choice = plans.RestoreChoice(
         reference=call.path("volume"),
         snapshot=body.snapshot,
-        at_ms=_parse_time_ms(body.at) if body.at else None,
+        at_ms=parse_time_ms(body.at) if body.at else None,
         node=body.node,
         as_name=body.as_name,
     )
@@ -290,7 +291,7 @@ async def show_history(call: Call) -> Reply[VolumeHistory]:
         ),
         operations=tuple(
             operation_view(state, operation)
-            for operation in state.storage.operations
+            for operation in listed_operations(state)
             if name in operation.request.names
             and others.isdisjoint((operation.request.source, operation.request.target))
         ),

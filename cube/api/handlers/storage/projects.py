@@ -14,7 +14,7 @@ from cube.api.handlers.storage.plans import RestoreChoice
 from cube.api.handlers.storage.snapshots import read_snapshots
 from cube.api.lookup import shown
 from cube.api.render import rfc3339
-from cube.api.render_volumes import failover_view, operation_view, set_aside_view
+from cube.api.render_volumes import failover_view, listed_operations, operation_view, set_aside_view
 from cube.data.explain.aftermath import failovers_of_project
 from cube.data.explain.failures import describe_failure, volumes_named
 from cube.data.protection.failovers import is_gone, is_stranded
@@ -45,6 +45,7 @@ from cube.volumes.core.restore_points import (
     Point,
     Source,
     best_point,
+    points_with_id,
     restore_points,
     sources_of,
 )
@@ -106,7 +107,7 @@ async def history(call: Call, project: str) -> VolumeHistory:
         backups=tuple(map(_view, restore_points(state, sources))),
         operations=tuple(
             operation_view(state, operation)
-            for operation in state.storage.operations
+            for operation in listed_operations(state)
             if not names.isdisjoint(operation.request.names)
         ),
         set_aside=tuple(
@@ -219,11 +220,7 @@ def _candidates(
         hint = "\n".join(f"cube volume restore {name}" for name in saved.values())
         raise Problem("not_found", detail, hint=hint or f"cube volume backup {project}")
     if prefix := choice.snapshot:
-        found = [point for point in points if point.id.startswith(prefix)] or [
-            point
-            for point in points
-            if any(pick.snapshot.id.startswith(prefix) for pick in point.picks.values())
-        ][:1]
+        found = points_with_id(points, prefix)
         if len(found) != 1:
             detail = f"project {project} has no backup {shown(prefix)}"
             raise Problem("not_found", detail, hint=hint)
@@ -374,8 +371,9 @@ def _exact_alternative(
     gap_ms = max((at_ms - point.picks[source.key].at_ms for source in exact), default=0)
     if kept and gap_ms >= GAP_MS_MIN:
         databases = volumes_named(tuple(source.data.name for source in exact))
+        purpose = "so that all data agrees, " if point.earliest_ms == point.at_ms else ""
         yield (
-            f"so that all data agrees, this also abandons the {format_duration(gap_ms)} of writes "
+            f"{purpose}this also abandons the {format_duration(gap_ms)} of writes "
             f"before {format_time(at_ms)}; to take only {databases} back, to exactly that time, "
             f"although it may then disagree with the current {volumes_named(kept)}, run this "
             "instead: " + restore_commands(state, [source.volume_set for source in exact], at_ms)

@@ -37,6 +37,7 @@ from cube.client.client import Client
 from cube.client.errors import ApiProblem, ClientError
 from cube.jobfile.update import GroupUpdate, updated
 from cube.model.spelling import COMPOSE_FILE, JOB_FILE
+from cube.model.storage.copy_names import is_test_copy
 from cube.model.units import listed, plural, whole_number
 from cube.model.views.jobs import JobVersionView, JobView
 from cube.model.views.nodes import DriverView
@@ -198,7 +199,8 @@ def rm(settings: Settings, job_name: str, is_purge: bool, yes: bool, detach: boo
             "volumes can be deleted only after the tasks have stopped",
             f"cube rm {job_name} --purge",
         )
-    if is_purge:
+    is_temporary = is_test_copy(job_name)  # its node deletes its volumes
+    if is_purge and not is_temporary:
         purge(settings, job_name, lambda job: _wait_for_purge(settings, job), yes)
         return
     client = settings.client
@@ -206,7 +208,7 @@ def rm(settings: Settings, job_name: str, is_purge: bool, yes: bool, detach: boo
     running = plural(sum(group.running for group in view.groups.values()), "running task")
     what = f"{spelling_of(view).job_noun} {job_name}"
     confirm(f"remove {what}{settings.at_cluster} and stop its {running}", yes=yes)
-    left = belongings_of(client, job_name)
+    left = () if is_temporary else belongings_of(client, job_name)
     print_json_result(settings, client.delete_job(job_name))
     note(f"removed {what}")
     for line in kept_lines(left):

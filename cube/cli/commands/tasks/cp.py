@@ -20,6 +20,7 @@ from pathlib import Path
 import click
 import msgspec
 
+from cube.cli.commands.tasks.exec import at_option
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command
 from cube.cli.exits import FAILED, NOT_FOUND, USAGE, CommandError, clean
@@ -30,6 +31,7 @@ from cube.client.client import Client
 from cube.model.sessions import NOT_A_DIRECTORY, NOT_EXECUTABLE, ExecOrder, FileOrder, FileOwner
 from cube.model.sessions import NOT_FOUND as NO_COMMAND
 from cube.model.units import format_size, plural
+lazy from cube.cli.temporary_copies import task_in_copy
 
 # size limit for the reply that names the owner of files copied into a task
 OWNER_REPLY_BYTES_MAX = 1024
@@ -44,26 +46,27 @@ class RemotePath(msgspec.Struct, frozen=True):
 @command("cp")
 @click.argument("source", metavar="TASK:PATH|LOCAL")
 @click.argument("target", metavar="LOCAL|TASK:PATH")
+@at_option
 @yes_option
-def cp(settings: Settings, source: str, target: str, yes: bool) -> None:
+def cp(settings: Settings, source: str, target: str, at: str | None, yes: bool) -> None:
     """Copy a file or directory to or from a task.
 
     A relative PATH is resolved against the task's working directory. Links that point outside the
     copied tree are skipped.
     """
-    remote_source, remote_target = _parse_remote_path(source), _parse_remote_path(target)
-    if (remote_source is None) == (remote_target is None):
-        raise CommandError(
-            USAGE,
-            "expected TASK:PATH and a local file",
-            hint="cube cp shop.web.0:log.txt .    cube cp page.html shop.web.0:/srv/",
-        )
-    client = settings.client
-    if remote_source is not None:
-        counts = _from_task(client, remote_source, Path(target), yes=yes)
-    else:
-        assert remote_target is not None
-        counts = _to_task(client, Path(source), remote_target, yes=yes)
+    match _parse_remote_path(source), _parse_remote_path(target):
+        case _ if at is not None:
+            counts = _from_backup(settings, source, target, at, yes=yes)
+        case RemotePath() as remote, None:
+            counts = _from_task(settings.client, remote, Path(target), yes=yes)
+        case None, RemotePath() as remote:
+            counts = _to_task(settings.client, Path(source), remote, yes=yes)
+        case _:
+            raise CommandError(
+                USAGE,
+                "expected TASK:PATH and a local file",
+                hint="cube cp shop.web.0:log.txt .    cube cp page.html shop.web.0:/srv/",
+            )
     left_out = f", {counts.skipped} devices or sockets skipped" if counts.skipped else ""
     note(f"{plural(counts.files, 'file')}, {format_size(counts.bytes)}{left_out}")
     if counts.links:
@@ -80,6 +83,17 @@ def _parse_remote_path(text: str) -> RemotePath | None:
     if not colon or "/" in task or not task or task.startswith("."):
         return None
     return RemotePath(task, path or ".")
+
+
+def _from_backup(settings: Settings, source: str, target: str, at: str, *, yes: bool) -> Counts:
+    name, colon, path = source.partition(":")
+    if not (name and colon) or _parse_remote_path(target) is not None:
+        hint = "cube cp --at 02:00 shop/web:/uploads/logo.png ."
+        raise CommandError(USAGE, "--at copies from a backup to this machine", hint=hint)
+    if not (directory := Path(target).parent).is_dir():  # before the wait for the copy
+        raise CommandError(NOT_FOUND, f"no such local directory: {directory}")
+    with task_in_copy(settings, name, at) as task:
+        return _from_task(settings.client, RemotePath(task, path or "."), Path(target), yes=yes)
 
 
 def _from_task(client: Client, remote: RemotePath, target: Path, *, yes: bool) -> Counts:

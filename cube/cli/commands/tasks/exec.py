@@ -19,6 +19,7 @@ from cube.cli.output import note
 from cube.client.client import Client
 from cube.client.errors import InputUnreadable
 from cube.model.sessions import COLUMNS_DEFAULT, ROWS_DEFAULT, ExecOrder
+lazy from cube.cli.temporary_copies import task_in_copy
 
 if TYPE_CHECKING:
     from cube.client.conversation import ExecSession
@@ -26,6 +27,13 @@ if TYPE_CHECKING:
 SHELL = ("sh",)  # default command for a terminal session
 REASON_CHARS_MAX = 500  # maximum length of the agent's message explaining why the command ended
 _EXIT_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
+
+at_option = click.option(
+    "--at",
+    metavar="TIME",
+    help="Use a temporary, isolated copy with the data of this time, this backup id, or this "
+    "set-aside volume. Changes to it are discarded.",
+)
 
 
 def session_options(function: Callable[..., int]) -> Callable[..., int]:
@@ -56,10 +64,16 @@ def session_options(function: Callable[..., int]) -> Callable[..., int]:
 
 @command("exec", context_settings={"allow_interspersed_args": False})
 @session_options
+@at_option
 @click.argument("name", metavar="TASK")
 @click.argument("argv", metavar="[--] COMMAND...", nargs=-1, type=click.UNPROCESSED)
 def exec_command(
-    settings: Settings, is_terminal: bool | None, no_stdin: bool, name: str, argv: tuple[str, ...]
+    settings: Settings,
+    is_terminal: bool | None,
+    no_stdin: bool,
+    at: str | None,
+    name: str,
+    argv: tuple[str, ...],
 ) -> int:
     """Run a command in a running task, on any node.
 
@@ -75,6 +89,9 @@ def exec_command(
             USAGE, "nothing to run: specify a command", hint=f"cube exec {name} -- COMMAND"
         )
     client = settings.client
+    if at is not None:
+        with task_in_copy(settings, name, at) as task:
+            return converse(client.exec(task, order), order, no_stdin)
     task_id = _task_in_group(client, name) if names_group(name) else _task_of(client, name)
     return converse(client.exec(task_id, order), order, no_stdin)
 

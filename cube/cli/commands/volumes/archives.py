@@ -9,7 +9,7 @@ from collections.abc import Generator, Iterator
 
 import click
 
-from cube.cli.commands.volumes.data import explaining, volume_argument
+from cube.cli.commands.volumes.data import volume_argument
 from cube.cli.commands.volumes.progress import starting, wait_for
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command
@@ -17,6 +17,7 @@ from cube.cli.exits import FAILED, USAGE, CommandError
 from cube.cli.files import tar_streams
 from cube.cli.files.tar_streams import Piece, Unreadable, counted
 from cube.cli.output import note
+from cube.cli.refusals import explaining
 from cube.cli.waiting.progress import BAR_WIDTH
 from cube.client.client import Client
 from cube.client.errors import BadAnswer, ClientError

@@ -1,9 +1,7 @@
 """The `cube volume` commands that move, back up and restore the data in volumes."""
 
-import contextlib
 import datetime
 import math
-from collections.abc import Iterator
 
 import click
 
@@ -18,9 +16,9 @@ from cube.cli.commands.volumes.progress import (
 )
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command
-from cube.cli.errors import to_command_error
 from cube.cli.exits import FAILED, NOT_FOUND, USAGE, CommandError
 from cube.cli.output import age, note, out, print_json_result, table, until
+from cube.cli.refusals import explaining
 from cube.cli.waiting.progress import state_of
 from cube.client.clustertime import now
 from cube.client.errors import ApiProblem
@@ -39,18 +37,6 @@ volume_argument = click.argument("name", metavar="VOLUME")
 data_argument = click.argument("name", metavar="PROJECT|VOLUME")
 
 _SWITCHOVER = "the standby takes over, so nothing is copied unless a database has unlogged tables"
-
-
-@contextlib.contextmanager
-def explaining(what: str) -> Iterator[None]:
-    """Convert a rejected or failed request to a CommandError with the message `what`."""
-    try:
-        yield
-    except ApiProblem as problem:
-        error = to_command_error(problem)
-        if error is None or problem.code not in ("refused", "driver_failed", "node_unreachable"):
-            raise
-        raise CommandError(error.code, what, error.what, error.hint) from None
 
 
 @command("move", waits=True)

@@ -5,12 +5,13 @@ import contextlib
 import click
 
 from cube.cli.backup_time import utc_time
-from cube.cli.commands.volumes.data import data_argument, explaining, volume_argument
+from cube.cli.commands.volumes.data import data_argument, volume_argument
 from cube.cli.commands.volumes.progress import starting, wait_for
 from cube.cli.commands.volumes.salvage import abandoned_notes
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command
 from cube.cli.output import age, note, out, print_json_result
+from cube.cli.refusals import explaining
 from cube.client.errors import ApiProblem
 from cube.data.explain.failures import volumes_named
 

@@ -8,12 +8,13 @@ import click
 import msgspec
 
 from cube.cli.backup_time import utc_time
-from cube.cli.commands.volumes.data import data_argument, explaining
+from cube.cli.commands.volumes.data import data_argument
 from cube.cli.confirm import agrees, can_ask, confirm, yes_option
 from cube.cli.context import Settings, command
 from cube.cli.errors import to_command_error
 from cube.cli.exits import CommandError, clean
 from cube.cli.output import note, out, print_json_result
+from cube.cli.refusals import explaining
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
 from cube.model.storage.standbys import PARTIAL_PREFIX

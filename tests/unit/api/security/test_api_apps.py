@@ -24,7 +24,7 @@ CLOSED_TO_APPS = """GET /v1/nodes/{node}/compose-volumes, GET /v1/nodes/{node}/a
     GET /v1/volumes/{volume}/restore, GET /v1/volume-operations,
     GET /v1/volumes/{volume}/failover, POST /v1/nodes/{node}/drain/progress,
     GET /v1/volumes/{volume}/import, GET /v1/volumes/{volume}/undo,
-    GET /v1/volumes/{volume}/abandoned"""
+    GET /v1/volumes/{volume}/abandoned, GET /v1/volumes/{volume}/copies/{copy}"""
 
 
 def test_every_viewer_and_deployer_route_explicitly_allows_or_denies_app_tokens() -> None:
