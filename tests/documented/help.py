@@ -23,6 +23,8 @@ NOT_RUN = {
     "cube cluster rotate-ca": "needs a cluster with certificates",
     "cube raft snapshot restore": "starts a cluster of its own",
     "cube exec shop.web.0   ": "needs a terminal",
+    "cube exec --at": "needs a repository",
+    "cube cp --at": "needs a repository",
     "cube port-forward": "runs until it is interrupted, and has tests of its own",
     "cube login": "needs another host",
     "cube logs shop --requests": "needs a site",

@@ -80,7 +80,7 @@ def all_outputs(cluster: TestCluster) -> Iterator[tuple[str, bytes]]:
         "job": "app", "task": "app.g.0", "node": "n1", "deployment": "app", "service": "app.g.x",
         "name": "db", "path": "index.html", "token": "no-challenge",
         "reference": "1", "digest": f"sha256:{'a' * 64}", "upload": "none", "image": "none",
-        "volume": "none", "operation": "none",
+        "volume": "none", "operation": "none", "copy": "none",
     }  # fmt: skip
     paths = [
         re.sub(r"{(\w+)[^}]*}", lambda found: names[found[1]], route.path)
