@@ -1,6 +1,8 @@
 """Store the WAL of a node's databases in the repository, and restore them to a point in time."""
 
+import asyncio
 import contextlib
+import itertools
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from dataclasses import dataclass
 
@@ -23,7 +25,7 @@ from cube.postgres.core import archive, recovery, upgrades
 from cube.postgres.core.archive import Archive, Piece, Position
 from cube.postgres.databases import NodeDatabases
 from cube.volumes import backup_runners
-from cube.volumes.adapters.restic import WORK_TIMEOUT_S, Restic
+from cube.volumes.adapters.restic import RUN, WORK_TIMEOUT_S, Restic
 from cube.volumes.adapters.tool_shell import open_shell, output_of
 from cube.volumes.adapters.toolbox import SCRATCH, VOLUMES, Tool, ToolMount
 from cube.volumes.core.moves import backup_owner, copy_limit_s
@@ -34,9 +36,8 @@ from cube.volumes.moves import check_space
 from cube.volumes.operation_loop import RunningOperation
 
 UPLOAD_TIMEOUT_S = 3_600.0
-OPEN_TIMEOUT_S = (
-    15.0  # less than the API waits, so that it can tell a silent server from a slow one
-)
+# This is less than the API waits, so that it can tell a silent server from a slow one.
+OPEN_TIMEOUT_S = 15.0
 _DATA = f"{VOLUMES}/data"
 _WAL = f"{VOLUMES}/wal"
 # Ordinary pieces are staged in memory, so that they neither wear the disk nor need space on it.
@@ -56,11 +57,15 @@ require "$1"
 """
 _UPLOAD = f'cd {_WAL} 2>&1 && exec restic "$@" -- * 2>&1'
 # A snapshot could hold anything, including links. Each piece therefore gets an empty directory, and
-# only the regular files at its top are kept.
-_DOWNLOAD = f"""
+# only the regular files at its top are kept. A later piece's file replaces an earlier one's.
+_DOWNLOAD_LAST = f"""
 exec 2>&1
-restic "$@" && find {_WAL}/new -maxdepth 1 -type f -exec mv -f -t {_WAL} {{}} + && rm -r {_WAL}/new
+restic "$@" || exit
+for piece in {_WAL}/piece-*; do
+    find "$piece" -maxdepth 1 -type f -exec mv -f -t {_WAL} {{}} + && rm -r "$piece" || exit
+done
 """
+DOWNLOADS_MAX = 3  # at once; each restic process holds the repository's index in memory
 
 
 @dataclass
@@ -115,17 +120,12 @@ class NodeArchives:
         databases = self.databases
         name = request.volume
         at_ms = request.until_ms
-        is_uploaded = request.source != request.target or await self.loop.flush(name)
         owner_tag = _owner_tag(operation.state, request.source, name)
         # The user may have chosen a project's backup from before the volume was recreated.
         for backup in await restic.backups(request.snapshot_of(name)) if request.project else ():
             base = backup.snapshot
             owner_tag = archive.owner_tag(name, base.series[name], base.apps.get(name, ""))
-        found = await _read(self.repository(), owner_tag)
-        if (replay := archive.replay_to(found, at_ms)) is None:
-            is_pending = not is_uploaded and all(one.at_ms <= at_ms for one in found.pieces)
-            code = FailureCode.NOT_UPLOADED if is_pending else FailureCode.NOT_ARCHIVED
-            raise VolumeFailed(code, str(archive.last_covered_ms(found, at_ms) or ""))
+        replay = await self._find_replay(request, owner_tag)
         disk = databases.disk()
         record = await backup_runners.restore(operation, restic, disk, replay.base.snapshot)
         await check_space(disk, sum(one.end - one.start for one in replay.pieces))
@@ -142,6 +142,21 @@ class NodeArchives:
                 Tool(purpose=Purpose.REPLAY_WAL, argv=argv, mounts=mounts, image=image, user=owner)
             )
         return record
+
+    async def _find_replay(self, request: StartRestore, owner_tag: str) -> archive.Replay:
+        """Upload the newest WAL, unless a copy can do without it, and return what to replay."""
+        at_ms = request.until_ms
+        if request.as_name:
+            known = await _read(self.repository(), owner_tag)
+            if replay := archive.replay_to(known, at_ms):
+                return replay
+        is_uploaded = request.source != request.target or await self.loop.flush(request.volume)
+        found = await _read(self.repository(), owner_tag)
+        if replay := archive.replay_to(found, at_ms):
+            return replay
+        is_pending = not is_uploaded and all(one.at_ms <= at_ms for one in found.pieces)
+        code = FailureCode.NOT_UPLOADED if is_pending else FailureCode.NOT_ARCHIVED
+        raise VolumeFailed(code, str(archive.last_covered_ms(found, at_ms) or ""))
 
     async def _run(self, tool: Tool) -> str:
         result = await self.databases.toolbox().run(tool, timeout_s=WORK_TIMEOUT_S)
@@ -274,9 +289,19 @@ async def download(restic: Restic, pieces: Sequence[Piece], volume: str) -> None
     access = Tool(
         purpose=Purpose.DOWNLOAD_WAL, mounts=(ToolMount(volume, "wal", is_writable=True),)
     )
-    for piece in pieces:
-        arguments = "restore", "--no-lock", f"--target={_WAL}/new", "--", piece.snapshot
-        await restic.run(*arguments, access=access, script=_DOWNLOAD)
+
+    async def fetch(number: int, script: str = RUN) -> None:
+        target = f"--target={_WAL}/piece-{number:09d}"
+        arguments = "restore", "--no-lock", target, "--", pieces[number].snapshot
+        await restic.run(*arguments, access=access, script=script)
+
+    *earlier, last = range(len(pieces))
+    for numbers in itertools.batched(earlier, DOWNLOADS_MAX, strict=False):
+        # Let all of them end before a failure is raised, because the caller then deletes the volume.
+        for result in await asyncio.gather(*map(fetch, numbers), return_exceptions=True):
+            if isinstance(result, BaseException):
+                raise result
+    await fetch(last, _DOWNLOAD_LAST)
 
 
 async def list_backups(restic: Restic, names: str, id_: str) -> list[VolumeSnapshot]:

@@ -108,6 +108,29 @@ async def test_download_keeps_only_the_regular_files_of_a_piece(
     assert os.listdir(node.path(target)) == ["01"]
 
 
+async def test_download_keeps_the_last_version_of_each_file_of_many_pieces(
+    node: BackupRig, restic: Restic
+) -> None:
+    source, target = await node.new_volume(STAGING_PREFIX), await node.new_volume(STAGING_PREFIX)
+    access = Tool(purpose=Purpose.UPLOAD_WAL, mounts=(ToolMount(source, "wal"),))
+    count = wal_archives.DOWNLOADS_MAX + 2
+    for number in range(count):
+        (node.path(source) / f"{number}").write_text("whole")
+        (node.path(source) / f"{number + 1}").write_text("begun")
+        names = f"{number}", f"{number + 1}"
+        await restic.run("backup", *names, access=access, script='cd /volumes/wal && restic "$@"')
+    listed = []
+    await restic.list_snapshots(listed.append)
+    pieces = [PIECE._replace(snapshot=one.id) for one in sorted(listed, key=lambda one: one.time)]
+    await wal_archives.download(restic, pieces, target)
+    files = {path.name: path.read_text() for path in node.path(target).iterdir()}
+    assert files == {f"{number}": "whole" for number in range(count)} | {f"{count}": "begun"}
+
+    pieces[1] = PIECE._replace(snapshot="0" * 64)
+    with pytest.raises(VolumeFailed):
+        await wal_archives.download(restic, pieces, await node.new_volume(STAGING_PREFIX))
+
+
 async def test_jobs_image_cannot_label_its_helper_container_as_a_task(node: BackupRig) -> None:
     template = node.client.create_container(IMAGE, ["true"], labels={"cube.task": "victim"})
     image = node.client.commit(template["Id"])["Id"]

@@ -229,6 +229,18 @@ async def test_refusal_blames_a_failed_upload_only_for_times_after_the_archive(
     assert refused.value.failure.code is code
 
 
+@pytest.mark.parametrize(("as_name", "uploads"), [("copy", 0), ("", 1)])
+async def test_only_a_restore_in_place_uploads_wal_that_it_does_not_need(
+    as_name: str, uploads: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    archives = wal_archives.NodeArchives(Mock(), Mock())
+    monkeypatch.setattr(archives.loop, "flush", flush := AsyncMock(return_value=True))
+    monkeypatch.setattr(wal_archives, "_read", AsyncMock(return_value=HISTORY))
+    request = Mock(until_ms=399_000, source="a", target="a", as_name=as_name)
+    assert await archives._find_replay(request, "") == replay_to(HISTORY, 399_000)
+    assert flush.await_count == uploads
+
+
 @pytest.mark.parametrize(
     ("bases", "pieces", "now_s", "is_needed"),
     [
