@@ -166,7 +166,7 @@ class Site:
         for minute in range(1, minutes + 1):
             self._bank.sql("insert into notes values (now())" if has_commits else "select")
             time.sleep(max(0, began_s + 60 * minute - time.monotonic()))
-        return 100 * (busy_s() - before_s) / (time.monotonic() - began_s)
+        return round(100 * (busy_s() - before_s) / (time.monotonic() - began_s), 1)
 
 
 def busy_s() -> float:
@@ -222,7 +222,7 @@ def main(args: list[str]) -> dict[str, object]:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--wal-mib", type=int, default=1024)
-    parser.add_argument("--idle-minutes", type=int, default=5, help="of each CPU measurement")
+    parser.add_argument("--idle-minutes", type=int, default=3, help="of each CPU measurement")
     options = parser.parse_args(args)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the host is removed
     result: dict[str, object] = {}
@@ -235,6 +235,11 @@ def main(args: list[str]) -> dict[str, object]:
             bucket = stack.enter_context(counting_bucket(cluster.directory / "bucket", CLIENTS))
         site = Site(Bank(Team(cluster, cluster.directory / "bank")), bucket)
         site.deploy()
+        if minutes := options.idle_minutes:  # first, because Cube soon checks the repository
+            busy = site.cpu_percent(minutes, has_commits=True)
+            idle = site.cpu_percent(minutes, has_commits=False)
+            result["CPU with and without a commit a minute, % of a core"] = busy, idle
+            print(json.dumps(result))
         second = site.write_wal(options.wal_mib)
         empty = site.measure(second)
         result["empty"] = empty._asdict()
@@ -246,8 +251,4 @@ def main(args: list[str]) -> dict[str, object]:
             result[name] = row._asdict()
             failed += [f"{name}: {target}" for target in missed_targets(row, empty)]
             print(json.dumps(result))
-        if minutes := options.idle_minutes:
-            busy = site.cpu_percent(minutes, has_commits=True)
-            idle = site.cpu_percent(minutes, has_commits=False)
-            result["CPU for one commit a minute, % of a core"] = round(busy - idle, 1)
     return {"failed": failed, **result}
