@@ -1,7 +1,7 @@
 """Measure what a long history adds to the cost of a backup and a restore. Requires root.
 
     scripts/bench backups
-    scripts/bench backups --wal-mib 128 --idle-minutes 0
+    scripts/bench backups --wal-mib 128
 
 One host runs PostgreSQL and a service with files. Its bucket delays each request by 25 ms. The rows
 are measured with an empty history, and again after adding that of other projects: valid snapshots,
@@ -160,19 +160,6 @@ class Site:
         for directory in filter(Path.is_dir, cache.iterdir()):
             shutil.rmtree(directory)
 
-    def cpu_percent(self, minutes: int, *, has_commits: bool) -> float:
-        """Return the whole machine's load, with or without one commit a minute."""
-        began_s, before_s = time.monotonic(), busy_s()
-        for minute in range(1, minutes + 1):
-            self._bank.sql("insert into notes values (now())" if has_commits else "select")
-            time.sleep(max(0, began_s + 60 * minute - time.monotonic()))
-        return round(100 * (busy_s() - before_s) / (time.monotonic() - began_s), 1)
-
-
-def busy_s() -> float:
-    times = psutil.cpu_times()
-    return times.user + times.nice + times.system
-
 
 @contextlib.contextmanager
 def stopwatch() -> Iterator[list[float]]:
@@ -222,7 +209,6 @@ def main(args: list[str]) -> dict[str, object]:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--wal-mib", type=int, default=1024)
-    parser.add_argument("--idle-minutes", type=int, default=3, help="of each CPU measurement")
     options = parser.parse_args(args)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the host is removed
     result: dict[str, object] = {}
@@ -235,11 +221,6 @@ def main(args: list[str]) -> dict[str, object]:
             bucket = stack.enter_context(counting_bucket(cluster.directory / "bucket", CLIENTS))
         site = Site(Bank(Team(cluster, cluster.directory / "bank")), bucket)
         site.deploy()
-        if minutes := options.idle_minutes:  # first, because Cube soon checks the repository
-            busy = site.cpu_percent(minutes, has_commits=True)
-            idle = site.cpu_percent(minutes, has_commits=False)
-            result["CPU with and without a commit a minute, % of a core"] = busy, idle
-            print(json.dumps(result))
         second = site.write_wal(options.wal_mib)
         empty = site.measure(second)
         result["empty"] = empty._asdict()
