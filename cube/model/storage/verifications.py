@@ -66,7 +66,9 @@ class VerifyResult(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CopyChoice(msgspec.Struct, frozen=True, kw_only=True):
-    """What a user wants in a test copy. Without any of the first three, it gets the newest backup.
+    """The data, service and lifetime that a user has chosen for a test copy.
+
+    The data is the newest backup, unless `at_ms`, `snapshot` or `set_aside` is set.
 
     With a `service`, the copy opens as soon as that runs, and its data is not checked. It stays open
     for `keep_ms`, and then until the last command in it has ended.

@@ -190,7 +190,7 @@ def is_locked(text: str) -> bool:
 
 
 def is_cache_fault(line: str) -> bool:
-    """Return True if a damaged cache, or a full disk below it, can explain the line."""
+    """Return True if this error of restic may be due to a damaged cache or its full disk."""
     is_race = line.startswith("error clearing")  # two processes have removed the same old file
     return not is_race and _CACHE_FAULT.search(line) is not None
 

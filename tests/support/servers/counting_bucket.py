@@ -27,7 +27,7 @@ _NO_KEY = (
 
 
 class Bucket:
-    """The tests' side of a running server. `directory` holds the files of the repository."""
+    """A handle on a running server, whose repository is in `directory`."""
 
     def __init__(self, home: Path, host: str, port: int) -> None:
         self.address = f"s3:http://{host}:{port}/backups"

@@ -34,7 +34,7 @@ class History:
         self._files: list[Path] = []
 
     def remove(self) -> None:
-        """Delete all that this writer has added."""
+        """Delete the files that this object has added to the repository."""
         for path in reversed(self._files):
             path.unlink()
 
