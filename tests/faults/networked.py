@@ -315,5 +315,8 @@ def empty_hosts(count: int, *, has_disks: bool = False, **more: str) -> Iterator
         cluster = Networked(directory, HostsWithEngines(count, has_disks=has_disks), environment)
         try:
             yield cluster
+        except AssertionError as error:
+            error.add_note(cluster.logs())
+            raise
         finally:
             cluster.close()

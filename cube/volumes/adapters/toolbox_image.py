@@ -219,7 +219,8 @@ def _import_image(client: Client, image: ToolsImage, roots: Collection[str]) -> 
 
 
 def _write_archive(archive: io.BufferedRandom, files: Mapping[str, Path]) -> None:
-    with tarfile.open(fileobj=archive, mode="w") as tar:
+    # containerd's store spends many seconds compressing a plain archive, but keeps a gzip as it is.
+    with tarfile.open(fileobj=archive, mode="w:gz", compresslevel=0) as tar:
         first_names: dict[Path, str] = {}
         for name, path in files.items():
             entry = tarfile.TarInfo(name)

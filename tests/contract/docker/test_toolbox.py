@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+import docker
 import pytest
 
 from cube.drivers.docker.engine.engine import Engine
@@ -254,6 +255,20 @@ async def test_deleted_image_is_imported_again_and_replaces_earlier_versions(
     rig.client.remove_image(name)
     assert await toolbox.image() == name
     assert [image["RepoTags"] for image in rig.client.images("cube-tools")] == [[name]]
+
+
+async def test_engine_does_not_have_to_compress_the_image(rig: DockerRig, toolbox: Toolbox) -> None:
+    rig.client.remove_image(await toolbox.image())
+    send = docker.APIClient.import_image_from_data
+    heads = []
+
+    def note_head(client, archive, *args, **options):
+        heads.append(os.pread(archive.fileno(), 2, 0))
+        return send(client, archive, *args, **options)
+
+    with mock.patch.object(docker.APIClient, "import_image_from_data", note_head):
+        await toolbox.image()
+    assert heads == [b"\x1f\x8b"]  # RFC 1952
 
 
 async def test_agents_that_share_an_engine_import_the_image_once(
