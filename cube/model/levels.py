@@ -96,6 +96,7 @@ SINCE: dict[str, int] = {
     "JobVersion.level": 9,
     "OpenTestCopy": 9,
     "PasswordStatus": 9,
+    "RecordArchive.is_idle": 9,
     "RecordCommits": 9,
     "RecordServer": 9,
     "RecordUnchanged": 9,
@@ -114,6 +115,7 @@ SINCE: dict[str, int] = {
     "Verification.chosen": 9,
     "Volume.image": 9,
     "Volume.rotated": 9,
+    "VolumeData.idle_since_ms": 9,
 }
 # Files that earlier releases accept set these fields, so a lower level drops them instead of refusing.
 _DROPPED = {

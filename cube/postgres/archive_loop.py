@@ -15,6 +15,7 @@ from cube.data.recovery.volume_options import WAL_UPLOAD_MS, archives_wal
 from cube.data.volumes.sets import set_of
 from cube.model.cluster import ClusterState
 from cube.model.errors import VolumeFailed
+from cube.model.levels import LEVEL_0_8
 from cube.model.storage.operations import BackupRecord, FailureCode, VolumeFailure
 from cube.model.storage.streams import RecordArchive
 from cube.postgres.core.archive import (
@@ -122,14 +123,18 @@ class ArchiveLoop:
         if self._failures[name] >= FAILURES_MAX:
             await self._record(name, error.failure)
 
-    async def on_up_to_date(self, name: str) -> None:
+    async def on_up_to_date(self, name: str, *, is_idle: bool) -> None:
         del self._failures[name]
-        await self._record(name, None)
+        await self._record(name, None, is_idle=is_idle and self.node.state.level >= LEVEL_0_8)
 
-    async def _record(self, name: str, failure: VolumeFailure | None) -> None:
-        known = self.node.state.storage.data_of(self.node.id, name).archive_failure
-        if (known and known.code) != (failure and failure.code):
-            body = RecordArchive(node_id=self.node.id, name=name, failure=failure)
+    async def _record(
+        self, name: str, failure: VolumeFailure | None, *, is_idle: bool = False
+    ) -> None:
+        data = self.node.state.storage.data_of(self.node.id, name)
+        known = data.archive_failure
+        has_news = (known and known.code) != (failure and failure.code)
+        if has_news or is_idle != bool(data.idle_since_ms):
+            body = RecordArchive(node_id=self.node.id, name=name, failure=failure, is_idle=is_idle)
             await self.node.is_accepted(body)
 
     def _wanted(self, state: ClusterState) -> dict[str, object]:
@@ -183,6 +188,7 @@ class _Archiver:
         self._archive: Archive | None = None
         self._uploaded: Position | None = None
         self._uploading = asyncio.Lock()
+        self._active_at_ms = loop.node.clock.monotonic_ms()  # when a user's commit was last seen
         self._last_base_ms = -BASE_MS_MIN
         self._backup: BackupRecord | None = None  # the last one before the previous upload
 
@@ -205,7 +211,8 @@ class _Archiver:
                 elif position is not None:
                     await self._ensure_base(position)
                 if position is not None or not self._is_on:
-                    await self._loop.on_up_to_date(self._name)
+                    is_quiet = clock.monotonic_ms() >= self._active_at_ms + IDLE_MS
+                    await self._loop.on_up_to_date(self._name, is_idle=self._is_on and is_quiet)
             except VolumeFailed as error:
                 await self._loop.on_failed(self._name, error)
             await asyncio.sleep(pause_s)
@@ -218,12 +225,9 @@ class _Archiver:
             if is_forced or backup != self._backup:
                 self._archive = None
                 is_forced = True
-            last = self._uploaded
-            unless = ""
-            if last and not is_forced and self._loop.node.clock.now_ms() < last.at_ms + IDLE_MS:
-                unless = last.activity
-            position = await self._store.position(unless) if self._is_on else None
-            if position is not None and position.activity != unless:
+            uploaded = self._uploaded.activity if self._uploaded else ""
+            position = await self._position(is_forced=is_forced) if self._is_on else None
+            if position is not None and position.activity != uploaded:
                 archive = self._archive or await self._store.read()
                 piece, files = next_piece(archive, self._timeline, position)
                 await self._store.upload(piece, files)
@@ -232,6 +236,19 @@ class _Archiver:
                 self._backup = backup
                 _log.debug("wal_archived volume=%s files=%d", self._name, len(files))
             return position
+
+    async def _position(self, *, is_forced: bool) -> Position | None:
+        """Return the server's position, after a commit of Cube's own if an upload is due."""
+        clock = self._loop.node.clock
+        last = self._uploaded
+        position = await self._store.position(last.activity if last else "")
+        if position is None:
+            return None
+        if last is None or position.activity != last.activity:
+            self._active_at_ms = clock.monotonic_ms()
+        elif is_forced or clock.now_ms() >= last.at_ms + IDLE_MS:
+            return await self._store.position("")
+        return position
 
     async def _tidy(self) -> None:
         archive = await self._read()

@@ -468,7 +468,7 @@ def volume_bodies() -> st.SearchStrategy[c.Body]:
         st.builds(sb.AcknowledgeFailover, OPERATIONS),
         st.builds(sb.RecordSalvage, NODES, VOLUMES, st.integers(-1, 2), st.booleans()),
         st.builds(streams.RecordStream, id=OPERATIONS, step=st.sampled_from(streams.StreamStep)),
-        st.builds(streams.RecordArchive, node_id=NODES, name=VOLUMES),
+        st.builds(streams.RecordArchive, node_id=NODES, name=VOLUMES, is_idle=st.booleans()),
         st.builds(
             streams.RecordCommits,
             node_id=NODES,

@@ -271,6 +271,7 @@ class VolumeData(Copy, frozen=True, kw_only=True):
     - `timeline`: an id of the database's history, which changes when a restore, import or undo
       replaces the data. It is empty if the volume has had neither a stream nor a WAL archive.
     - `archive_failure`: why the database's WAL is not being uploaded, or None.
+    - `idle_since_ms`: a time after which the archived database has had no commit, or 0.
     - `databases`: the data directories that the node last found in the Docker volume.
     """
 
@@ -292,6 +293,7 @@ class VolumeData(Copy, frozen=True, kw_only=True):
     emptied_at_ms: int = 0
     is_suspicious: bool = False
     databases: tuple[DataDirectory, ...] = ()
+    idle_since_ms: int = 0
 
     @property
     def state(self) -> DataState:

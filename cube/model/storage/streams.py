@@ -143,7 +143,7 @@ class StartStandbyTask(msgspec.Struct, frozen=True, kw_only=True, tag="stream_ta
 
 
 class RecordArchive(msgspec.Struct, frozen=True, kw_only=True, tag="stream_archive"):
-    """A primary's command to set VolumeData.archive_failure.
+    """A primary's command to set VolumeData.archive_failure and VolumeData.idle_since_ms.
 
     For a database that has neither a stream nor a timeline, it is the verdict on the server.
     """
@@ -151,6 +151,7 @@ class RecordArchive(msgspec.Struct, frozen=True, kw_only=True, tag="stream_archi
     node_id: NodeId
     name: str
     failure: VolumeFailure | None = None
+    is_idle: bool = False
 
 
 class RecordCommits(msgspec.Struct, frozen=True, kw_only=True, tag="stream_commits"):

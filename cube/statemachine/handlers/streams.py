@@ -96,7 +96,8 @@ def _record_archive(draft: Draft, body: RecordArchive) -> Outcome:
             data = replace(data, timeline=f"{draft.index}")
         elif projects.refuse_database(draft, volume_set, failure):
             failure = None  # it is now backed up with the project's other data
-    put_data(draft, replace(data, archive_failure=failure))
+    idle_since_ms = (data.idle_since_ms or draft.now_ms) if body.is_idle else 0
+    put_data(draft, replace(data, archive_failure=failure, idle_since_ms=idle_since_ms))
     return Done()
 
 

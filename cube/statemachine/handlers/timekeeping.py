@@ -78,7 +78,13 @@ STAMPS: dict[type, tuple[str, ...]] = {
     Task: ("created_at_ms", "health_at_ms", "started_at_ms", "finished_at_ms", "state_at_ms"),
     TokenRecord: ("created_at_ms", "used_at_ms"),
     Volume: ("created_at_ms",),
-    VolumeData: ("backup_tried_at_ms", "missing_since_ms", "contents_at_ms", "emptied_at_ms"),
+    VolumeData: (
+        "backup_tried_at_ms",
+        "missing_since_ms",
+        "contents_at_ms",
+        "emptied_at_ms",
+        "idle_since_ms",
+    ),
     VolumeOperation: ("started_at_ms", "step_at_ms"),
     VolumeSettings: ("resumed_at_ms",),
 }

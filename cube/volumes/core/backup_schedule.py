@@ -101,9 +101,14 @@ def _needs_hourly_backup(state: ClusterState, volume_set: VolumeSet) -> bool:
     if backup_node(state, volume_set, state.now_ms) == node_id:
         return False
     has_changed = any(backup and backup.at_ms < standby.copy.changed_at_ms for backup in backups)
-    return has_changed or any(
-        is_replayable(state, found) for found in scheduled_with(state, volume_set)[1]
-    )
+    oldest_ms = min(backup.at_ms for backup in backups if backup)
+    return has_changed or _may_have_commits(state, scheduled_with(state, volume_set)[1], oldest_ms)
+
+
+def _may_have_commits(state: ClusterState, sets: Sequence[VolumeSet], since_ms: int) -> bool:
+    """Return True unless every archived database among the sets has been idle since this time."""
+    databases = (state.storage.data_of(*found.key) for found in sets if is_replayable(state, found))
+    return any(not 0 < data.idle_since_ms <= since_ms for data in databases)
 
 
 def comparable_backups(state: ClusterState, due: VolumeSet, now_ms: int) -> dict[str, BackupRecord]:
@@ -115,7 +120,7 @@ def comparable_backups(state: ClusterState, due: VolumeSet, now_ms: int) -> dict
     if state.level < LEVEL_0_8 or not (is_single_host(state) and has_hourly_backups(state, due)):
         return {}
     sets = scheduled_with(state, due)[1] or [due]
-    if any(is_replayable(state, found) or found.node_id != due.node_id for found in sets):
+    if any(found.node_id != due.node_id for found in sets):
         return {}
     backups = {}
     for found in (found for found in sets if has_hourly_backups(state, found)):
@@ -125,7 +130,8 @@ def comparable_backups(state: ClusterState, due: VolumeSet, now_ms: int) -> dict
             if not data.backup or data.backup_failures or now_ms >= data.backup.at_ms + interval_ms:
                 return {}
             backups[name] = data.backup
-    return backups
+    oldest_ms = min(backup.at_ms for backup in backups.values())
+    return {} if _may_have_commits(state, sets, oldest_ms) else backups
 
 
 def next_backup(state: ClusterState, node_id: NodeId, now_ms: int) -> VolumeSet | None:

@@ -108,11 +108,30 @@ def test_changed_project_is_backed_up_after_an_hour() -> None:
     assert hourly_commands(Verifying(), 2, has_changed=True) == ["StartBackup"]
 
 
-def test_unchanged_files_are_backed_up_hourly_if_the_project_has_an_archived_database() -> None:
-    cluster = Verifying(SERVICES)
-    cluster.do(RecordArchive(node_id=cluster.node("a"), name="shop_tables"))
-    uploads = set_or_alone(cluster.state, cluster.node("a"), "shop_uploads")
-    assert comparable_backups(cluster.state, uploads, cluster.now_ms + HOUR_MS) == {}
+@pytest.mark.parametrize("nodes", ["a", "abc"])
+@pytest.mark.parametrize(
+    ("idle_since_backup_ms", "is_skipped"), [(None, False), (1, False), (0, True), (-1, True)]
+)
+def test_unchanged_files_are_backed_up_hourly_only_after_a_commit(
+    nodes: str, idle_since_backup_ms: int | None, is_skipped: bool
+) -> None:
+    cluster = Verifying(SERVICES, nodes)
+    cluster.fill_standbys()
+    [db], [web] = cluster.tasks_of("db"), cluster.tasks_of("web")
+    cluster.do(RecordArchive(node_id=db.node_id, name="shop_tables"))
+    storage = cluster.state.storage
+    files = storage.data_of(web.node_id, "shop_uploads")
+    backup = replace(files.backup, at_ms=cluster.now_ms)
+    idle_since_ms = 0 if idle_since_backup_ms is None else backup.at_ms + idle_since_backup_ms
+    data = {
+        key: replace(one, idle_since_ms=idle_since_ms, backup=backup)
+        for key, one in storage.data.items()
+    }
+    state = replace(cluster.state, storage=replace(storage, data=data))
+    uploads = set_or_alone(state, web.node_id, "shop_uploads")
+    in_an_hour_ms = backup.at_ms + HOUR_MS
+    is_due = due_at_ms(state, uploads) <= in_an_hour_ms
+    assert (not is_due or bool(comparable_backups(state, uploads, in_an_hour_ms))) == is_skipped
 
 
 def test_look_at_the_files_does_not_vouch_for_another_backup() -> None:

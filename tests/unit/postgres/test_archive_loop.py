@@ -172,6 +172,25 @@ async def test_piece_reaches_back_to_a_backup_that_was_running_during_the_previo
 
 
 @virtual
+async def test_database_counts_as_idle_despite_cubes_own_commits_until_a_user_commits() -> None:
+    cluster = Streaming()
+    async with archiving(cluster) as store:
+        await asyncio.sleep(3600)
+        assert not data_on(cluster, "a").idle_since_ms
+        store.is_busy = False
+        await asyncio.sleep(1200)
+        idle = data_on(cluster, "a")
+        own_commits = store.commits
+        await store.flush(idle.name)
+        await asyncio.sleep(3600)
+        assert store.commits > own_commits + 1
+        assert data_on(cluster, "a").idle_since_ms == idle.idle_since_ms > 0
+        store.commits += 1
+        await asyncio.sleep(61)
+        assert not data_on(cluster, "a").idle_since_ms
+
+
+@virtual
 async def test_failing_uploads_need_attention_until_one_succeeds() -> None:
     cluster = Streaming()
     async with archiving(cluster) as store:
