@@ -149,11 +149,10 @@ class _Run:
 
     async def _keep_open(self, until_ms: int) -> None:
         """Wait until this time, and for the commands in the copy, unless someone removes it."""
-        with contextlib.suppress(VolumeFailed):
-            while self._node.clock.now_ms() < until_ms or self._loop.is_in_use(self._test.copy_id):
-                self._job(self._project)
-                self._job(self._test.copy)
-                await asyncio.sleep(POLL_S)
+        while self._node.clock.now_ms() < until_ms or self._loop.is_in_use(self._test.copy_id):
+            if not all(map(self._node.state.job_named, (self._project, self._test.copy))):
+                return
+            await asyncio.sleep(POLL_S)
 
     async def _start_and_check(self) -> VerifyResult:
         state = self._node.state

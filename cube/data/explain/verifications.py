@@ -112,9 +112,15 @@ def summarize_tests(state: ClusterState, job: Job, now_ms: int) -> str:
         parts.append("a restore test is running")
     elif tests.skipped and (failure := describe_test_failure(state, job.name, tests.skipped)):
         parts.append(f"{'not tested since' if decided else 'restore not tested'}: {failure.why}")
-    if copies := [test.copy for test in tests.unfinished if test.choice]:
+    if copies := [_copy_with_time(test, now_ms) for test in tests.unfinished if test.choice]:
         parts.append(f"temporarily copied as {listed(copies, NAMES_SHOWN_MAX)}")
     return "; ".join(parts)
+
+
+def _copy_with_time(test: RestoreTest, now_ms: int) -> str:
+    left_ms = test.kept_until_ms - now_ms
+    is_kept = test.opened_at_ms and left_ms > 0
+    return f"{test.copy} for another {_in_seconds(left_ms)}" if is_kept else test.copy
 
 
 def _in_seconds(duration_ms: int) -> str:

@@ -106,6 +106,11 @@ class RestoreTest(msgspec.Struct, frozen=True, kw_only=True):
         return JobId(self.copy)
 
     @property
+    def kept_until_ms(self) -> int:
+        """Return when an open copy is deleted, unless a command runs in it."""
+        return self.opened_at_ms + (self.choice.keep_ms if self.choice else 0)
+
+    @property
     def service(self) -> str:
         """Return the group for which the copy is made, or "" if it is for the whole project."""
         return self.choice.service if self.choice else ""

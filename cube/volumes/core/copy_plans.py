@@ -11,6 +11,7 @@ from cube.data.recovery.isolated_specs import runs_alone
 from cube.data.recovery.project_backups import is_replayable, project_records
 from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.errors import VolumeFailed
+from cube.model.job import JobSpec
 from cube.model.storage.operations import FailureCode, OperationStep, SetAsideCopy
 from cube.model.storage.requests import (
     OperationKind,
@@ -56,12 +57,12 @@ class _Data(NamedTuple):
     sources: list[Source]
 
 
-def needed_volumes(state: ClusterState, job: Job, service: str) -> set[str]:
-    """Return the project's volumes that a copy for this service gets."""
-    records = project_records(state, job.name)
-    if not runs_alone(job.spec, service):
+def needed_volumes(state: ClusterState, spec: JobSpec, service: str) -> set[str]:
+    """Return the project's volumes that a copy of this version needs for this service."""
+    records = project_records(state, spec.name)
+    if not runs_alone(spec, service):
         return {record.name for record in records}
-    mounted = volumes_of(job.spec.groups[service])
+    mounted = volumes_of(spec.groups[service])
     return {record.name for record in records if record.name in mounted or record.group == service}
 
 
@@ -69,8 +70,23 @@ def plan_restore(
     state: ClusterState, job: Job, test: RestoreTest, snapshots: Sequence[VolumeSnapshot]
 ) -> Restore:
     """Choose the data as `cube volume restore` would. Raise VolumeFailed if it is incomplete."""
+    names = needed_volumes(state, job.spec, test.service)
+    while True:
+        restore = _plan_volumes(state, job, test, snapshots, names)
+        needed = needed_volumes(state, restore.version.spec, test.service)
+        if needed <= names:
+            return restore
+        names |= needed  # the version that ran then had more to start
+
+
+def _plan_volumes(
+    state: ClusterState,
+    job: Job,
+    test: RestoreTest,
+    snapshots: Sequence[VolumeSnapshot],
+    names: set[str],
+) -> Restore:
     choice = test.choice or CopyChoice()
-    names = needed_volumes(state, job, choice.service)
     everything = list(sources_of(state, job.name, with_corrected_times(state, snapshots)))
     sources = [one for one in everything if not names.isdisjoint(one.volume_set.names)]
     if choice.set_aside:

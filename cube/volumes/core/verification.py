@@ -53,7 +53,7 @@ def request_for(
     A standby's node is best, because it has the images and does not serve the project. But for a
     chosen time, a database's own node is, because only that can upload the latest WAL.
     """
-    names = needed_volumes(state, job, choice.service if choice else "")
+    names = needed_volumes(state, job.spec, choice.service if choice else "")
     sets = [found for found in project_sets(state, job.name) if not names.isdisjoint(found.names)]
     is_timed = bool(choice and choice.at_ms) and all(is_replayable(state, found) for found in sets)
     homes = {found.node_id for found in sets}

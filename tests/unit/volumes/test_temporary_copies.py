@@ -31,7 +31,7 @@ from cube.volumes.core import copy_plans, verification
 from tests.fakes.served import served
 from tests.support.api.auth import SECRET
 from tests.support.command_line import cube
-from tests.support.compose_cluster import ComposeCluster, service
+from tests.support.compose_cluster import LINE, ComposeCluster, service
 from tests.support.volume_operations import advance, data_on, start
 from tests.support.volumes import project_backups
 from tests.support.volumes.project_backups import DB, FILES, Shop
@@ -140,6 +140,20 @@ def test_only_a_database_runs_without_the_rest(name: str, database: dict, expect
     assert set(isolated(spec, COPY, cluster.node("a"), name).groups) == expected
 
 
+def test_database_gets_the_volumes_of_the_services_that_it_needed_at_the_time() -> None:
+    volumes = {"db": {}, "uploads": {}}
+    cluster = Verifying({"db": MARIADB | {"depends_on": ["web"]}, "web": WEB}, volumes=volumes)
+    [files] = cluster.backups
+    both = files.series | {"shop_db": files.series["shop_uploads"]}
+    cluster.backups = [replace(files, series=both)]
+    cluster.now_ms += 60_000
+    cluster.deploy({"db": MARIADB, "web": WEB}, volumes=volumes, **LINE)
+    test = begin(cluster, service="db")
+    restore = copy_plans.plan_restore(cluster.state, cluster.shop, test, cluster.backups)
+    assert restore.version.version == 1
+    assert {name for part in restore.command.parts for name in part.names} == set(both)
+
+
 def test_set_aside_data_is_copied_on_its_own_node_and_stays_set_aside() -> None:
     cluster = Verifying(nodes="abc")
     cluster.fill_standbys()
@@ -164,10 +178,14 @@ def test_set_aside_data_is_copied_on_its_own_node_and_stays_set_aside() -> None:
 
 def test_chosen_copy_neither_delays_a_test_nor_changes_its_verdict() -> None:
     cluster = Verifying()
-    test = begin(cluster, keep_ms=1)
+    test = begin(cluster, keep_ms=3_600_000)
     cluster.begin()
     cluster.end()
     assert test.copy in summarize_tests(cluster.state, cluster.shop, cluster.now_ms)
+    cluster.do(OpenTestCopy("shop", test.id, VerifyResult()))
+    [(_, opened)] = cluster.state.storage.running_tests()
+    summary = summarize_tests(cluster.state, cluster.shop, opened.opened_at_ms + 600_000)
+    assert f"{test.copy} for another 50m" in summary
     damaged = VerifyResult(failure=VolumeFailure(FailureCode.DAMAGED))
     assert cluster.do(EndVerification("shop", test.id, damaged)) == Done()
     assert not cluster.state.storage.verification_of("shop").has_failed
@@ -253,6 +271,20 @@ async def test_open_copy_is_kept_until(end: str, monkeypatch: pytest.MonkeyPatch
             node.cluster.now_ms += 31_000
         elif end != "the command":
             node.cluster.do(c.DeleteJob("shop" if end == "shop" else node.test.copy))
+
+
+async def test_stopped_copy_keeps_its_data_and_can_start_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(verify_loop, "POLL_S", 0)
+    node = Keeping()
+    async with node.running() as task, asyncio.timeout(10):
+        node.cluster.do(c.StopJob(node.test.copy))
+        await node.poll_twice()
+        assert not task.done()
+        node.cluster.do(c.StartJob(node.test.copy))
+        assert not node.state.jobs[node.test.copy_id].stopped
+        node.cluster.now_ms += 61_000
 
 
 @pytest.mark.parametrize(

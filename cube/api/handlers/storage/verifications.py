@@ -150,7 +150,7 @@ def _set_aside(state: ClusterState, job: Job, body: CopyBody) -> SetAsideCopy:
     hint = f"cube volume history {job.name}"
     if (aside := find_set_aside(state, body.set_aside, "")) is None:
         raise Problem("not_found", f"no data was set aside as {shown(body.set_aside)}", hint=hint)
-    if aside.name not in needed_volumes(state, job, body.service):
+    if aside.name not in needed_volumes(state, job.spec, body.service):
         user = f"{job.name}/{body.service}" if body.service else job.name
         raise Problem("refused", f"{user} does not use volume {aside.name}", hint=hint)
     return aside

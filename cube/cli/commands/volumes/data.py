@@ -280,7 +280,7 @@ def volume_undo(settings: Settings, name: str, yes: bool) -> None:
             operation = settings.client.undo_replacement(plan)
     wait_for(settings, operation, plan.tasks + plan.other_tasks)
     settings.report.done(f"reverted to {what}")
-    note(f"reverted to {what} on {plan.target}. next: cube volume ls")
+    note(f"reverted to {what} on {plan.target}, and set the other data aside. next: cube volume ls")
 
 
 @command("cancel")
