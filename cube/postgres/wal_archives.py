@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import itertools
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from dataclasses import dataclass
 
@@ -25,9 +24,9 @@ from cube.postgres.core import archive, recovery, upgrades
 from cube.postgres.core.archive import Archive, Piece, Position
 from cube.postgres.databases import NodeDatabases
 from cube.volumes import backup_runners
-from cube.volumes.adapters.restic import RUN, WORK_TIMEOUT_S, Restic
+from cube.volumes.adapters.restic import WORK_TIMEOUT_S, Restic
 from cube.volumes.adapters.tool_shell import open_shell, output_of
-from cube.volumes.adapters.toolbox import SCRATCH, VOLUMES, Tool, ToolMount
+from cube.volumes.adapters.toolbox import MEMORY_BYTES, SCRATCH, VOLUMES, Tool, ToolMount
 from cube.volumes.core.moves import backup_owner, copy_limit_s
 from cube.volumes.core.restic_listing import ListedSnapshot
 from cube.volumes.core.restic_output import BackupList
@@ -56,16 +55,24 @@ done
 require "$1"
 """
 _UPLOAD = f'cd {_WAL} 2>&1 && exec restic "$@" -- * 2>&1'
-# A snapshot could hold anything, including links. Each piece therefore gets an empty directory, and
-# only the regular files at its top are kept. A later piece's file replaces an earlier one's.
-_DOWNLOAD_LAST = f"""
+DOWNLOADS_MAX = 3  # at once; each restic process holds the repository's index in memory
+# Restore the piece $0, which is NUMBER-SNAPSHOT, unless an earlier attempt has. 255 stops xargs.
+_FETCH = f"""
 exec 2>&1
-restic "$@" || exit
+[ ! -e "{_WAL}/piece-$0" ] || exit 0
+part={_WAL}/part-$0
+rm -rf "$part" && restic "$@" --target="$part" -- "${{0#*-}}" && mv "$part" "{_WAL}/piece-$0" || exit 255
+"""
+# The input has a line for each piece. A snapshot could hold anything, including links. Each piece
+# therefore gets an empty directory, and only the regular files at its top are kept. A later piece's
+# file replaces an earlier one's. GOMAXPROCS keeps the threads within the container's limit.
+_DOWNLOAD = f"""
+exec 2>&1
+GOMAXPROCS=8 xargs -P {DOWNLOADS_MAX} -I LINE sh -c '{_FETCH}' LINE "$@" 2>/dev/null || exit
 for piece in {_WAL}/piece-*; do
     find "$piece" -maxdepth 1 -type f -exec mv -f -t {_WAL} {{}} + && rm -r "$piece" || exit
 done
 """
-DOWNLOADS_MAX = 3  # at once; each restic process holds the repository's index in memory
 
 
 @dataclass
@@ -127,13 +134,20 @@ class NodeArchives:
             owner_tag = archive.owner_tag(name, base.series[name], base.apps.get(name, ""))
         replay = await self._find_replay(request, owner_tag)
         disk = databases.disk()
-        record = await backup_runners.restore(operation, restic, disk, replay.base.snapshot)
-        await check_space(disk, sum(one.end - one.start for one in replay.pieces))
+        wal_bytes = sum(one.end - one.start for one in replay.pieces)
+        await check_space(disk, wal_bytes)
         data = ToolMount(engine_name(written_names(request)[0], request.id), "data", True)
-        image = await self._image_for(operation, name, data)
-        owner, _, directory = (await self._search(recovery.LOCATE, data)).partition(" ")
         async with databases.staging().empty() as volume:
-            await download(restic, replay.pieces, volume)
+            downloading = asyncio.create_task(download(restic, replay.pieces, volume))
+            try:
+                snapshot = replay.base.snapshot
+                record = await backup_runners.restore(operation, restic, disk, snapshot, wal_bytes)
+                image = await self._image_for(operation, name, data)
+                owner, _, directory = (await self._search(recovery.LOCATE, data)).partition(" ")
+                await downloading
+            finally:
+                downloading.cancel()
+                await asyncio.gather(downloading, return_exceptions=True)
             target = str(replay.pieces[-1].timeline), recovery.target_time(at_ms)
             argv = "sh", "-c", recovery.RECOVER, "sh", directory, _WAL, *target
             mounts = data, ToolMount(volume, "wal")
@@ -287,21 +301,12 @@ class _Store:
 async def download(restic: Restic, pieces: Sequence[Piece], volume: str) -> None:
     """Put the pieces' files into an empty staging volume."""
     access = Tool(
-        purpose=Purpose.DOWNLOAD_WAL, mounts=(ToolMount(volume, "wal", is_writable=True),)
+        purpose=Purpose.DOWNLOAD_WAL,
+        mounts=(ToolMount(volume, "wal", is_writable=True),),
+        memory_bytes=DOWNLOADS_MAX * MEMORY_BYTES,
     )
-
-    async def fetch(number: int, script: str = RUN) -> None:
-        target = f"--target={_WAL}/piece-{number:09d}"
-        arguments = "restore", "--no-lock", target, "--", pieces[number].snapshot
-        await restic.run(*arguments, access=access, script=script)
-
-    *earlier, last = range(len(pieces))
-    for numbers in itertools.batched(earlier, DOWNLOADS_MAX, strict=False):
-        # Let all of them end before a failure is raised, because the caller then deletes the volume.
-        for result in await asyncio.gather(*map(fetch, numbers), return_exceptions=True):
-            if isinstance(result, BaseException):
-                raise result
-    await fetch(last, _DOWNLOAD_LAST)
+    lines = "".join(f"{number:09d}-{piece.snapshot}\n" for number, piece in enumerate(pieces))
+    await restic.run("restore", "--no-lock", access=access, stdin=lines.encode(), script=_DOWNLOAD)
 
 
 async def list_backups(restic: Restic, names: str, id_: str) -> list[VolumeSnapshot]:

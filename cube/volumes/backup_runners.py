@@ -164,10 +164,11 @@ async def restore(
     repository: BackupRepository,
     disk: VolumeDisk,
     id_: str = "",
+    other_bytes: int = 0,
 ) -> BackupRecord | None:
     """Restore the snapshot `id_`, or the operation's, into new Docker volumes.
 
-    Return the record of the oldest snapshot that was read.
+    Return the record of the oldest snapshot that was read. The caller needs room for `other_bytes`.
     """
     request = operation.request
     ids = {name: id_ or request.snapshot_of(name) for name in request.names}
@@ -178,7 +179,8 @@ async def restore(
         if missing := [name for name in names if not found or name not in found[0].sizes]:
             raise VolumeFailed(FailureCode.NO_DATA, missing[0])
         backups.append((found[0], names))
-    await check_space(disk, sum(backup.sizes[name] for backup, names in backups for name in names))
+    size_bytes = sum(backup.sizes[name] for backup, names in backups for name in names)
+    await check_space(disk, size_bytes + other_bytes)
     existing = await disk.names()
     copies = {}
     for name, written in zip(request.names, written_names(request), strict=True):

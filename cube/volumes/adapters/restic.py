@@ -127,10 +127,10 @@ class Restic:
         self._locks = locks
         self._cache = cache
 
-    async def identify(self, timeout_s: float = 0) -> str:
+    async def identify(self, timeout_s: float = OPEN_TIMEOUT_S) -> str:
         """Open the repository and return its id, or "" if nothing is initialised at its address."""
         try:
-            config = await self._read_config(timeout_s or OPEN_TIMEOUT_S)
+            config = await self._read_config(timeout_s)
         except _ResticFailed as error:
             if not error.is_missing:
                 raise
@@ -181,7 +181,10 @@ class Restic:
         return found.oldest_first()
 
     async def open_and_list(
-        self, on_snapshot: Callable[[ListedSnapshot], None], id_: str = "", timeout_s: float = 0
+        self,
+        on_snapshot: Callable[[ListedSnapshot], None],
+        id_: str = "",
+        timeout_s: float = OPEN_TIMEOUT_S,
     ) -> bool:
         """Run `identify` and `list_snapshots` at once. Return False if there is no repository.
 

@@ -325,11 +325,13 @@ class Repository:
             self._tools.volumes[engine_name] = dataclasses.replace(stored)
             self._world.ledger.on_restored(self._tools.volumes[engine_name])
 
-    async def run(self, command: str, *arguments: str, access: Tool, **_: object) -> None:
+    async def run(
+        self, command: str, *arguments: str, access: Tool, stdin: bytes = b"", **_: object
+    ) -> None:
         """Upload or download a piece of WAL, which here has all the WAL before it too."""
         volumes = {"wal": access.mounts[0].engine_name}
         if command == "restore":
-            await self.restore(arguments[-1], volumes, None)
+            await self.restore(stdin.decode().split()[-1], volumes, None)
         else:
             tags = [one.removeprefix("--tag=") for one in arguments if one.startswith("--tag=")]
             await self._store(volumes, tags, self._tools.host.clock.now_ms())
