@@ -1,20 +1,26 @@
 """Measure what a long history adds to the cost of a backup and a restore. Requires root.
 
     scripts/bench backups
-    scripts/bench backups --wal-mib 128
+    scripts/bench backups --only history --wal-mib 128
 
 One host runs PostgreSQL and a service with files. Its bucket delays each request by 25 ms. The rows
 are measured with an empty history, and again after adding that of other projects: valid snapshots,
 and the packs of a week of WAL, as on the day before a prune and in the minute before a merge of the
 index. A row that misses its target counts as failed.
+
+`cpu` is the cost of archiving one commit a minute. `pgbackrest` restores the same WAL with Debian's
+package of that name. Cube uses the first restic in PATH.
 """
 
 import argparse
+import compileall
 import contextlib
 import json
 import os
 import shutil
 import signal
+import statistics
+import subprocess
 import sys
 import threading
 import time
@@ -23,12 +29,15 @@ from pathlib import Path
 from typing import NamedTuple
 
 import psutil
+from benches import _pgbackrest
+from benches._everyday.loads import busy_s
 
 from cube.cli.exits import TIMED_OUT
 from cube.model.storage.operations import STAGING_PREFIX
 from cube.volumes.core.backup_schedule import INDEX_FILES_MIN
 from tests.application.base_images import POSTGRES, import_image
 from tests.application.team import Team
+from tests.e2e.harness import ROOT
 from tests.faults.data.postgres import VOLUME, Bank, finished_second
 from tests.faults.networked import empty_hosts
 from tests.faults.networks import CLIENTS
@@ -40,6 +49,11 @@ DELAY_S = 0.025
 SNAPSHOTS_PER_PROJECT = 255  # what the default retention keeps
 MINUTES_PER_WEEK = 7 * 24 * 60
 MEMORY_POLL_S = 0.02
+LISTINGS = 5
+CPU_MINUTES = 5
+UPLOAD_S = 5  # more than one upload of WAL takes
+CPU_PERCENT_MAX = 1.5
+PARTS = "history", "cpu", "pgbackrest"
 # Each call writes about 64 MiB of WAL, and leaves the database as small as it was.
 WAL_BATCH_MIB = 64
 WRITE_WAL = (
@@ -74,6 +88,7 @@ class Row(NamedTuple):
     history_s: float
     restore_s: float
     restore_without_cache_s: float
+    rebuild_s: float  # the cluster's state, and then the restore without a cache
 
 
 EMPTY = Size(0, 0)
@@ -101,6 +116,18 @@ class Site:
         self._cube("run", "--yes", "compose.yaml")
         self._bank.sql("create table notes (at timestamptz)")
         self._bank.wait("the database is backed up", lambda: self._bank.volume().get("backup"))
+
+    def archive_cpu_percent(self) -> float:
+        """Commit, and return what the next upload adds to the machine's CPU time in its minute."""
+        snapshots = self._bucket.directory / "snapshots"
+        self._bank.sql("insert into notes values (now())")
+        before = set(snapshots.iterdir())
+        used_s = [busy_in_a_second() for _ in range(UPLOAD_S)]
+        while set(snapshots.iterdir()) <= before:
+            used_s.append(busy_in_a_second())
+        used_s.append(busy_in_a_second())  # the containers are removed
+        added_s = sum(used_s[-UPLOAD_S:]) - UPLOAD_S * statistics.median(used_s)
+        return round(100 * added_s / 60, 2)
 
     def write_wal(self, size_mib: int) -> str:
         """Write this much WAL, and return a second after it that has been uploaded."""
@@ -132,17 +159,39 @@ class Site:
 
     def measure(self, second: str) -> Row:
         self._bucket.delay(0)
+        self._postpone_checks()
         self._back_up()  # a real host's cache has grown with the history
         self._cube("volume", "history", "bank")
         self._bucket.delay(DELAY_S)
         with self._bucket.counting() as requests, peak_of_restic() as peaks:
             self._back_up()
-        with stopwatch() as history_s:
-            self._cube("volume", "history", "bank")
+        history_s = statistics.median(self._list() for _ in range(LISTINGS))
         restore_s = self._restore(second)
         self._drop_cache()
         cold_s = self._restore(second)
-        return Row(requests.total(), max(peaks) >> 20, history_s[0], restore_s, cold_s)
+        rebuild_s = round(self._restore_state() + cold_s, 2)
+        return Row(requests.total(), max(peaks) >> 20, history_s, restore_s, cold_s, rebuild_s)
+
+    def _list(self) -> float:
+        with stopwatch() as took_s:
+            self._cube("volume", "history", "bank")
+        return took_s[0]
+
+    def _postpone_checks(self) -> None:
+        """Restart the agent, which then leaves the index and the weekly check for ten minutes."""
+        cluster = self._bank.team.cluster
+        (agent,) = cluster.agents
+        agent.kill()
+        cluster.wait_ready(cluster.start(agent))
+
+    def _restore_state(self) -> float:
+        checkout = self._bank.team.checkout
+        (checkout / "credentials").write_text(CREDENTIALS)
+        source = "--repository", self._bucket.address, "--credentials-file", "credentials"
+        target = "--data-dir", str(checkout / f"new{self._restores}"), "--insecure"
+        with stopwatch() as took_s:
+            self._cube("cluster", "restore", *source, *target, RESTIC_PASSWORD=PASSWORD)
+        return took_s[0]
 
     def _back_up(self) -> None:
         self._cube("exec", "bank/web", "--", "sh", "-c", f"echo {os.urandom(8).hex()} >/files/x")
@@ -159,6 +208,12 @@ class Site:
         (cache,) = volumes.glob(f"{STAGING_PREFIX}*-cache-*/_data")
         for directory in filter(Path.is_dir, cache.iterdir()):
             shutil.rmtree(directory)
+
+
+def busy_in_a_second() -> float:
+    before_s = busy_s()
+    time.sleep(1)
+    return busy_s() - before_s
 
 
 @contextlib.contextmanager
@@ -198,8 +253,44 @@ def missed_targets(row: Row, empty: Row) -> list[str]:
         history_s=2,
         restore_s=1.25 * empty.restore_s,
         restore_without_cache_s=empty.restore_without_cache_s + 60,
+        rebuild_s=empty.rebuild_s + 60,
     )
     return [name for name in Row._fields if getattr(row, name) > getattr(limits, name)]
+
+
+@contextlib.contextmanager
+def new_site() -> Iterator[Site]:
+    with contextlib.ExitStack() as stack:
+        cluster = stack.enter_context(empty_hosts(1))
+        cluster.form(1)
+        with cluster.network.outside():
+            bucket = stack.enter_context(counting_bucket(cluster.directory / "bucket", CLIENTS))
+        site = Site(Bank(Team(cluster, cluster.directory / "bank")), bucket)
+        site.deploy()
+        yield site
+
+
+def measure_history(wal_mib: int, failed: list[str]) -> dict[str, object]:
+    with new_site() as site:
+        second = site.write_wal(wal_mib)
+        empty = site.measure(second)
+        rows: dict[str, object] = {"empty": empty._asdict()}
+        for size in SIZES:
+            print(json.dumps(rows))
+            site.grow_to(size)
+            row = site.measure(second)
+            name = f"{size.projects} projects, {size.databases} databases"
+            rows[name] = row._asdict()
+            failed += [f"{name}: {target}" for target in missed_targets(row, empty)]
+    return rows
+
+
+def measure_cpu(failed: list[str]) -> dict[str, object]:
+    with new_site() as site:
+        minutes = [site.archive_cpu_percent() for _ in range(CPU_MINUTES)]
+    if statistics.median(minutes) > CPU_PERCENT_MAX:
+        failed.append("cpu")
+    return {"archiving, % of a core in each minute": minutes}
 
 
 def main(args: list[str]) -> dict[str, object]:
@@ -209,27 +300,19 @@ def main(args: list[str]) -> dict[str, object]:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--wal-mib", type=int, default=1024)
+    parser.add_argument("--only", nargs="+", choices=PARTS, default=PARTS)
     options = parser.parse_args(args)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the host is removed
-    result: dict[str, object] = {}
-    failed = []
-    with contextlib.ExitStack() as stack:
-        stack.enter_context(contextlib.redirect_stdout(sys.stderr))
-        cluster = stack.enter_context(empty_hosts(1))
-        cluster.form(1)
-        with cluster.network.outside():
-            bucket = stack.enter_context(counting_bucket(cluster.directory / "bucket", CLIENTS))
-        site = Site(Bank(Team(cluster, cluster.directory / "bank")), bucket)
-        site.deploy()
-        second = site.write_wal(options.wal_mib)
-        empty = site.measure(second)
-        result["empty"] = empty._asdict()
-        print(json.dumps(result))
-        for size in SIZES:
-            site.grow_to(size)
-            row = site.measure(second)
-            name = f"{size.projects} projects, {size.databases} databases"
-            result[name] = row._asdict()
-            failed += [f"{name}: {target}" for target in missed_targets(row, empty)]
-            print(json.dumps(result))
+    compileall.compile_dir(ROOT / "cube", quiet=1)  # as an installation does
+    version = subprocess.check_output(["restic", "version"], text=True).split()[1]
+    result: dict[str, object] = {"restic": version}
+    failed: list[str] = []
+    with contextlib.redirect_stdout(sys.stderr):
+        if "pgbackrest" in options.only:
+            statements = [WRITE_WAL] * max(1, options.wal_mib // WAL_BATCH_MIB)
+            result["pgBackRest: restore_s"] = _pgbackrest.time_restores(statements, DELAY_S)
+        if "history" in options.only:
+            result |= measure_history(options.wal_mib, failed)
+        if "cpu" in options.only:
+            result |= measure_cpu(failed)
     return {"failed": failed, **result}

@@ -94,15 +94,15 @@ def _run_outside(lab: Lab, script: str) -> str:
         return run("unshare", "-m", "sh", "-ec", f"{resolve}; {script}")
 
 
-def _busy_s() -> float:
+def busy_s() -> float:
     """Return a counter of all cores' busy time. Linux samples busy time, but measures idle time."""
     return sum(time.monotonic() - cpu.idle - cpu.iowait for cpu in psutil.cpu_times(percpu=True))
 
 
 def _sample(trial: Trial, label: str, load: Callable[[], str]) -> None:
-    before_s = _busy_s()
+    before_s = busy_s()
     output = load()
-    cpu_s = _busy_s() - before_s
+    cpu_s = busy_s() - before_s
     [count] = map(int, re.findall(r"(\d+) requests in", output))
     [rate] = map(float, re.findall(r"Requests/sec: +(\S+)", output))
     assert not re.search("Non-2xx|Socket errors| 0 requests", output), output

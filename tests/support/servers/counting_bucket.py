@@ -1,4 +1,4 @@
-"""An S3 server with just enough for restic, which counts its requests and can delay its answers.
+"""An S3 server with just enough for restic and pgBackRest, which counts and delays requests.
 
 It checks no signature. Like S3, it lists at most 1,000 keys in one answer.
 """
@@ -11,6 +11,7 @@ import hashlib
 import json
 import os
 import socket
+import ssl
 import subprocess
 import sys
 import tempfile
@@ -32,6 +33,7 @@ class Bucket:
     def __init__(self, home: Path, host: str, port: int) -> None:
         self.address = f"s3:http://{host}:{port}/backups"
         self.directory = home / "backups"
+        self.port = port
         self._home = home
 
     def delay(self, seconds: float) -> None:
@@ -49,9 +51,14 @@ class Bucket:
 
 
 @contextlib.contextmanager
-def counting_bucket(home: Path, host: str = "127.0.0.1") -> Iterator[Bucket]:
-    """Run the server in a process of its own, with its files in the new directory `home`."""
+def counting_bucket(home: Path, host: str = "127.0.0.1", pem: bytes = b"") -> Iterator[Bucket]:
+    """Run the server in a process of its own, with its files in the new directory `home`.
+
+    With `pem`, which holds a certificate and its key, the server speaks TLS.
+    """
     (home / "backups").mkdir(parents=True)
+    if pem:
+        (home / "tls.pem").write_bytes(pem)
     (home / "requests").touch()
     with socket.create_server((host, 0)) as listener:
         bucket = Bucket(home, host, listener.getsockname()[1])
@@ -120,23 +127,46 @@ class _Server:
         prefix = request.query.get("prefix", "")
         after = request.query.get("continuation-token", "")
         if not after:
-            found = (top / name for top, _, names in (self._root / prefix).walk() for name in names)
-            self._keys[prefix] = sorted(str(path)[len(str(self._root)) + 1 :] for path in found)
+            self._keys[prefix] = self._find(prefix, request.query.get("delimiter", ""))
         first = bisect.bisect(self._keys[prefix], after)
         page = self._keys[prefix][first : first + PAGE_KEYS]
         text = "<ListBucketResult><Name>backups</Name>"
-        if first + PAGE_KEYS < len(self._keys[prefix]):
-            text += "<IsTruncated>true</IsTruncated>"
+        is_truncated = first + PAGE_KEYS < len(self._keys[prefix])
+        text += f"<IsTruncated>{json.dumps(is_truncated)}</IsTruncated>"
+        if is_truncated:
             text += f"<NextContinuationToken>{page[-1]}</NextContinuationToken>"
         for key in page:
             with contextlib.suppress(FileNotFoundError):
-                size = (self._root / key).stat().st_size
-                text += f"<Contents><Key>{key}</Key><Size>{size}</Size></Contents>"
+                text += self._entry(key)
         return web.Response(text=text + "</ListBucketResult>")
+
+    def _find(self, prefix: str, delimiter: str) -> list[str]:
+        """Return the keys with this prefix. The only delimiter that works is a slash."""
+        folder = prefix[: prefix.rfind("/") + 1]
+        keys = []
+        for top, directories, files in (self._root / folder).walk():
+            parent = f"{top}/".removeprefix(f"{self._root}/")
+            keys += (parent + name for name in files)
+            if delimiter:
+                keys += (f"{parent}{name}/" for name in directories)
+                break
+        return sorted(key for key in keys if key.startswith(prefix))
+
+    def _entry(self, key: str) -> str:
+        if key.endswith("/"):
+            return f"<CommonPrefixes><Prefix>{key}</Prefix></CommonPrefixes>"
+        size = os.stat(f"{self._root}/{key}").st_size
+        modified = "<LastModified>2027-01-01T00:00:00.000Z</LastModified>"
+        return f"<Contents><Key>{key}</Key><Size>{size}</Size>{modified}</Contents>"
 
 
 if __name__ == "__main__":
     directory, descriptor = json.loads(sys.argv[1])
     application = web.Application(client_max_size=1 << 30)
     application.router.add_route("*", "/backups{key:.*}", _Server(Path(directory)).answer)
-    web.run_app(application, sock=socket.socket(fileno=descriptor), print=None, access_log=None)
+    tls = None
+    if (pem_file := Path(directory, "tls.pem")).exists():
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        tls.load_cert_chain(pem_file)
+    listener = socket.socket(fileno=descriptor)
+    web.run_app(application, sock=listener, ssl_context=tls, print=None, access_log=None)

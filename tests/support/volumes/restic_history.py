@@ -31,12 +31,6 @@ class History:
         self._mac_k, self._mac_r = (base64.b64decode(key["mac"][part]) for part in "kr")
         self._directory = directory
         self._packs: list[dict[str, object]] = []
-        self._files: list[Path] = []
-
-    def remove(self) -> None:
-        """Delete the files that this object has added to the repository."""
-        for path in reversed(self._files):
-            path.unlink()
 
     def add_project(self, hours: int) -> None:
         """Add the hourly backups of a volume with a random name."""
@@ -80,5 +74,4 @@ class History:
         folder = self._directory / kind / (name[:2] if kind == "data" else "")
         folder.mkdir(parents=True, exist_ok=True)
         (folder / name).write_bytes(data)
-        self._files.append(folder / name)
         return name
