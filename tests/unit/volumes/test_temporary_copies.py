@@ -31,7 +31,7 @@ from cube.volumes.core import copy_plans, verification
 from tests.fakes.served import served
 from tests.support.api.auth import SECRET
 from tests.support.command_line import cube
-from tests.support.compose_cluster import LINE, ComposeCluster, service
+from tests.support.compose_cluster import ComposeCluster, service
 from tests.support.volume_operations import advance, data_on, start
 from tests.support.volumes import project_backups
 from tests.support.volumes.project_backups import DB, FILES, Shop
@@ -141,17 +141,20 @@ def test_only_a_database_runs_without_the_rest(name: str, database: dict, expect
 
 
 def test_database_gets_the_volumes_of_the_services_that_it_needed_at_the_time() -> None:
-    volumes = {"db": {}, "uploads": {}}
-    cluster = Verifying({"db": MARIADB | {"depends_on": ["web"]}, "web": WEB}, volumes=volumes)
+    top = {"volumes": {"db": {}, "uploads": {}}, "x-cube": {}}
+    cluster = Verifying({"db": MARIADB | {"depends_on": ["web"]}, "web": WEB}, **top)
     [files] = cluster.backups
-    both = files.series | {"shop_db": files.series["shop_uploads"]}
-    cluster.backups = [replace(files, series=both)]
+    series = {"shop_db": files.series["shop_uploads"]}
+    cluster.backups.append(replace(files, id="d" * 64, series=series))
     cluster.now_ms += 60_000
-    cluster.deploy({"db": MARIADB, "web": WEB}, volumes=volumes, **LINE)
+    cluster.deploy({"db": MARIADB, "web": WEB}, **top)
     test = begin(cluster, service="db")
     restore = copy_plans.plan_restore(cluster.state, cluster.shop, test, cluster.backups)
     assert restore.version.version == 1
-    assert {name for part in restore.command.parts for name in part.names} == set(both)
+    assert {name for part in restore.command.parts for name in part.names} == {
+        "shop_db",
+        "shop_uploads",
+    }
 
 
 def test_set_aside_data_is_copied_on_its_own_node_and_stays_set_aside() -> None:
