@@ -331,7 +331,7 @@ class Repository:
         """Upload or download a piece of WAL, which here has all the WAL before it too."""
         volumes = {"wal": access.mounts[0].engine_name}
         if command == "restore":
-            await self.restore(stdin.decode().split()[-1], volumes, None)
+            await self.restore(stdin.decode().split()[-1].partition("-")[2], volumes, None)
         else:
             tags = [one.removeprefix("--tag=") for one in arguments if one.startswith("--tag=")]
             await self._store(volumes, tags, self._tools.host.clock.now_ms())
