@@ -34,3 +34,10 @@ class BackgroundTasks:
             task.cancel()
         if self._tasks:
             await asyncio.wait(self._tasks)
+
+
+async def cancel_all(*tasks: asyncio.Future[Any]) -> None:
+    """Cancel the tasks and wait for them to finish. Their exceptions are discarded."""
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)

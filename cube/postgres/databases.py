@@ -54,6 +54,7 @@ class Connection(NamedTuple):
     """A running server. `path` is its data directory in the volume, and `owner` is `UID:GID`."""
 
     primary: PsqlPrimary
+    attempt: tuple[TaskId, int]
     owner: str
     path: str
     beside: str  # see Database
@@ -200,17 +201,23 @@ class NodeDatabases:
             yield copy
 
     @contextlib.asynccontextmanager
-    async def connect(self, name: str) -> AsyncIterator[Connection | None]:
+    async def connect(
+        self, name: str, earlier: Connection | None = None
+    ) -> AsyncIterator[Connection | None]:
         """Yield a connection to the volume's server, or None if it is not running yet.
 
-        Raise VolumeFailed if the server is not suitable for backups.
+        Raise VolumeFailed if the server is not suitable for backups. `earlier` is a closed
+        connection, whose look at the server's files need not be repeated.
         """
         state = self.node.state
         if (task := database_task(state, self.node.id, name)) is None:
             yield None
             return
         mounted_at = mount_point(state, task, name)
+        attempt = task.id, task.attempt
         primary = self._primary(task, mounted_at)
+        if earlier is not None and earlier.attempt == attempt:
+            primary = earlier.primary
         try:
             server = await primary.inspect() if await primary.open(is_exclusive=False) else None
             if server is None or server.is_standby:
@@ -219,7 +226,7 @@ class NodeDatabases:
                 raise VolumeFailed(failure.code, failure.detail)
             else:
                 path = path_in_volume(server.directory, mounted_at) or ""
-                yield Connection(primary, server.owner, path, server.beside)
+                yield Connection(primary, attempt, server.owner, path, server.beside)
         finally:
             await primary.close()
 

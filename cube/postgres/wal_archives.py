@@ -7,6 +7,11 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
+from cube.asyncutil.background_tasks import cancel_all
+from cube.asyncutil.lingering import Lingering
+from cube.asyncutil.timeouts import within
+from cube.cluster.state_feed import until
+from cube.data.protection.standby_tasks import database_task
 from cube.data.specs.plan import asks_for_stream
 from cube.data.volumes.sets import jobs_of_set, set_or_alone
 from cube.model.cluster import ClusterState, Job
@@ -19,13 +24,13 @@ from cube.model.storage.volumes import written_by
 from cube.model.units import whole_number
 from cube.ports.volumes import VolumeSnapshot, WalSpan
 from cube.postgres.adapters.wal import commit_marker, wal_position
-from cube.postgres.archive_loop import ArchiveLoop
+from cube.postgres.archive_loop import UPLOAD_S, ArchiveLoop
 from cube.postgres.core import archive, recovery, upgrades
 from cube.postgres.core.archive import Archive, Piece, Position
-from cube.postgres.databases import NodeDatabases
+from cube.postgres.databases import Connection, NodeDatabases
 from cube.volumes import backup_runners
 from cube.volumes.adapters.restic import WORK_TIMEOUT_S, Restic
-from cube.volumes.adapters.tool_shell import open_shell, output_of
+from cube.volumes.adapters.tool_shell import ToolShell, open_shell, output_of
 from cube.volumes.adapters.toolbox import MEMORY_BYTES, SCRATCH, VOLUMES, Tool, ToolMount
 from cube.volumes.core.moves import backup_owner, copy_limit_s
 from cube.volumes.core.restic_listing import ListedSnapshot
@@ -41,10 +46,13 @@ _DATA = f"{VOLUMES}/data"
 _WAL = f"{VOLUMES}/wal"
 # Ordinary pieces are staged in memory, so that they neither wear the disk nor need space on it.
 MEMORY_BYTES_MAX = 2 * archive.PIECE_BYTES
+# A new container costs half as much processor time as an upload, so a busy database keeps its copier.
+LINGER_S = 2.5 * UPLOAD_S
+_CLEAR = f"rm -f {_WAL}/*"
 # Copy up to $2 bytes of each of the files $3... in the directory $1. Only their contents leave the
 # task's volume. The server reuses its oldest file first, so that must still exist afterwards.
 _STAGE = f"""
-rm -f {_WAL}/* && cd "$1" || exit
+{_CLEAR} && cd "$1" || exit
 bytes_max=$2
 shift 2
 require() {{ [ -e "$1" ] || {{ echo 'the server has already removed the WAL' >&2; exit 1; }}; }}
@@ -54,7 +62,8 @@ for name; do
 done
 require "$1"
 """
-_UPLOAD = f'cd {_WAL} 2>&1 && exec restic "$@" -- * 2>&1'
+# More threads only add processor time to an upload of this size.
+_UPLOAD = f'cd {_WAL} 2>&1 && GOMAXPROCS=1 exec restic "$@" -- * 2>&1'
 DOWNLOADS_MAX = 3  # at once; each restic process holds the repository's index in memory
 # Restore the piece $0, which is NUMBER-SNAPSHOT, unless an earlier attempt has. 255 stops xargs.
 _FETCH = f"""
@@ -97,7 +106,8 @@ class NodeArchives:
             argv = "sync", "-f", SCRATCH
             flush = Tool(purpose=Purpose.FLUSH_OPTIONS, argv=argv, has_scratch=True)
             await self.databases.toolbox().run(flush, timeout_s=UPLOAD_TIMEOUT_S)
-            yield _Store(self, name, memory)
+            async with contextlib.aclosing(_Store(self, name, memory)) as store:
+                yield store
 
     async def _start_backup(self, name: str) -> bool:
         node_id = self.databases.node.id
@@ -146,8 +156,7 @@ class NodeArchives:
                 owner, _, directory = (await self._search(recovery.LOCATE, data)).partition(" ")
                 await downloading
             finally:
-                downloading.cancel()
-                await asyncio.gather(downloading, return_exceptions=True)
+                await cancel_all(downloading)
             target = str(replay.pieces[-1].timeline), recovery.target_time(at_ms)
             argv = "sh", "-c", recovery.RECOVER, "sh", directory, _WAL, *target
             mounts = data, ToolMount(volume, "wal")
@@ -238,18 +247,24 @@ class _Store:
         self._memory = memory  # a Docker volume
         self._databases = databases = archives.databases
         self._volume = databases.node.state.storage.data_of(databases.node.id, name).engine_name
-        self._path = ""  # of the data directory in the volume
+        self._connection: Connection | None = None  # the last one, which is closed
         self._segment_bytes = 0
+        self._copier = Lingering(
+            lambda: self._open_copier(memory), lambda shell: shell.is_open(), self._linger
+        )
+
+    async def aclose(self) -> None:
+        await self._copier.aclose()
 
     @property
     def _owner_tag(self) -> str:
         return _owner_tag(self._databases.node.state, self._databases.node.id, self._name)
 
     async def position(self, unless: str) -> Position | None:
-        async with self._databases.connect(self._name) as connection:
+        async with self._databases.connect(self._name, self._connection) as connection:
             if connection is None:
                 return None
-            self._path = connection.path
+            self._connection = connection
             psql = connection.primary.psql
             position = await wal_position(psql)
             self._segment_bytes = position.segment_bytes
@@ -281,18 +296,35 @@ class _Store:
     @contextlib.asynccontextmanager
     async def _staged(self, files: Sequence[str]) -> AsyncIterator[str]:
         """Yield a Docker volume with copies of these files in pg_wal, which no task can change."""
+        assert self._connection is not None, "position() must succeed first"
         databases = self._databases
         size_bytes = len(files) * self._segment_bytes
         async with contextlib.AsyncExitStack() as stack:
-            volume = self._memory
             if size_bytes > MEMORY_BYTES_MAX:
                 await check_space(databases.disk(), size_bytes)
                 volume = await stack.enter_async_context(databases.staging().empty())
-            mounts = ToolMount(self._volume, "data"), ToolMount(volume, "wal", is_writable=True)
-            async with open_shell(databases.toolbox(), Purpose.STAGE_WAL, mounts, ()) as shell:
-                arguments = f"{_DATA}/{self._path}/pg_wal", str(self._segment_bytes), *files
-                output_of(await shell.run(_STAGE, *arguments, timeout_s=copy_limit_s(size_bytes)))
-                yield volume  # the shell keeps a volume in memory mounted
+                shell = await stack.enter_async_context(self._open_copier(volume))
+            else:
+                volume = self._memory
+                shell = await stack.enter_async_context(self._copier.use())
+            limit_s = copy_limit_s(size_bytes)
+            arguments = f"{_DATA}/{self._connection.path}/pg_wal", str(self._segment_bytes), *files
+            output_of(await shell.run(_STAGE, *arguments, timeout_s=limit_s))
+            yield volume  # the shell keeps a volume in memory mounted
+            await shell.run(_CLEAR, timeout_s=limit_s)
+
+    def _open_copier(self, volume: str) -> contextlib.AbstractAsyncContextManager[ToolShell]:
+        mounts = ToolMount(self._volume, "data"), ToolMount(volume, "wal", is_writable=True)
+        return open_shell(self._databases.toolbox(), Purpose.STAGE_WAL, mounts, ())
+
+    async def _linger(self) -> None:
+        """Wait for the next upload. The copier must not keep a stopped server's volume in use."""
+        node = self._databases.node
+
+        def has_stopped(state: ClusterState) -> bool:
+            return database_task(state, node.id, self._name) is None
+
+        await within(LINGER_S, until(node.states, has_stopped))
 
     async def forget(self, snapshots: Sequence[str]) -> None:
         await self._repository().forget(snapshots)

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
+from cube.asyncutil.background_tasks import cancel_all
 from cube.asyncutil.loop_supervisor import LoopSupervisor
 from cube.cluster.state_feed import until
 from cube.data.protection.failovers import is_gone
@@ -111,9 +112,7 @@ class VerifyLoop:
         except VolumeFailed as error:
             result = VerifyResult(failure=error.failure, service=run.service)
         finally:
-            for step in steps:
-                step.cancel()
-            await asyncio.gather(*steps, return_exceptions=True)
+            await cancel_all(*steps)
         end = EndVerification(project, test.id, replace(result, backup_at_ms=run.at_ms))
         while await self.node.try_to_propose(end) is None:  # noqa: ASYNC110
             await asyncio.sleep(POLL_S)

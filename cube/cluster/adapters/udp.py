@@ -13,6 +13,7 @@ import logging
 import socket
 from collections.abc import Awaitable, Callable
 
+from cube.asyncutil.background_tasks import cancel_all
 from cube.host.accepting import Acceptor
 from cube.host.descriptors import is_reserved
 from cube.model.errors import BadPacket, CubeError, Unavailable
@@ -96,9 +97,7 @@ class UdpDatagrams:
         if self._acceptor is not None:
             self._acceptor.close()
         tasks = [*self._answering, *self._lookups.values()]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(*tasks)
 
     def send(self, address: str, data: bytes) -> None:
         transport = self._transport

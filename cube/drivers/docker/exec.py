@@ -22,6 +22,7 @@ import docker.errors
 import msgspec
 import psutil
 
+from cube.asyncutil.background_tasks import cancel_all
 from cube.drivers.docker import containers
 from cube.drivers.docker.engine.connection import STREAM_ERRORS, open_stream
 from cube.drivers.docker.engine.engine import Client, Engine, describe
@@ -135,8 +136,7 @@ async def _run_with_deadline(engine: Engine, prepared: Prepared, timeout_ms: int
         await kill_exec(engine, prepared)
         return result
     finally:
-        running.cancel()
-        await asyncio.gather(running, return_exceptions=True)
+        await cancel_all(running)
 
 
 async def _is_paused(engine: Engine, prepared: Prepared) -> bool:

@@ -10,6 +10,7 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
+from cube.asyncutil.background_tasks import cancel_all
 from cube.drivers.process import cgroups, orders
 from cube.drivers.process.accounts import Accounts
 from cube.drivers.process.attempts import DISK_EXCEEDED, Attempts, Identity, group_name
@@ -183,9 +184,7 @@ class ProcessDriver:
         self._watches.clear()
         self._memory_limits.clear()
         tasks = [*self._settling, *self._watcher_tasks]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(*tasks)
         await self._fork_server.close()
 
     async def fingerprint(self) -> DriverInfo:

@@ -4,6 +4,7 @@ import asyncio
 import os
 import signal
 
+from cube.asyncutil.background_tasks import cancel_all
 from cube.drivers.process.processes import ProcessWatch, drain_pipe, read_pipe
 from cube.drivers.process.spawning import spawn
 from cube.drivers.process.supervisor import BOOTSTRAP
@@ -37,8 +38,7 @@ async def run_exec(order: bytes, timeout_ms: int, label: str) -> ExecResult:
             # the process has not been reaped yet, so its pid cannot have been reused
             os.killpg(pid, signal.SIGKILL)
             await asyncio.shield(watch.over.wait())
-        reading.cancel()
-        await asyncio.gather(reading, return_exceptions=True)
+        await cancel_all(reading)
         drain_pipe(read_fd, output, OUTPUT_BYTES)
         os.close(read_fd)
     return ExecResult(watch.exit_code if is_in_time else None, bytes(output))

@@ -81,6 +81,8 @@ where case when name = parts[level + 1] then false
 
 # The image's entrypoint runs a temporary server without TCP, which must be left alone.
 LOGIN = f"""{INTERRUPTIBLE}
+# Debian's own psql is a Perl script, which takes five times as long to start.
+server=$(command -v postgres) && PATH=${{server%/*}}:$PATH
 command -v psql >/dev/null || {{ echo 'the image has no psql' >&2; exit 1; }}
 [ -n "$PGDATA" ] || {{ echo 'the image does not set PGDATA' >&2; exit 1; }}
 {{ read -r _; read -r _; read -r _; read -r PGPORT; read -r PGHOST; read -r tcp; read -r _

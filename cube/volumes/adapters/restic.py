@@ -7,6 +7,7 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 
+from cube.asyncutil.background_tasks import cancel_all
 from cube.host import entropy
 from cube.model.errors import Unavailable, VolumeFailed
 from cube.model.storage.operations import CLAIM_MS, FailureCode
@@ -197,8 +198,7 @@ class Restic:
             await listing
             return True
         finally:
-            listing.cancel()
-            await asyncio.gather(listing, return_exceptions=True)
+            await cancel_all(listing)
 
     async def _list(self, snapshot: str) -> list[StoredBackup]:
         found = output.BackupList(keeps_sizes=bool(snapshot))

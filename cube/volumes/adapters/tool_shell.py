@@ -7,6 +7,7 @@ processor time than most of these scripts do.
 import asyncio
 import contextlib
 import shlex
+import socket
 from collections.abc import AsyncIterator
 
 from cube.drivers.docker.engine.frames import Frames
@@ -39,6 +40,14 @@ class ToolShell:
     def __init__(self, tool: AttachedTool) -> None:
         self.tool = tool
         self._frames = Frames()
+
+    def is_open(self) -> bool:
+        """Return False if the container has ended. A shell prints nothing between its scripts."""
+        try:
+            self.tool.socket.recv(1, socket.MSG_PEEK)
+        except OSError as error:
+            return isinstance(error, BlockingIOError)
+        return False
 
     async def run(self, script: str, *arguments: str, timeout_s: float) -> ToolResult:
         """Run a script, which must not print null bytes. A non-zero exit code is not an error."""

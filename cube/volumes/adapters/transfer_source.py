@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 
+from cube.asyncutil.background_tasks import cancel_all
 from cube.asyncutil.timeouts import within
 from cube.asyncutil.turns import Turns
 from cube.cluster.state_feed import States, until
@@ -228,7 +229,5 @@ async def _first_of(*works: Awaitable[None]) -> None:
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(*tasks)
     next(task for task in tasks if task in done).result()

@@ -5,6 +5,7 @@ import contextlib
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from typing import Any
 
+from cube.asyncutil.background_tasks import cancel_all
 from cube.cluster.state_feed import States
 from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId
@@ -109,9 +110,7 @@ class Receiver:
         except TimeoutError:
             raise VolumeFailed(FailureCode.TRANSFER, "the copy has stalled") from None
         finally:
-            remote.cancel()
-            local.cancel()
-            await asyncio.gather(remote, local, return_exceptions=True)
+            await cancel_all(remote, local)
 
     async def exchange(self, request: t.Request, shell: ToolShell, argv: Argv) -> t.Reply:
         """Run a script whose streams are connected to the one that `request` starts on the source."""

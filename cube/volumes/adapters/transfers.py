@@ -9,6 +9,7 @@ import socket
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import TYPE_CHECKING
 
+from cube.asyncutil.background_tasks import cancel_all
 from cube.asyncutil.turns import Turns
 from cube.cluster.state_feed import States
 from cube.data.recovery.abandoned_copies import AbandonedCopy
@@ -126,9 +127,7 @@ class Transfers:
     async def close(self) -> None:
         """End all transfers, and remove their containers."""
         self.wait_until_held = None
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(*self._tasks)
 
     def _spawn(self, work: Coroutine[None, None, None]) -> None:
         task = asyncio.create_task(work, name="volume-transfer")

@@ -236,7 +236,10 @@ def failure_of(text: str, secrets: Iterable[str]) -> VolumeFailure:
     causes = [line for line in lines if _code_of(line) is code is not FailureCode.REPOSITORY]
     words = _CALLS.sub("", " ".join(causes[-1:] or lines[-3:])).replace("Fatal: ", "").split()
     detail = "".join(char for char in " ".join(words) if char.isprintable())
-    return VolumeFailure(code, detail[-DETAIL_CHARS_MAX:])
+    if len(detail) > DETAIL_CHARS_MAX:  # the cause comes last
+        tail = detail[-DETAIL_CHARS_MAX:]
+        detail = tail.partition(" ")[2] or tail
+    return VolumeFailure(code, detail)
 
 
 def plain_text(line: bytes) -> str:

@@ -1,6 +1,7 @@
 """Tests of uploading and downloading the WAL of a hostile database, with a real engine and restic."""
 
 import asyncio
+import contextlib
 import json
 import os
 from pathlib import Path
@@ -18,6 +19,7 @@ from cube.volumes.adapters.toolbox import Tool, ToolMount
 from cube.volumes.core.tools import Purpose
 from tests.contract.docker_rig import IMAGE
 from tests.contract.volumes.backup_rig import BackupRig
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.docker, pytest.mark.promise("P3")]
 
@@ -44,16 +46,54 @@ def plant_wal(directory: Path) -> list[str]:
     return ["01", "02", "03", "04"]
 
 
-async def upload(node: BackupRig, restic: Restic, volume: str, *pieces: list[str]) -> None:
+@contextlib.asynccontextmanager
+async def archiving(node: BackupRig, restic: Restic, volume: str):
+    """Yield the volume's store, and an event that stops its server's task."""
+    has_stopped = asyncio.Event()
     databases = Mock(toolbox=lambda: node.toolbox, disk=lambda: node.disk)
     databases.staging = lambda: node.staging
     databases.node.state.storage.data_of.return_value.engine_name = volume
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(wal_archives, "_owner_tag", lambda *_: "owner")
+        patched.setattr(
+            wal_archives, "database_task", lambda *_: None if has_stopped.is_set() else 1
+        )
+        databases.node.states.changed = lambda _index: has_stopped.wait()
         async with wal_archives.NodeArchives(databases, lambda: restic)._store("db") as store:
-            store._segment_bytes = SEGMENT_BYTES
-            for files in pieces:
-                await store.upload(PIECE, files)
+            store._segment_bytes, store._connection = SEGMENT_BYTES, Mock(path="")
+            yield store, has_stopped
+
+
+async def upload(node: BackupRig, restic: Restic, volume: str, *pieces: list[str]) -> None:
+    async with archiving(node, restic, volume) as (store, _):
+        for files in pieces:
+            await store.upload(PIECE, files)
+
+
+async def test_copier_serves_many_uploads_is_replaced_when_killed_and_ends_with_its_server(
+    node: BackupRig, restic: Restic
+) -> None:
+    volume = await node.new_volume()
+    plant_wal(node.path(volume) / "pg_wal")
+
+    def users() -> list[str]:
+        return [one["Id"] for one in node.client.containers(all=True, filters={"volume": volume})]
+
+    async with archiving(node, restic, volume) as (store, has_stopped):
+        await store.upload(PIECE, ["01"])
+        (copier,) = users()
+        await store.upload(PIECE, ["01"])
+        assert users() == [copier]
+        listing = node.client.exec_create(copier, ["sh", "-c", "echo /volumes/wal/*"])
+        assert node.client.exec_start(listing) == b"/volumes/wal/*\n"  # its memory is free again
+
+        node.client.kill(copier)
+        await until(lambda: not users())
+        await store.upload(PIECE, ["01"])
+        assert len(users()) == 1
+
+        has_stopped.set()
+        await until(lambda: not users())
 
 
 @pytest.mark.parametrize("is_backlog", [False, True])

@@ -131,7 +131,7 @@ def test_one_host_undoes_a_migration_is_rebuilt_and_grows_into_three(tmp_path: P
         cube("cluster", "settings", "volume_backups=on", "--yes")
         cluster.grow(3)
         bank.wait_until_protected()
-        # Until then, no second after the restore can be restored.
+        # Until then, the database cannot be restored to any time since this restore.
         bank.wait("the restored data is backed up", lambda: bank.volume().get("backup") != restored)
         undo_bad_migrations(bank)
         home, _, _ = bank.wait_until_in_sync()

@@ -439,13 +439,14 @@ async def _unpack(tools: Tools, engine_name: str, chunks: AsyncIterator[Data]) -
 async def _open_shell(
     tools: Tools, _purpose: Purpose, mounts: tuple[ToolMount, ...], _programs: object
 ) -> AsyncIterator[object]:
-    async def stage_wal(*_: object, **__: object) -> ToolResult:
+    async def stage_wal(_script: str, *files: str, **_: object) -> ToolResult:
         await tools.work(writes=False)
         source, target = (mount.engine_name for mount in mounts)
-        tools.volumes[target] = dataclasses.replace(tools.read(source))
+        if files:
+            tools.volumes[target] = dataclasses.replace(tools.read(source))
         return ToolResult(0)
 
-    yield SimpleNamespace(run=stage_wal)
+    yield SimpleNamespace(run=stage_wal, is_open=lambda: True)
 
 
 def _replica(shell: Shell, _database: object, *, name: str, password: str, **_: object) -> object:

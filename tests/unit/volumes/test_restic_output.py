@@ -80,6 +80,12 @@ def test_detail_is_short_and_hides_the_secret_anywhere(before: str, after: str) 
     assert len(detail) <= DETAIL_CHARS_MAX
 
 
+@given(st.integers(1, 20))
+def test_long_detail_begins_with_a_whole_word(length: int) -> None:
+    detail = output.failure_of("damaged " * DETAIL_CHARS_MAX + "x" * length, []).detail
+    assert set(detail.split()) == {"damaged", "x" * length}
+
+
 def test_listing_has_only_volume_backups_oldest_first() -> None:
     tags = output.volume_tags({"db": "n1.x"}) + output.size_tags({"db": 7})
     listed = [
