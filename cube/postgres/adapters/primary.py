@@ -21,6 +21,7 @@ from cube.postgres.core.scripts import ROLE
 from cube.postgres.core.servers import SETTINGS, Server, depth_in_volume
 
 QUERY_TIMEOUT_S = 30.0
+QUIT_TIMEOUT_S = 0.5
 CHECKPOINT_TIMEOUT_S = 3_600.0
 BACKUP_STALL_S = 900.0
 SCRAM_ITERATIONS = 4_096
@@ -134,6 +135,7 @@ class Psql:
     def __init__(self, script: Script) -> None:
         self._script = script
         self._chunks = script.chunks()
+        self._is_idle = False
 
     @classmethod
     async def open(cls, shell: TaskShell, name: str = _HELPER) -> Psql | None:
@@ -159,6 +161,7 @@ class Psql:
     async def run(self, sql: str, timeout_s: float = QUERY_TIMEOUT_S) -> bytes:
         """Run statements and return their output. After an error, the connection is useless."""
         output = b""
+        self._is_idle = False
         async with limited(timeout_s):
             await self._script.session.write(f"{sql}\n\\echo '{_END.decode().strip()}'\n".encode())
             while not output.endswith(_END):
@@ -166,6 +169,7 @@ class Psql:
                 if chunk is None or len(output) > OUTPUT_BYTES_MAX:
                     raise self._script.failure()
                 output += chunk
+        self._is_idle = True
         return output.removesuffix(_END)
 
     async def fetch[T](self, sql: str, type_: type[T], timeout_s: float = QUERY_TIMEOUT_S) -> T:
@@ -177,7 +181,13 @@ class Psql:
             raise VolumeFailed(FailureCode.NOT_POSTGRES, str(error)) from None
 
     async def close(self) -> None:
-        await self._script.session.close()
+        """Let an idle psql quit, which costs far less than finding and killing its processes."""
+        try:
+            if self._is_idle:
+                with contextlib.suppress(VolumeFailed):  # run() fails when psql has exited
+                    await self.run("\\quit", QUIT_TIMEOUT_S)
+        finally:
+            await self._script.session.close()
 
 
 class PsqlPrimary:
