@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any
 
 from tests.application.base_images import DJANGO, HERE, NGINX, POSTGRES, REDIS, import_image
-from tests.e2e.harness import ROOT
 from tests.faults.networked import Networked, networked
 from tests.faults.networks import Hosts
 from tests.support.programs import require
@@ -39,7 +38,7 @@ class Team:
     def environment(self, **variables: str) -> dict[str, str]:
         first, asked = self.cluster.agents[0], self.cluster.agents[self.command_host - 1]
         where = {"CUBE_ADDR": asked.address, "CUBE_DATA_DIR": str(first.directory)}
-        return {**os.environ, "PYTHONPATH": str(ROOT), **where, **variables}
+        return {**os.environ, "PYTHONPATH": str(self.cluster.program), **where, **variables}
 
     def cube(self, *args: str, code: int = 0, stdin: str = "", **variables: str) -> str:
         """Run a cube command without a terminal, and return its combined stdout and stderr."""

@@ -30,6 +30,11 @@ def released(release: Release | None, directory: Path) -> Path:
         shutil.copy(ROOT / "cube/newer_glibc.py", directory / "cube")
         with (directory / "cube/__init__.py").open("a") as source:
             source.write("from cube import newer_glibc\nnewer_glibc.install()\n")
+        # It also misses the lazy imports of Python 3.15 when it builds a helper image.
+        images = directory / "cube/volumes/adapters/toolbox_image.py"
+        start = '_LIST_MODULES = f"""'
+        eager = "import sys; sys.set_lazy_imports_filter(lambda *_: False)"
+        images.write_text(images.read_text().replace(start, start + eager))
     return _compiled(directory)
 
 
