@@ -50,6 +50,7 @@ SNAPSHOTS_PER_PROJECT = 255  # what the default retention keeps
 MINUTES_PER_WEEK = 7 * 24 * 60
 MEMORY_POLL_S = 0.02
 LISTINGS = 5
+WARM_UP_MINUTES = 2  # these include the first backups of the files and of the cluster's state
 CPU_MINUTES = 5
 UPLOAD_S = 5  # more than one upload of WAL takes
 CPU_PERCENT_MAX = 1.5
@@ -287,7 +288,8 @@ def measure_history(wal_mib: int, failed: list[str]) -> dict[str, object]:
 
 def measure_cpu(failed: list[str]) -> dict[str, object]:
     with new_site() as site:
-        minutes = [site.archive_cpu_percent() for _ in range(CPU_MINUTES)]
+        minutes = [site.archive_cpu_percent() for _ in range(WARM_UP_MINUTES + CPU_MINUTES)]
+    del minutes[:WARM_UP_MINUTES]
     if statistics.median(minutes) > CPU_PERCENT_MAX:
         failed.append("cpu")
     return {"archiving, % of a core in each minute": minutes}
