@@ -50,6 +50,7 @@ SNAPSHOTS_PER_PROJECT = 255  # what the default retention keeps
 MINUTES_PER_WEEK = 7 * 24 * 60
 MEMORY_POLL_S = 0.02
 LISTINGS = 5
+RESTORES = 3
 WARM_UP_MINUTES = 2  # these include the first backups of the files and of the cluster's state
 CPU_MINUTES = 5
 UPLOAD_S = 5  # more than one upload of WAL takes
@@ -167,7 +168,7 @@ class Site:
         with self._bucket.counting() as requests, peak_of_restic() as peaks:
             self._back_up()
         history_s = statistics.median(self._list() for _ in range(LISTINGS))
-        restore_s = self._restore(second)
+        restore_s = statistics.median(self._restore(second) for _ in range(RESTORES))
         self._drop_cache()
         cold_s = self._restore(second)
         rebuild_s = round(self._restore_state() + cold_s, 2)
