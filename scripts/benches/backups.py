@@ -8,8 +8,8 @@ are measured with an empty history, and again after adding that of other project
 and the packs of a week of WAL, as on the day before a prune and in the minute before a merge of the
 index. A row that misses its target counts as failed.
 
-`cpu` is the cost of archiving one commit a minute. `pgbackrest` restores the same WAL with Debian's
-package of that name. Cube uses the first restic in PATH.
+`cpu` is the cost of archiving one commit a minute, beside that in 0.7.0. `pgbackrest` restores the
+same WAL with Debian's package of that name. Cube uses the first restic in PATH.
 """
 
 import argparse
@@ -38,9 +38,11 @@ from cube.volumes.core.backup_schedule import INDEX_FILES_MIN
 from tests.application.base_images import POSTGRES, import_image
 from tests.application.team import Team
 from tests.e2e.harness import ROOT
+from tests.e2e.upgrades import released
 from tests.faults.data.postgres import VOLUME, Bank, finished_second
 from tests.faults.networked import empty_hosts
 from tests.faults.networks import CLIENTS
+from tests.releases.supported import RELEASES, Release
 from tests.support.servers.counting_bucket import Bucket, counting_bucket
 from tests.support.servers.s3 import CREDENTIALS, PASSWORD
 from tests.support.volumes.restic_history import History
@@ -54,7 +56,8 @@ RESTORES = 3
 WARM_UP_MINUTES = 2  # these include the first backups of the files and of the cluster's state
 CPU_MINUTES = 5
 UPLOAD_S = 5  # more than one upload of WAL takes
-CPU_PERCENT_MAX = 1.5
+CPU_RATIO_MAX = 0.5
+CPU_BASELINE = "0.7.0"
 PARTS = "history", "cpu", "pgbackrest"
 # Each call writes about 64 MiB of WAL, and leaves the database as small as it was.
 WAL_BATCH_MIB = 64
@@ -261,9 +264,10 @@ def missed_targets(row: Row, empty: Row) -> list[str]:
 
 
 @contextlib.contextmanager
-def new_site() -> Iterator[Site]:
+def new_site(release: Release | None = None) -> Iterator[Site]:
     with contextlib.ExitStack() as stack:
         cluster = stack.enter_context(empty_hosts(1))
+        cluster.program = released(release, cluster.directory / "release")
         cluster.form(1)
         with cluster.network.outside():
             bucket = stack.enter_context(counting_bucket(cluster.directory / "bucket", CLIENTS))
@@ -287,13 +291,20 @@ def measure_history(wal_mib: int, failed: list[str]) -> dict[str, object]:
     return rows
 
 
-def measure_cpu(failed: list[str]) -> dict[str, object]:
-    with new_site() as site:
+def archive_cpu_percents(release: Release | None) -> list[float]:
+    with new_site(release) as site:
         minutes = [site.archive_cpu_percent() for _ in range(WARM_UP_MINUTES + CPU_MINUTES)]
-    del minutes[:WARM_UP_MINUTES]
-    if statistics.median(minutes) > CPU_PERCENT_MAX:
+    return minutes[WARM_UP_MINUTES:]
+
+
+def measure_cpu(failed: list[str]) -> dict[str, object]:
+    (baseline,) = (release for release in RELEASES if release.version == CPU_BASELINE)
+    before, now = archive_cpu_percents(baseline), archive_cpu_percents(None)
+    ratio = round(statistics.median(now) / statistics.median(before), 2)
+    if ratio > CPU_RATIO_MAX:
         failed.append("cpu")
-    return {"archiving, % of a core in each minute": minutes}
+    percents = {CPU_BASELINE: before, "now": now, "ratio": ratio}
+    return {"archiving, % of a core in each minute": percents}
 
 
 def main(args: list[str]) -> dict[str, object]:
