@@ -16,6 +16,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from cube.model.network.ingress import PROXY_IMAGE
+from tests.support.programs import find_program
+
 HERE = Path(__file__).parent
 REQUIREMENTS = HERE / "notes" / "app" / "requirements.txt"
 ENTRYPOINT = HERE / "postgres-entrypoint"
@@ -37,7 +40,7 @@ class BaseImage:
 
 
 POSTGRES, REDIS, NGINX, DJANGO = "base/postgres:15", "base/redis:7", "base/nginx:1", "base/django:5"
-MARIADB, SQLITE, CADDY = "base/mariadb:10", "base/sqlite:3", "caddy:2"
+MARIADB, SQLITE, CADDY = "base/mariadb:10", "base/sqlite:3", PROXY_IMAGE
 IMAGES = {
     POSTGRES: BaseImage(
         ("postgresql", "gosu", "bash"),
@@ -65,7 +68,7 @@ IMAGES = {
     DJANGO: BaseImage(("python3", "curl", "passwd", "tzdata")),
     MARIADB: BaseImage(("mariadb-server-core", "mariadb-client-core", "sed", "grep")),
     SQLITE: BaseImage(("sqlite3",)),
-    CADDY: BaseImage(("caddy",)),
+    CADDY: BaseImage((), setup=f"cp {find_program('caddy')} usr/local/bin"),
 }
 
 

@@ -51,6 +51,7 @@ NOTES = "exec notes/db -- psql -U notes -Atc 'select key from notes'"
 def load_images(host: SystemdHost) -> None:
     for image in POSTGRES, CADDY, REDIS:
         import_image(f"unix://{host.path('/run/docker.sock')}", image)
+    host.run("docker", "tag", CADDY, "caddy:2")  # the old release's proxy
     host.run("sync", "--file-system", "/var/lib/docker")
 
 

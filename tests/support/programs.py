@@ -36,7 +36,9 @@ def find_program(name: str) -> str | None:
 
 def why_missing(*programs: str) -> str:
     """Return a reason to skip that names the missing programs' packages, or "" if there are none."""
-    packages = {name: PACKAGES[name] for name in programs}
+    if "caddy" in programs and not (PREFIXES / "caddy").is_dir():
+        return "needs the release's Caddy: run scripts/tools/conda-programs"
+    packages = {name: PACKAGES[name] for name in programs if name != "caddy"}
     missing = sorted({package for name, package in packages.items() if not find_program(name)})
     if missing:
         return f"needs apt-get install {' '.join(missing)}"

@@ -25,7 +25,7 @@ def access_line(url: str, at_ms: int, *, method: str = "GET", **fields: object) 
         "logger": "http.log.access",
         "msg": "handled request",
         "request": request,
-        "user_id": "\n\ncurl/8",
+        "user_agent": "curl/8",
         "duration": 0,
         "size": 12,
         "status": 200,

@@ -22,6 +22,10 @@ from cube.model.resources import ASSUMED
 
 INGRESS_JOB = "cube-ingress"
 INGRESS_GROUP = "proxy"
+# The proxy that the tests run; see scripts/tools/conda-programs. From 2.11.4 on, Caddy drops every
+# header with `_` in its name, unless the configuration lists it.
+PROXY_IMAGE = "caddy:2.11.2"
+UNSET_IMAGE = "caddy:2"  # the stored setting of a cluster that has not chosen an image
 HTTP_PORT = 80
 HTTPS_PORT = 443
 # A node without a healthy proxy sends the clients of its port 80 to this port of another node's
@@ -56,12 +60,16 @@ class IngressSettings(msgspec.Struct, frozen=True):
     `address` is the floating address, which one node at a time holds, or "" if there is none.
     """
 
-    image: str = "caddy:2"
+    image: str = UNSET_IMAGE
     trusted_proxies: tuple[str, ...] = ()
     address: str = ""
     dashboard_site: str = ""  # the host name at which the proxies serve the dashboard
     dns: DnsSettings = DnsSettings()
     balanced: tuple[str, ...] = ()  # names that the user says lead to a balancer of all nodes
+
+    @property
+    def chosen_image(self) -> str:
+        return PROXY_IMAGE if self.image == UNSET_IMAGE else self.image
 
     @property
     def source(self) -> str:
@@ -71,7 +79,8 @@ class IngressSettings(msgspec.Struct, frozen=True):
         pushed to the cluster. This keeps a pushed image from gaining access to the sites' private
         keys, which the proxy holds.
         """
-        return self.image if "/" in self.image else f"{DEFAULT_REGISTRY}/library/{self.image}"
+        image = self.chosen_image
+        return image if "/" in image else f"{DEFAULT_REGISTRY}/library/{image}"
 
 
 class SiteName(NamedTuple):

@@ -42,11 +42,6 @@ REASON_CHARS_MAX = 500
 # the RFC 8555 token alphabet; tokens become file names
 _TOKEN = re.compile(r"[A-Za-z0-9_-]{1,200}")
 _URL = f"http://{ADMIN_HOST}/load"
-# How long a WebSocket stays open after the configuration that accepted it is replaced. Caddy keeps
-# that configuration in memory meanwhile.
-STREAM_CLOSE_DELAY = b"168h"
-_STREAM_OPTION = b"stream_close_delay"
-_PROXY_HANDLER = re.compile(rb'"handler": ?"reverse_proxy"')
 
 
 class CaddyProxy:
@@ -130,10 +125,7 @@ class CaddyProxy:
 
     async def load(self, document: bytes) -> str:
         try:
-            # Caddy 2.6 rejects the option. The saved file omits it, so that any version can start.
-            status, answer = await self._post(_keeping_streams(document))
-            if status != 200 and _STREAM_OPTION in answer:
-                status, answer = await self._post(document)
+            status, answer = await self._post(document)
         except (aiohttp.ClientError, OSError, TimeoutError) as error:
             raise Unavailable(f"the proxy is not responding: {_printable(error)}") from error
         if status != 200:
@@ -165,11 +157,6 @@ class CaddyProxy:
                 return answer.status, await answer.content.read(ANSWER_BYTES_MAX)
         finally:
             os.close(fd)
-
-
-def _keeping_streams(document: bytes) -> bytes:
-    """Return the configuration with the option that keeps WebSockets open when it is replaced."""
-    return _PROXY_HANDLER.sub(rb'\g<0>,"%b":"%b"' % (_STREAM_OPTION, STREAM_CLOSE_DELAY), document)
 
 
 def _reason(body: bytes) -> str:

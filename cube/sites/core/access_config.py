@@ -8,10 +8,7 @@ from cube.model.middlewares import RESERVED_ADDRESSES, Guard
 
 Handler = dict[str, object]
 
-LOGIN_ADDRESS = "127.0.0.1:7781"  # of the server in the proxy's container that checks passwords
-_USER, _USER_HEADER = "cube_user", "Cube-User"  # a variable, and a header of that server's answer
-USER_NAME = f"{{http.vars.{_USER}}}"  # the placeholder for the name of the user who has logged in
-_ADMITTED = 204
+USER_NAME = "{http.auth.user.id}"  # the placeholder for the name of the user who has logged in
 _CLIENT = "cube_client"  # the name of the variable that holds the client's address
 _HEADER = "Cube-Client"  # Caddy can replace text only in a header
 _PORT = "(?::[0-9]+)?"  # some load balancers append the client's port to its address
@@ -30,11 +27,14 @@ def guard_handlers(guard: Guard, users: Mapping[str, Users]) -> list[Handler]:
     """
     steps: list[Handler] = []
     if guard.allow:
-        allowed = {"vars_regexp": {_CLIENT: {"pattern": f"^{_addresses(guard.allow)}{_PORT}$"}}}
+        # Given only a variable's name, Caddy would expand any placeholders in the client's text.
+        client = f"{{http.vars.{_CLIENT}}}"
+        allowed = {"vars_regexp": {client: {"pattern": f"^{_addresses(guard.allow)}{_PORT}$"}}}
         routes = [{"match": [{"not": [allowed]}], "handle": [_FORBIDDEN]}]
         steps.append({"handler": "subroute", "routes": routes})
     if login := guard.login:
-        steps.append(_login(login.secret) if users.get(login.secret) else _NO_USERS)
+        known = users.get(login.secret)
+        steps.append(_authentication(known) if known else _NO_USERS)
         if login.user_header:
             steps.append(_change({"set": {login.user_header: [USER_NAME]}}))
     return steps
@@ -44,8 +44,8 @@ def client_routes(trusted_proxies: Sequence[str]) -> list[dict[str, object]]:
     """Return the routes that find the client's address. They must precede all allow lists.
 
     Behind a trusted proxy, the client is the last entry of X-Forwarded-For that is not a trusted
-    proxy itself, because the client can forge the entries before that. Caddy 2.6 can only take the
-    first entry.
+    proxy itself, because the client can forge the entries before that. Caddy's own `client_ip` skips
+    an entry that is not an address, such as `unknown`, and then believes a forged one.
     """
     routes: list[dict[str, object]] = [
         {"handle": [{"handler": "vars", _CLIENT: "{http.request.remote.host}"}]}
@@ -67,49 +67,10 @@ def client_routes(trusted_proxies: Sequence[str]) -> list[dict[str, object]]:
     return routes
 
 
-def login_routes(users: Mapping[str, Users]) -> list[dict[str, object]]:
-    """Return the routes of the server at LOGIN_ADDRESS. `users` is keyed by secret.
-
-    Passwords are checked in a request of their own, because Caddy's `authentication` handler
-    overwrites the only field in which the access log can keep the visitor's address.
-    """
-    admit = {
-        "handler": "static_response",
-        "status_code": _ADMITTED,
-        "headers": {_USER_HEADER: ["{http.auth.user.id}"]},
-    }
-    routes: list[dict[str, object]] = [
-        {"match": [{"path": [_login_path(secret)]}], "handle": [_authentication(known), admit]}
-        for secret, known in sorted(users.items())
-    ]
-    return [*routes, {"handle": [_NO_USERS]}]
-
-
-def _login_path(secret: str) -> str:
-    return f"/{secret.encode().hex()}"  # Caddy ignores the case of a path
-
-
 def _authentication(users: Users) -> Handler:
     accounts = [{"username": name, "password": hashed} for name, hashed in users.items()]
     provider = {"accounts": accounts, "hash_cache": {}}  # bcrypt is too slow for every request
     return {"handler": "authentication", "providers": {"http_basic": provider}}
-
-
-def _login(secret: str) -> Handler:
-    """Return the handler that asks the login server, as Caddy's `forward_auth` directive would.
-
-    The request goes on only if that server admits it. Any other answer is sent to the visitor.
-    """
-    keep_name = {"handler": "vars", _USER: f"{{http.reverse_proxy.header.{_USER_HEADER}}}"}
-    return {
-        "handler": "reverse_proxy",
-        "upstreams": [{"dial": LOGIN_ADDRESS}],
-        "rewrite": {"method": "GET", "uri": f"{_login_path(secret)}?"},  # this omits the body
-        "load_balancing": {"try_duration": "1s", "try_interval": "50ms"},  # outlasts a reload
-        "handle_response": [
-            {"match": {"status_code": [_ADMITTED]}, "routes": [{"handle": [keep_name]}]}
-        ],
-    }
 
 
 def _change(change: Mapping[str, object]) -> Handler:

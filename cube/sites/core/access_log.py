@@ -13,7 +13,6 @@ from cube.model.ids import JobId
 from cube.model.network.forwarded import forwarded_client
 from cube.model.network.ingress import ADMIN_DIRECTORY, HEALTH_PATH
 from cube.model.network.site_traffic import SiteRequest
-from cube.sites.core.access_config import USER_NAME
 from cube.sites.core.site_claims import SiteClaims
 
 SPOOL_NAME = "requests"  # the proxy appends `.log`, or a time and `.log` after a rotation
@@ -30,6 +29,7 @@ _ACCESS_LOGGER = "http.log.access"
 # up to 500 instructions, and `{0,N}` would take 2N.
 _URI = rf"(?s)^(?:[^/?#]*://)?[^/?#]*([^?#;]{{{PATH_CHARS_MAX}}}|[^?#;]*[?#;]?).*"
 _CUT = {"filter": "regexp", "regexp": f"(?s)^(.{{{FIELD_CHARS_MAX}}}).*", "value": "$1"}
+_KEEP_END = _CUT | {"regexp": f"(?s)^.*(.{{{FIELD_CHARS_MAX}}})$"}
 _DELETED = (
     "request>headers",
     "request>client_ip",
@@ -47,6 +47,8 @@ _ENCODER = {
         "request>host": _CUT,
         "request>method": _CUT,
         "user_id": _CUT,
+        "user_agent": _CUT,
+        "forwarded_for": _KEEP_END,  # the client can forge its beginning
     },
 }
 LOGGING: dict[str, object] = {
@@ -66,13 +68,18 @@ LOGGING: dict[str, object] = {
         },
     }
 }
-# Caddy 2.6 can neither keep only some headers nor add a field. These therefore share the field for
-# the user's name. No header or name can contain a newline.
-_VISITOR = USER_NAME + "".join(
-    f"\n{{http.request.header.{name}}}" for name in ("X-Forwarded-For", "User-Agent", "Upgrade")
-)
+_LOGGED_HEADERS = {"forwarded_for": "X-Forwarded-For", "user_agent": "User-Agent"}
 VISITOR_ROUTE: dict[str, object] = {
-    "handle": [{"handler": "map", "destinations": ["{http.auth.user.id}"], "defaults": [_VISITOR]}]
+    "handle": [
+        # Without `early`, a response that is cut off would be logged without these fields.
+        {
+            "handler": "log_append",
+            "key": key,
+            "value": f"{{http.request.header.{name}}}",
+            "early": True,
+        }
+        for key, name in _LOGGED_HEADERS.items()
+    ]
 }
 
 
@@ -90,6 +97,8 @@ class _Line(msgspec.Struct, gc=False):
     size: int
     status: int
     user_id: str = ""
+    user_agent: str = ""
+    forwarded_for: str = ""
 
 
 _CHALLENGE = re.compile(r"/\.well-known/acme-challenge/[\w-]+")
@@ -110,19 +119,17 @@ def parse_requests(
         except ValueError, RecursionError:
             continue
         asked = line.request
-        user, forwarded_for, user_agent, upgrade = _fields(line.user_id)
-        # Caddy logs 0 if it sent no response, and version 2.6 also does for a WebSocket.
-        status = line.status or (101 if upgrade else CLIENT_LEFT)
+        status = line.status or CLIENT_LEFT  # Caddy logs 0 if it sent no response
         if not (0 <= line.duration <= line.ts < 2**33 and status >= 100):
             continue
         claim = claims.find(asked.host, asked.uri, int((line.ts - line.duration) * 1000))
         if claim is None or asked.uri == HEALTH_PATH:
             continue
-        if status == 200 and _CHALLENGE.fullmatch(asked.uri) and user_agent == "cube":
+        if status == 200 and _CHALLENGE.fullmatch(asked.uri) and line.user_agent == "cube":
             continue
         client = asked.remote_ip
-        if forwarded_for and trusted_proxies:
-            client = forwarded_client(f"{forwarded_for},{client}", trusted_proxies)
+        if line.forwarded_for and trusted_proxies:
+            client = forwarded_client(f"{line.forwarded_for},{client}", trusted_proxies)
         request = SiteRequest(
             int(line.ts * 1000),
             claim.host + claim.path,
@@ -134,15 +141,7 @@ def parse_requests(
             status,
             line.size,
             round(line.duration * 1000, 3),
-            user,
-            user_agent,
+            line.user_id.partition("\n")[0],  # Cube 0.7 logged headers after the name
+            line.user_agent,
         )
         yield claim.job_id, request
-
-
-def _fields(user_id: str) -> list[str]:
-    """Return the user's name and the logged headers, of which the last may have been cut off."""
-    parts = user_id.split("\n")
-    if len(parts) == 2:  # only the end of X-Forwarded-For could be trusted
-        parts.pop()
-    return [*parts, "", "", ""][:4]

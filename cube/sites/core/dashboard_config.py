@@ -14,7 +14,7 @@ def agent_hop(cas: Sequence[str], dial_timeout: str) -> dict[str, object]:
     Connections are not reused, because the agent counts each against the last token that it saw.
     """
     pool = ["".join(line for line in pem.splitlines() if "-" not in line) for pem in cas]
-    # Caddy 2.11 would send the agent's address as the Host, which the page's Origin does not match.
+    # Caddy would send the agent's address as the Host, which the page's Origin does not match.
     headers = {"Host": ["{http.request.hostport}"], DASHBOARD_HEADER: ["1"]}
     return {
         "headers": {"request": {"set": headers}},

@@ -15,13 +15,5 @@ def host_matcher(host: str, excluded: Sequence[str] = ()) -> dict[str, object]:
     if is_wildcard(host):
         matcher["header_regexp"] = {"Host": {"pattern": _PLAIN_HOST}}
     if excluded:
-        matcher["not"] = any_host(excluded)
+        matcher["not"] = [{"host": list(excluded)}]
     return matcher
-
-
-def any_host(hosts: Sequence[str]) -> list[dict[str, object]]:
-    """Return a list of matchers that together match these hosts.
-
-    A single matcher would not do, because Caddy 2.6 is case-sensitive for over 100 names.
-    """
-    return [{"host": [host]} for host in hosts]

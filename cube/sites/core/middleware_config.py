@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from cube.model.logins import Users
 from cube.model.middlewares import Middleware
 from cube.sites.core.access_config import USER_NAME, Handler, guard_handlers
+from cube.sites.core.header_config import aliases_of, deletion
 
 AMBIGUOUS_PATH: Handler = {
     "handler": "static_response",
@@ -38,7 +39,7 @@ _SET_PLAIN_URL: list[Handler] = [
         {"replace": {_URL_HEADER: [{"search_regexp": "[?]$", "replace": ""}]}},
     )
 ]
-_DELETE_URL: Handler = {"handler": "headers", "request": {"delete": [_URL_HEADER]}}
+_DELETE_URL: Handler = deletion([_URL_HEADER])
 _COMPRESS: Handler = {
     "handler": "encode",
     "encodings": {"gzip": {}, "zstd": {}},
@@ -49,6 +50,9 @@ _COMPRESS: Handler = {
 
 def handlers(steps: Sequence[Middleware], users: Mapping[str, Users]) -> Iterator[Handler]:
     """Yield the handlers that precede the site's `reverse_proxy` handler."""
+    names = {name for step in steps for name in _request_headers(step)}
+    if aliases := sorted({alias for name in names for alias in aliases_of(name)}):
+        yield deletion(aliases)
     for number, step in enumerate(steps):
         if step.guard:
             yield from guard_handlers(step.guard, users)
@@ -79,7 +83,7 @@ def proxy_headers(steps: Sequence[Middleware], *, is_tls: bool) -> dict[str, obj
     The option takes precedence over the X-Forwarded-* headers that the handler sets. Responses pass
     through the steps in reverse order.
     """
-    # Caddy 2.11 would otherwise send the address of an HTTPS upstream as the host.
+    # Caddy would otherwise send the address of an HTTPS upstream as the host.
     host = {"host": "{http.request.hostport}"} if is_tls else {}
     changes = {
         "request": _changes([host, *map(_request_headers, steps)]),

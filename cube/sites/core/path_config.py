@@ -9,7 +9,7 @@ import re
 from collections.abc import Sequence
 
 from cube.sites.core.access_config import Handler
-from cube.sites.core.host_config import any_host
+from cube.sites.core.header_config import deletion
 from cube.sites.core.middleware_config import AMBIGUOUS_PATH
 
 # Caddy's matchers do not see the path as it was written, unless it is copied to a header.
@@ -22,7 +22,7 @@ _DOT_SEGMENT = rf"(?i)^[^?]*{_SLASH}{_DOT}{_DOT}?({_SLASH}|[;?]|%(25)*(00|23|3b|
 
 def dot_segment_route(hosts: Sequence[str]) -> dict[str, object]:
     """Return the route that rejects paths with a `.` or `..` segment, in any spelling."""
-    return {"match": any_host(hosts), "handle": _reject(_target_matches(_DOT_SEGMENT))}
+    return {"match": [{"host": list(hosts)}], "handle": _reject(_target_matches(_DOT_SEGMENT))}
 
 
 def path_matcher(path: str) -> dict[str, object]:
@@ -60,5 +60,5 @@ def _reject(matcher: dict[str, object]) -> list[Handler]:
     return [
         {"handler": "headers", "request": {"set": {_HEADER: ["{http.request.uri}"]}}},
         {"handler": "subroute", "routes": [{"match": [matcher], "handle": [AMBIGUOUS_PATH]}]},
-        {"handler": "headers", "request": {"delete": [_HEADER]}},
+        deletion([_HEADER]),
     ]

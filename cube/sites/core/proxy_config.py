@@ -44,7 +44,7 @@ from cube.model.parsing.addresses import join_address, with_host
 from cube.model.security.apps import NameKind, owner_of, split_name
 from cube.model.site_clients import closed_to_containers
 from cube.model.task import Task
-from cube.sites.core.access_config import LOGIN_ADDRESS, client_routes, guard_handlers, login_routes
+from cube.sites.core.access_config import client_routes, guard_handlers
 from cube.sites.core.access_log import LOGGING, VISITOR_ROUTE
 from cube.sites.core.balancer_config import (
     alive_route,
@@ -53,6 +53,7 @@ from cube.sites.core.balancer_config import (
     nameless_policies,
 )
 from cube.sites.core.dashboard_config import agent_hop
+from cube.sites.core.header_config import header_routes
 from cube.sites.core.host_config import host_matcher
 from cube.sites.core.middleware_config import handlers, long_url_route, proxy_headers
 from cube.sites.core.path_config import (
@@ -73,44 +74,15 @@ TRY_FOR = "10s"
 HOLD_FOR = "60s"
 TRY_EVERY = "100ms"
 DIAL_TIMEOUT = "3s"
+# How long a WebSocket stays open after the configuration that accepted it is replaced. Caddy keeps
+# that configuration in memory meanwhile.
+STREAM_CLOSE_DELAY = "168h"
 # A stopping task waits until the proxies have closed their connections, so idle ones must not last.
 _POOL = {"idle_timeout": "500ms", "max_idle_conns_per_host": 256}
 # The requests that the proxy repeats if a reused connection turns out to be dead. Any other request
 # would fail, so it gets a new connection.
 _REPEATABLE = {"method": ["GET", "HEAD", "OPTIONS"], "header": {"Content-Length": None}}
 _UPGRADE = {"header": {"Upgrade": ["*"]}}
-# Caddy 2.6 closes a request's body when it cannot connect, and then has none for the next attempt.
-# The placeholder reads the body into memory, so only those of less than a megabyte are kept.
-_KEEP_BODY = {
-    "handler": "subroute",
-    "routes": [
-        {
-            "match": [{"header_regexp": {"Content-Length": {"pattern": "^[0-9]{1,6}$"}}}],
-            "handle": [{"handler": "vars", "kept_body": "{http.request.body}"}],
-        }
-    ],
-}
-# After an upgrade to another version of HTTP, or to HTTP over TLS (RFC 2817), the proxy would relay
-# further requests without checking them. A server may ignore any upgrade (RFC 9110, section 7.8).
-_HTTP_UPGRADE = {"Upgrade": {"pattern": r"(?i)(^|[\s,])(h[0-9]|(http|tls)([^a-z-]|$))"}}
-_IGNORE_HTTP_UPGRADE: dict[str, object] = {
-    "match": [{"header_regexp": _HTTP_UPGRADE}],
-    "handle": [{"handler": "headers", "request": {"delete": ["Upgrade", "Http2-Settings"]}}],
-}
-# Traefik discards these headers of a client, so applications that were written for it trust them.
-# Caddy itself guards only X-Forwarded-For, -Host and -Proto.
-_PROXY_ONLY_HEADERS = tuple(
-    f"X-Forwarded-{name}"
-    for name in (
-        "Method",
-        "Port",
-        "Prefix",
-        "Server",
-        "Tls-Client-Cert",
-        "Tls-Client-Cert-Info",
-        "Uri",
-    )
-)
 
 
 class Site(msgspec.Struct, frozen=True):
@@ -347,7 +319,7 @@ def document(
     `certificates` is keyed by host name, and `users` by job and then by secret.
     """
     hosts = list(dict.fromkeys(site.host for site in sites))
-    routes = [_untrusted_client_route(trusted_proxies), _IGNORE_HTTP_UPGRADE]
+    routes = header_routes(trusted_proxies)
     if any(guard.allow for site in sites for guard in guards_of(site.middlewares)):
         routes += client_routes(trusted_proxies)
     redirecting = {site.host for site in sites for step in site.middlewares if step.redirect_from}
@@ -374,13 +346,6 @@ def document(
     if certified := [host for host in hosts if host in certificates]:
         policies = [*map(_policy, certified), *nameless_policies(trusted_proxies, certified[0])]
         servers["https"] = _server(HTTPS_PORT, routes) | {"tls_connection_policies": policies}
-    if logins := {name: found for own in (users or {}).values() for name, found in own.items()}:
-        servers["login"] = {
-            "listen": [LOGIN_ADDRESS],
-            "automatic_https": {"disable": True},
-            "protocols": ["h1"],
-            "routes": login_routes(logins),
-        }
     return {
         "admin": {
             "listen": f"unix/{ADMIN_DIRECTORY}/{SOCKET}",
@@ -415,10 +380,7 @@ def _server(port: int, routes: list[dict[str, object]]) -> dict[str, object]:
 
 
 def _challenge_route() -> dict[str, object]:
-    """Return the route that serves open ACME challenges from files.
-
-    Files are used because changing the configuration would close WebSockets in Caddy 2.6.
-    """
+    """Return the route that serves open ACME challenges from files, which needs no reload."""
     root = f"{DIRECTORY}/{CHALLENGES}"
     name = "{http.request.uri.path.file}"
     return {
@@ -437,23 +399,6 @@ def _redirect(hosts: list[str]) -> list[dict[str, object]]:
     location = "https://{http.request.host}{http.request.uri}"
     answer = {"handler": "static_response", "status_code": 308, "headers": {"Location": [location]}}
     return [{"match": [{"host": hosts}], "handle": [answer], "terminal": True}]
-
-
-def _untrusted_client_route(trusted_proxies: Sequence[str]) -> dict[str, object]:
-    """Return the route that replaces or removes the headers that only a proxy may send."""
-    changes = {
-        "set": {"X-Real-Ip": ["{http.request.remote.host}"]},
-        "delete": list(_PROXY_ONLY_HEADERS),
-        # `reverse_proxy` drops the headers that Connection names, even those that earlier handlers
-        # have set. The replacement is not empty, so that the remaining text cannot form a name.
-        "replace": {
-            "Connection": [{"search_regexp": "(?i)x-(real-ip|forwarded-)", "replace": "_"}]
-        },
-    }
-    route: dict[str, object] = {"handle": [{"handler": "headers", "request": changes}]}
-    if trusted_proxies:
-        route["match"] = [{"not": [{"remote_ip": {"ranges": list(trusted_proxies)}}]}]
-    return route
 
 
 def _lookalikes(
@@ -483,7 +428,7 @@ def _route(
     if site.sticky:
         steps += sticky_handlers(site.sticky, _expiring)
     if site.is_h2c:
-        # Caddy 2.6 never closes an h2c connection, so it would leak one for each expired pool.
+        # Each call gets its own connection, or all would go to one task.
         # As in Traefik, WebSockets still use HTTP/1.1.
         http1 = msgspec.structs.replace(site, is_h2c=False)
         first = {"match": [_UPGRADE], "handle": [_proxy(http1, trusted_proxies, is_pooled=False)]}
@@ -494,7 +439,7 @@ def _route(
     marker = {"root": f"{DIRECTORY}/{HOLDS}", "try_files": [f"{site.job}.{site.group}"]}
     held = {
         "match": [{"file": marker, "not": [_UPGRADE]}],
-        "handle": [_KEEP_BODY, _proxy(site, trusted_proxies, is_pooled=False, try_for=HOLD_FOR)],
+        "handle": [_proxy(site, trusted_proxies, is_pooled=False, try_for=HOLD_FOR)],
     }
     routes = [held, first, {"handle": [unpooled]}]
     if site.agent_cas is not None:
@@ -516,6 +461,7 @@ def _proxy(
         "handler": "reverse_proxy",
         "upstreams": [{"dial": address} for address in addresses],
         "load_balancing": balancing,
+        "stream_close_delay": STREAM_CLOSE_DELAY,
         "transport": {
             "protocol": "http",
             "dial_timeout": DIAL_TIMEOUT,

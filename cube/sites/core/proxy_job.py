@@ -12,7 +12,7 @@ from cube.model.ids import JobId
 from cube.model.images.platforms import mismatch
 from cube.model.images.references import canonical
 from cube.model.job import JobSpec, Protocol
-from cube.model.levels import NAMES_SHOWN_MAX
+from cube.model.levels import LEVEL_0_8, NAMES_SHOWN_MAX
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.network.certificates import OFF
 from cube.model.network.ingress import (
@@ -20,6 +20,7 @@ from cube.model.network.ingress import (
     HTTPS_PORT,
     INGRESS_GROUP,
     INGRESS_JOB,
+    UNSET_IMAGE,
     ingress_job,
     is_wildcard,
     sites_of,
@@ -37,6 +38,7 @@ from cube.sites.core.proxy_config import owners
 
 # How long to keep the proxies after the last site is removed, in case its job is resubmitted.
 IDLE_MS = 60_000
+RETRY_IMAGE_MS = 6 * 3_600_000  # after an update of the proxies was rolled back
 
 
 def next_step(state: ClusterState, idle_ms: int, new_id: JobId) -> SubmitJob | DeleteJob | None:
@@ -58,14 +60,28 @@ def next_step(state: ClusterState, idle_ms: int, new_id: JobId) -> SubmitJob | D
     if job.stopped or not is_unmodified(job):
         return None
     group = job.spec.groups[INGRESS_GROUP]
-    # Compare canonical image names, so that another spelling does not restart the proxies.
-    image = group.image if canonical(group.image) == canonical(image) else image
+    if _keeps_image(state, job, image):
+        image = group.image
     checks = ingress_job(image).groups[INGRESS_GROUP].checks  # these change in place
     if (image, checks) == (group.image, group.checks):
         return None
     group = msgspec.structs.replace(group, image=image, checks=checks)
     spec = msgspec.structs.replace(job.spec, groups={INGRESS_GROUP: group})
     return SubmitJob(spec, new_id, job.version)
+
+
+def _keeps_image(state: ClusterState, job: Job, wanted: str) -> bool:
+    """Return True if the proxies are not to be replaced now, although they should run `wanted`."""
+    running = canonical(job.spec.groups[INGRESS_GROUP].image)
+    if running == canonical(wanted):
+        return True
+    if state.level < LEVEL_0_8 and state.settings.ingress.image == UNSET_IMAGE:
+        return running == canonical(UNSET_IMAGE)  # an older leader would change it back
+    rollback = job.deployment
+    if rollback is None or (failed := job.spec_of(rollback.rolls_back)) is None:
+        return False
+    has_failed = any(group.image == wanted for group in failed.groups.values())
+    return has_failed and state.now_ms < rollback.created_at_ms + RETRY_IMAGE_MS
 
 
 def explain_sites(state: ClusterState, job_name: str) -> list[Explanation]:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from cube.sites.core.access_config import LOGIN_ADDRESS, Handler
+from cube.sites.core.access_config import Handler
 
 ONLY_TASK = "only"  # stands for the task of a group that has no other
 
@@ -45,9 +45,9 @@ def sticky_handlers(sticky: Sticky, spelling: Callable[[str], str]) -> list[Hand
     following = [*addresses[1:], *addresses[:1]]
     attempts: Handler = {
         "handler": "map",
-        "source": "after {http.reverse_proxy.upstream.hostport}",  # set by attempts and logins
+        "source": "after {http.reverse_proxy.upstream.hostport}",  # set by each attempt
         "destinations": sticky.upstreams,
-        "mappings": [{"input": f"after {at}", "outputs": addresses} for at in ("", LOGIN_ADDRESS)],
+        "mappings": [{"input": "after ", "outputs": addresses}],
         "defaults": [spelling(sticky.fallback)] * len(addresses) if sticky.fallback else following,
     }
     # A visitor who came while the group had one task stays with that task, which is the oldest.

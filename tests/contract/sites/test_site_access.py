@@ -1,4 +1,4 @@
-"""Tests of logins, allow lists, h2c and sticky sessions in the real Caddy, old and new."""
+"""Tests of logins, allow lists, h2c and sticky sessions in the real Caddy."""
 
 import asyncio
 import contextlib
@@ -24,7 +24,6 @@ from cube.sites.adapters.site_certificates import X509SiteCertificates
 from cube.sites.core.proxy_config import Site
 from cube.sites.core.sticky_config import ONLY_TASK, Sticky
 from tests.support.logins import authorization
-from tests.support.programs import find_program
 from tests.support.sites import site_proxy
 from tests.support.sites.site_access import LOGIN, USERS
 from tests.support.sites.site_proxy import TO_SHOP, CaddyProcess
@@ -35,21 +34,7 @@ BALANCER, OFFICE, STRANGER = "127.0.0.2", "127.0.1.7", "127.0.0.3"
 DEAD = "127.0.0.1:9"
 
 
-@pytest.fixture(params=["recent", "debian"])
-async def caddy(
-    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[CaddyProcess]:
-    program = find_program("/usr/bin/caddy" if request.param == "debian" else "caddy")
-    if program is None:
-        pytest.skip("needs apt-get install caddy")
-    monkeypatch.setattr(site_proxy, "CADDY", program)
-    made = CaddyProcess(tmp_path)
-    try:
-        await made.start()
-        yield made
-    finally:
-        made.kill()
-        made.disk.close()
+caddy = site_proxy.caddy
 
 
 @pytest.fixture
@@ -198,6 +183,7 @@ FORWARDED = [
     (BALANCER, ["192.0.2.8, 2001:db8::1"], False),
     (BALANCER, ["192.0.2.8, unknown"], False),
     (BALANCER, ["192.0.2.8,"], False),
+    (BALANCER, ["{http.request.header.X-Real-Ip}"], False),
     (BALANCER, ["239.0.0.1"], True),
     (BALANCER, ["240.192.0.1"], False),  # the stand-in for an IPv6 client
 ]
@@ -258,7 +244,7 @@ async def say(process: Process, line: str | None) -> list[str]:
 
 
 async def test_grpc_streams_both_ways_outlasts_a_reload_and_then_releases_the_task(
-    caddy: CaddyProcess, request: pytest.FixtureRequest
+    caddy: CaddyProcess,
 ) -> None:
     if not importlib.util.find_spec("grpc"):
         pytest.skip("needs pip install grpcio")
@@ -286,9 +272,6 @@ async def test_grpc_streams_both_ways_outlasts_a_reload_and_then_releases_the_ta
         for _ in range(3):
             peers.add((await say(client, "three"))[1])
             assert await say(client, "") == ["OUT_OF_RANGE"]
-        if "debian" in request.node.name:  # Caddy 2.6 never closes one, so it must not open more
-            assert len(peers) == 1
-            return
         assert len(peers) == 3
         connections = psutil.Process(server.pid).net_connections
         await until(lambda: all(one.status == psutil.CONN_LISTEN for one in connections("tcp")))
@@ -367,11 +350,11 @@ async def load_sticky(caddy: CaddyProcess, fallback: str = "", **addresses: str)
     await load(caddy, replace(site(DEAD), sticky=sticky))
 
 
-async def visit(caddy: CaddyProcess, cookie: str, body: str = "data") -> set[tuple[str, str]]:
+async def visit(caddy: CaddyProcess, cookie: str) -> set[tuple[str, str]]:
     """Send several requests, every other one with the body, and return the tasks and new cookies."""
     headers = {"Cookie": f"other=1; {cookie}"}
-    answers = [await ask(caddy, "/", headers, body=one) for one in (None, body or None) * 4]
-    assert [one.text.split()[1:] for one in answers] == [[], body.split()] * 4
+    answers = [await ask(caddy, "/", headers, body=one) for one in (None, "data") * 4]
+    assert [one.text.split()[1:] for one in answers] == [[], ["data"]] * 4
     return {(one.text.split()[0], one.cookie) for one in answers}
 
 
@@ -409,13 +392,12 @@ async def test_visitor_who_has_logged_in_stays_with_its_task(
 
 
 async def test_request_for_an_unreachable_task_goes_elsewhere_and_keeps_its_cookie(
-    caddy: CaddyProcess, tasks: list[str], request: pytest.FixtureRequest
+    caddy: CaddyProcess, tasks: list[str]
 ) -> None:
     a, b, service = tasks
-    body = "" if "debian" in request.node.name else "data"  # Caddy 2.6 never sends a body twice
     await load_sticky(caddy, a=a, b=b)
     cookie = await cookie_for(caddy, a)
     await load_sticky(caddy, service, a=DEAD, b=b)
-    assert await visit(caddy, cookie, body) == {(service, "")}
+    assert await visit(caddy, cookie) == {(service, "")}
     await load_sticky(caddy, a=DEAD, b=b)
-    assert await visit(caddy, cookie, body) == {(b, "")}
+    assert await visit(caddy, cookie) == {(b, "")}

@@ -15,8 +15,7 @@ from msgspec.structs import replace
 from cube.model.middlewares import Middleware
 from cube.sites.core.proxy_config import Site
 from tests.faults.traffic.proxies import UNVERIFIED_TLS
-from tests.support.programs import find_program
-from tests.support.sites import site_proxy
+from tests.support.programs import require
 from tests.support.sites.site_proxy import CaddyProcess
 
 BALANCER, STRANGER = "127.0.0.2", "127.0.0.3"
@@ -25,15 +24,10 @@ HEALTH = "/.well-known/cube/health"
 VISITOR = "192.0.2.7"
 
 
-@pytest.fixture(params=["recent", "debian"])
-async def caddy(
-    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[CaddyProcess]:
+@pytest.fixture
+async def caddy(tmp_path: Path) -> AsyncIterator[CaddyProcess]:
     """Yield a proxy that trusts BALANCER. Its sites answer with the headers that they got."""
-    program = find_program("/usr/bin/caddy" if request.param == "debian" else "caddy")
-    if program is None:
-        pytest.skip("needs apt-get install caddy")
-    monkeypatch.setattr(site_proxy, "CADDY", program)
+    require("caddy")
 
     async def answer(got: web.BaseRequest) -> web.Response:
         seen = (got.headers[f"X-Forwarded-{name}"] for name in ("Proto", "For"))

@@ -21,12 +21,12 @@ from cube.sites.core.proxy_config import Site
 from tests.fakes.served import served
 from tests.support.api.auth import IDS, bearer
 from tests.support.builders import job
-from tests.support.sites import site_wildcards
+from tests.support.sites import site_proxy
 from tests.support.sites.site_proxy import TO_SHOP, CaddyProcess
 from tests.unit.api.passing import create_token
 
 pytestmark = pytest.mark.promise("P1")
-caddy = site_wildcards.caddy
+caddy = site_proxy.caddy
 
 
 def agent_tls(directory: Path, key: bytes) -> tuple[ssl.SSLContext, str]:

@@ -24,8 +24,7 @@ from cube.model.network.ingress import sites_of
 from cube.sites.core.proxy_config import Site
 from tests.support.logins import ANN, BOB, MD5, authorization, in_label
 from tests.support.ports import free_ports
-from tests.support.programs import find_program
-from tests.support.sites import site_proxy
+from tests.support.programs import find_program, require
 from tests.support.sites.site_paths import Client, backends
 from tests.support.sites.site_proxy import CaddyProcess
 from tests.unit.compose.composing import composed
@@ -163,18 +162,9 @@ async def traefik(tmp_path: Path, backends: dict[str, str]) -> AsyncIterator[Cli
         await process.wait()
 
 
-@pytest.fixture(params=["pinned", "debian"])
-async def cube(
-    request: pytest.FixtureRequest,
-    tmp_path: Path,
-    backends: dict[str, str],
-    monkeypatch: pytest.MonkeyPatch,
-) -> AsyncIterator[Client]:
-    """Yield a client of a recent Caddy, and then of Debian's, which is the oldest that Cube runs."""
-    program = find_program("/usr/bin/caddy" if request.param == "debian" else "caddy")
-    if not program:
-        pytest.skip("needs apt-get install caddy")
-    monkeypatch.setattr(site_proxy, "CADDY", program)
+@pytest.fixture
+async def cube(tmp_path: Path, backends: dict[str, str]) -> AsyncIterator[Client]:
+    require("caddy")
     caddy = CaddyProcess(tmp_path / "caddy")
     client = Client(caddy.ports[1])
     try:

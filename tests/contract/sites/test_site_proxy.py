@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import os
 import socket
-import subprocess
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
@@ -16,7 +15,7 @@ from cube.model.errors import Unavailable
 from cube.sites.adapters.caddy import CaddyProxy
 from cube.sites.adapters.site_certificates import X509SiteCertificates
 from cube.sites.core.proxy_config import Site
-from tests.support.sites.site_proxy import CADDY, CERTIFICATE, TO_SHOP, CaddyProcess, caddy
+from tests.support.sites.site_proxy import CERTIFICATE, TO_SHOP, CaddyProcess, caddy
 
 __all__ = ["caddy"]  # fixtures
 
@@ -105,9 +104,6 @@ async def test_only_a_trusted_proxy_can_report_the_client_address(
 async def test_websocket_stays_open_when_another_site_is_added(
     caddy: CaddyProcess, echo_site: Site
 ) -> None:
-    version = await asyncio.to_thread(subprocess.check_output, [CADDY, "version"])
-    if version.lstrip(b"v").startswith(b"2.6."):
-        pytest.skip("needs Caddy 2.7 or later: run scripts/tools/conda-programs")
     await caddy.load(caddy.document(echo_site))
     async with (
         aiohttp.ClientSession(headers={"Host": "shop.org"}) as client,

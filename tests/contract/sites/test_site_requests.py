@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import json
 import os
-import shutil
 import ssl
 import subprocess
 from collections.abc import AsyncIterator, Iterator
@@ -28,9 +27,8 @@ from tests.fakes.mesh_cluster import MeshCluster, container
 from tests.support.builders import job
 from tests.support.logins import authorization
 from tests.support.ports import free_ports
-from tests.support.programs import find_program, require
+from tests.support.programs import require
 from tests.support.site_traffic import NodeTraffic
-from tests.support.sites import site_proxy
 from tests.support.sites.site_access import LOGIN, USERS
 from tests.support.sites.site_proxy import TO_SHOP, CaddyProcess
 
@@ -97,12 +95,9 @@ def data(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Path]:
     subprocess.run(["umount", "-l", path], check=True)
 
 
-@pytest.fixture(params=[shutil.which, find_program], ids=["installed", "newest"])
-async def proxy(
-    request: pytest.FixtureRequest, data: Path, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[Proxy]:
+@pytest.fixture
+async def proxy(data: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Proxy]:
     require("caddy")
-    monkeypatch.setattr(site_proxy, "CADDY", request.param("caddy") or find_program("caddy"))
     monkeypatch.setattr(proxy_config, "TRY_FOR", "1ms")
     runner = web.ServerRunner(web.Server(answer))
     await runner.setup()
@@ -272,3 +267,11 @@ async def test_request_waits_for_the_new_task_only_while_its_group_is_held(
         await web.TCPSite(runner, "127.0.0.1", port).start()
         assert await held == (200, body)
     await runner.cleanup()
+
+
+async def test_client_is_found_at_the_end_of_a_long_forged_list(proxy: Proxy) -> None:
+    trusted = IngressSettings(trusted_proxies=("127.0.0.1/32",))
+    proxy.world.do(ChangeSettings(ingress=trusted))
+    forged = ", ".join(["6.6.6.6"] * 500)
+    assert await proxy.send("/", f"X-Forwarded-For: {forged}, 192.0.2.7") == 200
+    assert [request.client for request in await proxy.logged("shop", 1)] == ["192.0.2.7"]

@@ -19,8 +19,7 @@ from tests.support.scheduler.proxy_ownership import with_sites
 from tests.support.sites import site_paths
 from tests.support.sites.proxy_config import web
 from tests.support.sites.site_paths import Client
-from tests.support.sites.site_proxy import CaddyProcess
-from tests.support.sites.site_wildcards import caddy
+from tests.support.sites.site_proxy import CaddyProcess, caddy
 
 __all__ = ["caddy"]  # fixtures
 

@@ -3,7 +3,6 @@
 import contextlib
 import gzip
 import io
-import shutil
 import ssl
 import subprocess
 import tarfile
@@ -11,12 +10,14 @@ from pathlib import Path
 
 import docker
 
+from tests.support.programs import find_program
+
 IMAGE = "proxy:test"
 
 
 def import_proxy(engine: str) -> None:
-    """Import a Docker image, tagged IMAGE, that contains busybox and the host's caddy binary."""
-    caddy = shutil.which("caddy")
+    """Import a Docker image, tagged IMAGE, that contains busybox and the release's Caddy."""
+    caddy = find_program("caddy")
     assert caddy is not None
     client = docker.APIClient(base_url=engine, timeout=120)
     with contextlib.closing(client):
@@ -24,7 +25,7 @@ def import_proxy(engine: str) -> None:
         exported = io.BytesIO(b"".join(client.export(made["Id"])))
         with tarfile.open(fileobj=exported, mode="a") as tar:
             tar.add(Path(caddy).resolve(), "usr/bin/caddy")
-            for file in libraries(caddy):
+            for file in libraries("/bin/sh"):  # Caddy needs their loader, but ldd does not say so
                 tar.add(Path(file).resolve(), file.lstrip("/"))
         # The containerd store would spend seconds compressing a plain archive.
         archive = gzip.compress(exported.getvalue(), compresslevel=0)

@@ -18,10 +18,9 @@ from cube.model.logins import Users
 from cube.model.network.ingress import ADMIN_DIRECTORY, DIRECTORY
 from cube.sites.adapters.caddy import CaddyProxy
 from cube.sites.adapters.site_certificates import X509SiteCertificates
-from cube.sites.core.access_config import LOGIN_ADDRESS
 from cube.sites.core.proxy_config import Certificate, Site, document
 from tests.support.ports import free_ports
-from tests.support.programs import find_program
+from tests.support.programs import find_program, require
 
 CADDY = find_program("caddy") or ""
 CERTIFICATE = X509SiteCertificates().make(b"k" * 32, "shop.org", 1_800_000_000_000)
@@ -31,7 +30,7 @@ class CaddyProcess:
     """A Caddy process on this host, with its own ports and a very long directory path."""
 
     def __init__(self, data: Path) -> None:
-        *self.ports, self.login_port = free_ports(4)
+        self.ports = free_ports(3)
         self.disk = FileDisk(data)
         self.proxy = CaddyProxy(data)
         self.output = data.parent / "caddy-output"
@@ -52,7 +51,6 @@ class CaddyProcess:
                 made["apps"]["http"]["servers"][server]["listen"] = [f"127.0.0.1:{port}"]
         made["admin"]["listen"] = "unix/../admin/admin.sock"
         text = json.dumps(made).replace(ADMIN_DIRECTORY, "../admin")
-        text = text.replace(LOGIN_ADDRESS, f"127.0.0.1:{self.login_port}")
         return text.replace(DIRECTORY, str(self._directory)).encode()
 
     async def start(self) -> None:
@@ -106,8 +104,7 @@ class CaddyProcess:
 
 @pytest.fixture
 async def caddy(tmp_path: Path) -> AsyncIterator[CaddyProcess]:
-    if not CADDY:
-        pytest.skip("needs caddy")
+    require("caddy")
     made = CaddyProcess(tmp_path / ("deep" * 30))
     try:
         await made.start()

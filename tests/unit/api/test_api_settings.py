@@ -23,7 +23,7 @@ DEFAULTS = {
     "ingress_email": "",
     "ingress_acme": "https://acme-v02.api.letsencrypt.org/directory",
     "ingress_acme_ca": "",
-    "ingress_image": "caddy:2",
+    "ingress_image": "caddy:2.11.2",
     "ingress_trusted_proxies": "",
     "ingress_balanced": "",
     "ingress_address": "",
@@ -122,7 +122,6 @@ async def test_address_range_can_be_chosen_when_enabling_the_task_network() -> N
         {"ingress_acme": "http://ca.internal/directory"},
         {"ingress_acme_ca": "not a certificate"},
         {"ingress_image": "no image"},
-        {"ingress_image": ""},
         {"ingress_trusted_proxies": "cdn.example.com"},
         {"ingress_trusted_proxies": "10.0.0.1/8"},
         {"ingress_balanced": "https://example.com"},
@@ -195,7 +194,7 @@ async def test_cluster_settings_command_can_show_change_and_validate_settings() 
             "network", "off", "network_range", "-", "network_transport", "wireguard",
             "network_outbound", "on", "ingress_email", "-",
             "ingress_acme", DEFAULTS["ingress_acme"], "ingress_acme_ca", "-",
-            "ingress_image", "caddy:2", "ingress_trusted_proxies", "-",
+            "ingress_image", "caddy:2.11.2", "ingress_trusted_proxies", "-",
             "ingress_balanced", "-", "ingress_address", "-",
             "dns_provider", "off", "dns_zone", "-", "dns_ttl", "1m",
             "dashboard_site", "-", "volume_repository", "-", "volume_bandwidth", "0",
@@ -241,3 +240,7 @@ async def test_trusted_proxies_are_kept_until_they_are_cleared() -> None:
         changed = await change(api, {"ingress_trusted_proxies": ""})
         assert changed["settings"]["ingress_trusted_proxies"] == ""
         assert changed["settings"]["ingress_image"] == "caddy:2.11"
+        for default in "", "caddy:2.11.2":
+            reset = await change(api, {"ingress_image": default})
+            assert reset["settings"]["ingress_image"] == "caddy:2.11.2"
+            assert api.world.state.settings.ingress.image == "caddy:2"  # it follows upgrades

@@ -6,14 +6,16 @@ from msgspec.structs import replace
 
 from cube.model import commands as c
 from cube.model.cluster import port_key
+from cube.model.deployment import DeploymentStatus, DeploymentStep
 from cube.model.ids import JobId
 from cube.model.job import CheckSpec, CheckType, PortSpec, Protocol
+from cube.model.levels import LEVEL, LEVEL_0_7
 from cube.model.network.addressing import Mesh, MeshKind
-from cube.model.network.ingress import INGRESS_JOB, IngressSettings, ingress_job
+from cube.model.network.ingress import INGRESS_JOB, PROXY_IMAGE, IngressSettings, ingress_job
 from cube.model.outcome import Rejected
 from cube.model.proxy_trust import ACTOR
 from cube.model.spelling import JOB_FILE
-from cube.sites.core.proxy_job import IDLE_MS, explain_sites, next_step, warnings
+from cube.sites.core.proxy_job import IDLE_MS, RETRY_IMAGE_MS, explain_sites, next_step, warnings
 from tests.fakes.mesh_cluster import MeshCluster, container, mesh_facts
 from tests.support.builders import job
 
@@ -84,14 +86,49 @@ def test_changing_proxy_image_setting_updates_the_proxy_job_even_after_a_manual_
 def test_proxy_job_is_not_replaced_for_another_spelling_of_its_image() -> None:
     cluster = ProxyManagingCluster("a")
     cluster.submit(job("shop", {"web": SITE}))
-    cluster.do(c.SubmitJob(ingress_job("caddy:2"), JobId("old")), actor=ACTOR)
+    cluster.do(c.SubmitJob(ingress_job(PROXY_IMAGE), JobId("old")), actor=ACTOR)
     assert cluster.step() == ""
     cluster.do(c.ChangeSettings(ingress=IngressSettings("caddy:3")))
     assert cluster.step() == "SubmitJob"
 
 
+def with_old_proxy(image: str = "docker.io/library/caddy:2") -> ProxyManagingCluster:
+    cluster = ProxyManagingCluster("a")
+    cluster.submit(job("shop", {"web": SITE}))
+    cluster.do(c.SubmitJob(ingress_job(image), JobId("old")), actor=ACTOR)
+    return cluster
+
+
+def test_upgrade_replaces_the_floating_proxy_once_all_nodes_have_it() -> None:
+    cluster = with_old_proxy()
+    cluster.state = replace(cluster.state, level=LEVEL_0_7)
+    assert cluster.step() == ""
+    cluster.state = replace(cluster.state, level=LEVEL)
+    assert (cluster.step(), cluster.step()) == ("SubmitJob", "")
+    proxies = cluster.state.jobs[JobId("old")]
+    assert proxies.spec.groups["proxy"].image == "docker.io/library/caddy:2.11.2"
+
+
+def test_upgrade_keeps_the_image_that_the_team_has_chosen() -> None:
+    cluster = with_old_proxy("team.example/caddy:2")
+    cluster.do(c.ChangeSettings(ingress=IngressSettings("team.example/caddy:2")))
+    assert cluster.step() == ""
+
+
+def test_proxy_that_was_rolled_back_is_tried_again_only_hours_later() -> None:
+    cluster = with_old_proxy()
+    success = DeploymentStep("old", 1, DeploymentStatus.SUCCESSFUL)
+    cluster.do(c.ApplyPlan(cluster.term, "seed", deployments=(success,)))
+    assert cluster.step() == "SubmitJob"
+    failure = DeploymentStep("old", 2, DeploymentStatus.FAILED, "no image", roll_back=True)
+    cluster.do(c.ApplyPlan(cluster.term, "seed2", deployments=(failure,)))
+    assert (cluster.version(), cluster.step()) == (3, "")
+    cluster.state = replace(cluster.state, now_ms=cluster.state.now_ms + RETRY_IMAGE_MS)
+    assert cluster.step() == "SubmitJob"
+
+
 def test_proxy_job_gets_a_new_check_without_a_restart() -> None:
-    cluster, new = ProxyManagingCluster("a"), ingress_job("caddy:2")
+    cluster, new = ProxyManagingCluster("a"), ingress_job(PROXY_IMAGE)
     cluster.submit(job("shop", {"web": SITE}))
     group = replace(new.groups["proxy"], checks=(CheckSpec("listens", CheckType.TCP, port="http"),))
     cluster.do(c.SubmitJob(replace(new, groups={"proxy": group}), JobId("old")), actor=ACTOR)

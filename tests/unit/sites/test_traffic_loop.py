@@ -90,28 +90,33 @@ def test_request_belongs_to_the_site_that_the_proxy_matches(
 
 
 @pytest.mark.parametrize(
-    ("trusted", "user_id", "client"),
+    ("trusted", "forwarded_for", "client"),
     [
-        ((), "\n198.51.100.1\n", "192.0.2.7"),
-        (("10.0.0.0/8",), "\n198.51.100.1\n", "192.0.2.7"),
-        (("192.0.2.0/24",), "\n\n", "192.0.2.7"),
-        (("192.0.2.0/24",), "\n6.6.6.6, 198.51.100.1\n", "198.51.100.1"),
-        (("192.0.2.0/24",), "\n6.6.6.6,2001:db8::1, 192.0.2.8\n", "2001:db8::1"),
-        (("192.0.2.0/24",), "ann\n198.51.100.1:4711, 192.0.2.8:80\n", "198.51.100.1"),
-        (("192.0.2.0/24",), "\n6.6.6.6, unknown\n", "192.0.2.7"),
-        (("192.0.2.0/24",), "\n6.6.6.6, 6.6.6.6", "192.0.2.7"),  # the proxy cut the list
+        ((), "198.51.100.1", "192.0.2.7"),
+        (("10.0.0.0/8",), "198.51.100.1", "192.0.2.7"),
+        (("192.0.2.0/24",), "", "192.0.2.7"),
+        (("192.0.2.0/24",), "6.6.6.6, 198.51.100.1", "198.51.100.1"),
+        (("192.0.2.0/24",), "6.6.6.6,2001:db8::1, 192.0.2.8", "2001:db8::1"),
+        (("192.0.2.0/24",), "198.51.100.1:4711, 192.0.2.8:80", "198.51.100.1"),
+        (("192.0.2.0/24",), "6.6.6.6, unknown", "192.0.2.7"),
     ],
 )
 def test_only_a_trusted_proxy_names_the_client(
-    trusted: tuple[str, ...], user_id: str, client: str
+    trusted: tuple[str, ...], forwarded_for: str, client: str
 ) -> None:
-    [(_, request)] = parse_requests(access_line("a.org/", 5_000, user_id=user_id), CLAIMS, trusted)
+    line = access_line("a.org/", 5_000, forwarded_for=forwarded_for)
+    [(_, request)] = parse_requests(line, CLAIMS, trusted)
     assert request.client == client
+
+
+def test_line_from_before_an_upgrade_names_only_its_user() -> None:
+    line = access_line("a.org/", 5_000, user_id="ann\n198.51.100.1\ncurl/8\n")
+    assert [request.user for _, request in parse_requests(line, CLAIMS, ())] == ["ann"]
 
 
 async def test_client_behind_a_trusted_proxy_follows_the_clusters_settings(world: World) -> None:
     world.cluster.do(c.ChangeSettings(ingress=IngressSettings(trusted_proxies=("192.0.2.7/32",))))
-    await world.collect(world.line("shop.org/", user_id="\n198.51.100.1\n"))
+    await world.collect(world.line("shop.org/", forwarded_for="198.51.100.1"))
     assert [request.client for request in world.stored("shop")] == ["198.51.100.1"]
 
 
@@ -121,7 +126,7 @@ async def test_health_check_of_a_load_balancer_is_no_error_of_the_site(world: Wo
 
 
 async def test_probe_before_a_certificate_order_is_not_counted_as_a_visit(world: World) -> None:
-    await world.collect(world.line("shop.org/.well-known/acme-challenge/a-1", user_id="\n\ncube\n"))
+    await world.collect(world.line("shop.org/.well-known/acme-challenge/a-1", user_agent="cube"))
     assert world.counts() == {}
 
 

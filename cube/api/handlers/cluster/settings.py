@@ -35,7 +35,13 @@ from cube.model.images.references import REFERENCE, REFERENCE_CHARS_MAX
 from cube.model.job import PlacementPolicy
 from cube.model.network.addressing import RANGES, NetworkSettings, Transport
 from cube.model.network.certificates import CA_CHARS_MAX, LETS_ENCRYPT, OFF, CertificateSettings
-from cube.model.network.ingress import TRUSTED_PROXIES_MAX, IngressSettings, has_valid_punycode
+from cube.model.network.ingress import (
+    PROXY_IMAGE,
+    TRUSTED_PROXIES_MAX,
+    UNSET_IMAGE,
+    IngressSettings,
+    has_valid_punycode,
+)
 from cube.model.network.lookups import LOOKUPS_MAX
 from cube.model.outcome import Done
 from cube.model.parsing.addresses import is_host_ipv4, is_loopback
@@ -304,8 +310,10 @@ def _certificates(current: CertificateSettings, body: SettingsBody) -> Certifica
 def _ingress(current: IngressSettings, body: SettingsBody) -> IngressSettings | None:
     image = body.ingress_image
     proxies = body.ingress_trusted_proxies
-    if image is not None and (not REFERENCE.fullmatch(image) or len(image) > REFERENCE_CHARS_MAX):
-        raise invalid("ingress_image", 'must be an image reference, such as "caddy:2"')
+    if image and (not REFERENCE.fullmatch(image) or len(image) > REFERENCE_CHARS_MAX):
+        raise invalid("ingress_image", f'must be an image reference, such as "{PROXY_IMAGE}"')
+    if image in ("", PROXY_IMAGE):  # a client may send back the settings that it has read
+        image = UNSET_IMAGE
     changed = current
     if image is not None:
         changed = msgspec.structs.replace(changed, image=image)
@@ -459,7 +467,7 @@ def _view(state: ClusterState) -> SettingsView:
         settings.certificates.email,
         settings.certificates.acme,
         settings.certificates.acme_ca,
-        settings.ingress.image,
+        settings.ingress.chosen_image,
         HOLD if settings.hold_level else AUTO,
         state.level,
         settings.volumes.repository,

@@ -66,11 +66,12 @@ def cluster_settings(settings: Settings, changes: tuple[str, ...], yes: bool) ->
     Sites: ingress_acme is on (Let's Encrypt), off, or the https:// URL of another ACME directory.
     ingress_email=ADDRESS receives the certificate authority's warnings. ingress_acme_ca=FILE is the
     CA certificate of a private authority (if empty, the hosts' trusted CAs are used). ingress_image
-    is the image of the proxy that serves sites. ingress_trusted_proxies=NETWORK,... lists the load
-    balancers that may report a client's address in X-Forwarded-For. ingress_address=ADDRESS is an
-    unused address on the hosts' LAN, which moves to another host when one fails (off removes it).
-    ingress_balanced=NAME,... lists the sites whose load balancer or CDN uses all nodes.
-    dashboard_site=NAME serves the dashboard as a site (off removes it).
+    is the image of the proxy that serves sites (if empty, the one that this release was tested
+    with). ingress_trusted_proxies=NETWORK,... lists the load balancers that may report a client's
+    address in X-Forwarded-For. ingress_address=ADDRESS is an unused address on the hosts' LAN,
+    which moves to another host when one fails (off removes it). ingress_balanced=NAME,... lists the
+    sites whose load balancer or CDN uses all nodes. dashboard_site=NAME serves the dashboard as a
+    site (off removes it).
 
     DNS: dns_provider=NAME and dns_zone=ZONE keep the records of the sites in that zone pointed at
     the nodes, using the credentials in the secret dns/credentials. NAME is rfc2136, one of
@@ -184,7 +185,7 @@ _EXAMPLES = (
     "ingress_email=me@example.com",
     "ingress_acme=on",
     "ingress_acme_ca=root-ca.pem",
-    "ingress_image=caddy:2",
+    "ingress_image=registry.example.com/caddy:2.11.2",
     "ingress_trusted_proxies=10.0.0.0/24",
     "ingress_balanced=shop.example.com",
     "ingress_address=192.168.1.50",

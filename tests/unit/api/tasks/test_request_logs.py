@@ -180,7 +180,7 @@ async def test_visitor_cannot_forge_lines_or_fields_or_send_escapes(tmp_path: Pa
     evil = 'a\n\r\x1b[2J\x9b\u202e" 200 '
     async with shop(tmp_path) as cluster:
         line = access_line(
-            f"shop.org:{evil}/{evil}", START_MS + 9, method=evil, user_id=f"\n\n{evil[2:]}"
+            f"shop.org:{evil}/{evil}", START_MS + 9, method=evil, user_agent=evil[2:]
         )
         await cluster.here.collect(line)
         text = (await cluster.logs("shop", "-n", "1", "--raw")).out.removesuffix("\n")
