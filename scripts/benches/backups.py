@@ -22,6 +22,7 @@ import signal
 import statistics
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from collections.abc import Iterator
@@ -264,13 +265,16 @@ def missed_targets(row: Row, empty: Row) -> list[str]:
 
 
 @contextlib.contextmanager
-def new_site(release: Release | None = None) -> Iterator[Site]:
+def new_site(release: Release | None = None, repository: str = "") -> Iterator[Site]:
+    """Deploy the project on a new host, whose bucket begins as a copy of `repository`, if given."""
     with contextlib.ExitStack() as stack:
         cluster = stack.enter_context(empty_hosts(1))
         cluster.program = released(release, cluster.directory / "release")
         cluster.form(1)
         with cluster.network.outside():
             bucket = stack.enter_context(counting_bucket(cluster.directory / "bucket", CLIENTS))
+        if repository:
+            shutil.copytree(repository, bucket.directory, dirs_exist_ok=True)
         site = Site(Bank(Team(cluster, cluster.directory / "bank")), bucket)
         site.deploy()
         yield site
@@ -291,15 +295,20 @@ def measure_history(wal_mib: int, failed: list[str]) -> dict[str, object]:
     return rows
 
 
-def archive_cpu_percents(release: Release | None) -> list[float]:
-    with new_site(release) as site:
+def archive_cpu_percents(release: Release | None, repository: str) -> list[float]:
+    with new_site(release, repository) as site:
         minutes = [site.archive_cpu_percent() for _ in range(WARM_UP_MINUTES + CPU_MINUTES)]
     return minutes[WARM_UP_MINUTES:]
 
 
 def measure_cpu(failed: list[str]) -> dict[str, object]:
     (baseline,) = (release for release in RELEASES if release.version == CPU_BASELINE)
-    before, now = archive_cpu_percents(baseline), archive_cpu_percents(None)
+    # restic fits the cost of opening a new key to the machine's speed, so both get the same key.
+    with tempfile.TemporaryDirectory() as repository:
+        init = "restic", "init", "--quiet", "--repo", repository
+        subprocess.run(init, input=PASSWORD, text=True, check=True, stdout=sys.stderr)
+        before = archive_cpu_percents(baseline, repository)
+        now = archive_cpu_percents(None, repository)
     ratio = round(statistics.median(now) / statistics.median(before), 2)
     if ratio > CPU_RATIO_MAX:
         failed.append("cpu")
