@@ -384,7 +384,7 @@ def test_port_published_on_loopback_is_spread_and_closed_to_everyone_else(lab: L
     endpoints = (Endpoint(WEB, PORT), Endpoint(DB2, PORT))
     lab.cluster.published_at_loopback = (PublishedPort(Protocol.TCP, 9003, endpoints, "127.0.0.1"),)
     lab.apply()
-    replies = {reply for _ in range(8) for reply in lab.ask(1, "127.0.0.1", 9003)}
+    replies = set(lab.ask(1, "127.0.0.1", 9003, times=30))
     assert replies == {f"1t2 saw {GATE1}", f"2t2 saw {GATE1}"}
     for source in ("clients", "bridge", "1t4", 1, 2):
         assert set(lab.ask(source, lab.address(1), 9003)) == {"ConnectionRefusedError"}

@@ -156,8 +156,8 @@ def test_traffic_continues_while_agent_is_down_and_after_it_restarts(lab: Lab) -
             one.recv(100)
         for number in lab.nodes:
             lab.nodes[number].kill()
-        assert {one.split()[0] for one in lab.ask("1t2", SERVICE, times=12)} == {"1t3", "2t2"}
-        assert {one.split()[0] for one in lab.ask("clients", lab.address(3), 8090, 12)} == {
+        assert {one.split()[0] for one in lab.ask("1t2", SERVICE, times=30)} == {"1t3", "2t2"}
+        assert {one.split()[0] for one in lab.ask("clients", lab.address(3), 8090, 30)} == {
             "1t3",
             "2t2",
         }

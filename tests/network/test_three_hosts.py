@@ -81,7 +81,7 @@ def test_dns_queries_fall_back_to_other_hosts_when_local_resolver_is_down(lab: L
             assert lab.ask_udp("1t2", GATE, 53) == f"resolver 1 saw {WEB}"
         replies = {lab.ask_udp("1t2", GATE, 53) for _ in range(12)}
         assert replies <= {f"resolver 2 saw {WEB}", f"resolver 3 saw {WEB}"}
-        replies = set(lab.ask("1t2", GATE, 53, times=12))
+        replies = set(lab.ask("1t2", GATE, 53, times=30))
         assert replies == {f"resolver 2 saw {WEB}", f"resolver 3 saw {WEB}"}
 
 
@@ -100,7 +100,7 @@ async def test_fake_network_routes_to_the_same_tasks_as_the_real_network(lab: La
     await fake.apply(lab.cluster.plan(1))
     for space, source in (("1t2", WEB), ("1t4", BLOG)):
         for address in (WEB_SERVICE, DB_SERVICE, EMPTY_SERVICE, WEB, DB1, DB2):
-            replies = lab.ask(space, address, times=12 if address == DB_SERVICE else 1)
+            replies = lab.ask(space, address, times=30 if address == DB_SERVICE else 1)
             names = {one.split()[0] for one in replies} - {"ConnectionRefusedError"}
             addresses = {TASKS[name] for name in names}
             assert addresses == fake_network.where(source, address, PORT), (space, address)
