@@ -31,7 +31,7 @@ from cube.model.job import GroupSpec, JobType
 from cube.model.lifecycle import Health, TaskState
 from cube.model.network.ingress import site_name
 from cube.model.previews import is_preview
-from cube.model.published_records import SPREAD_MS
+from cube.model.published_records import removal_ms
 from cube.model.storage.standbys import Failover
 from cube.model.task import Task
 from cube.model.units import format_duration
@@ -241,7 +241,7 @@ def _host(
         if lost:
             views[job_id] = msgspec.structs.replace(views[job_id], sites=lost)
         if named and keeps_quorum:
-            views[job_id] = _with_cached_records(job, node, views[job_id], named)
+            views[job_id] = _with_cached_records(before.state, job, node, views[job_id], named)
     down = {
         f"{view.job}/{one.group}"
         for view in views.values()
@@ -261,7 +261,7 @@ def _host(
 
 
 def _with_cached_records(
-    job: Job, lost: Node, view: JobForecastView, sites: Sequence[SiteReach]
+    state: ClusterState, job: Job, lost: Node, view: JobForecastView, sites: Sequence[SiteReach]
 ) -> JobForecastView:
     """Add the time for which resolvers keep a record that Cube removes to the groups with sites."""
     ttls_s = {site.host: site.ttl_s for site in sites if site.spares - {lost.id}}
@@ -271,7 +271,7 @@ def _with_cached_records(
         names = (site_name(site).host for site in job.spec.groups[one.group].site_names)
         own = hosts.intersection(names, ttls_s)
         if own and one.outcome != STAYS_DOWN:
-            wait_ms = NODE_GRACE_MS + 1000 * max(ttls_s[host] for host in own) + SPREAD_MS
+            wait_ms = NODE_GRACE_MS + 1000 * max(ttls_s[host] for host in own) + removal_ms(state)
             note = f"DNS sends some visitors to {lost.name} for about {format_duration(wait_ms)}"
             one = msgspec.structs.replace(
                 one,

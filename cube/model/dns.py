@@ -1,6 +1,7 @@
 """The DNS provider's settings and credentials, and the records that Cube keeps there."""
 
 import enum
+import math
 import re
 from typing import assert_never
 
@@ -16,6 +17,10 @@ TTL_S_MIN = 1
 TTL_S_MAX = 600
 # The lowest TTLs that some hosted providers accept, from their API descriptions.
 PROVIDER_TTLS_S_MIN = {"cloudflare": 60, "digitalocean": 30, "hetzner": 60}
+# Hetzner changes the names of one call side by side, each in up to 17 s (dns-lexicon's recordings).
+# Other hosted providers change them in turn, and are assumed to need two seconds for each.
+HOSTED_NAMES_MAX = 10  # in one call
+HOSTED_CALL_MS = 20_000
 DNS_NAMES_MAX = 1_000  # same as the limit on certificates
 _OPTION = re.compile(r"[A-Za-z][A-Za-z0-9_-]{0,63}")
 
@@ -34,6 +39,14 @@ class DnsSettings(msgspec.Struct, frozen=True):
     def scratch_name(self) -> str:
         """Return the name of the weekly test's record. The state lists it only while that fails."""
         return f"cube-weekly-test.{self.zone}"
+
+    def change_ms(self, names: int) -> int:
+        """Return how long the provider may need to change this many names."""
+        if self.provider == RFC2136:
+            return 0
+        if self.provider == "hetzner":
+            return math.ceil(names / HOSTED_NAMES_MAX) * HOSTED_CALL_MS
+        return names * HOSTED_CALL_MS // HOSTED_NAMES_MAX
 
     def covers(self, name: str) -> bool:
         """Return True if Cube may change the records of this lower-case name."""

@@ -41,3 +41,9 @@ def is_published(state: ClusterState, node: Node) -> bool:
         for name, one in state.dns_names.items()
         for record in records
     )
+
+
+def removal_ms(state: ClusterState) -> int:
+    """Return how long it may take until the name servers have dropped a node from all names."""
+    names = sum(bool(one.kept) for one in state.dns_names.values())
+    return state.settings.ingress.dns.change_ms(names) + SPREAD_MS

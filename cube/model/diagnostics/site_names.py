@@ -24,7 +24,7 @@ from cube.model.network.ingress import HTTPS_PORT, INGRESS_JOB, claimed_sites, w
 from cube.model.network.lookups import Destination, Lookup
 from cube.model.own_proxies import naming_edit, unnamed_proxy
 from cube.model.parsing.addresses import is_loopback
-from cube.model.published_records import SPREAD_MS, is_published, node_records
+from cube.model.published_records import is_published, node_records, removal_ms
 from cube.model.units import listed
 from cube.model.views.forecast import SiteForecastView
 
@@ -241,7 +241,7 @@ def visitors_back_at_ms(state: ClusterState, job: Job, node: Node, now_ms: int) 
     if unnamed_proxy(state, job) or not all(site.spares for site in misled):
         return None
     if misled and is_published(state, node):
-        return now_ms + state.settings.ingress.dns.ttl_s * 1000 + SPREAD_MS
+        return now_ms + state.settings.ingress.dns.ttl_s * 1000 + removal_ms(state)
     return max(now_ms, node.dns_until_ms) if misled else now_ms
 
 

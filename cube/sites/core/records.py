@@ -21,6 +21,7 @@ from cube.model.derived import are_same
 from cube.model.dns import (
     DNS_NAMES_MAX,
     DNS_SECRET,
+    HOSTED_NAMES_MAX,
     RFC2136,
     DnsFailure,
     DnsName,
@@ -43,9 +44,7 @@ NO_PROXY_MS = 15_000  # long enough for a proxy to be replaced
 FORGET_MS = 300_000  # in case the site's job is submitted again
 ADDRESSES_MAX = 16  # of each type, so that an answer fits in one packet
 FOREIGN_MAX = 32  # foreign records remembered for each name
-# How many names fit in CALL_TIMEOUT_S. A hosted provider may need two seconds for each.
-HOSTED_NAMES_MAX = 10
-RFC2136_NAMES_MAX = 40
+RFC2136_NAMES_MAX = 40  # as many as fit in CALL_TIMEOUT_S
 CHECK_MS = 600_000  # between two readings of a name, to notice changes by others
 # This is the longest wait after a failure, and the time until a name with foreign records is read.
 RETRY_MS_MIN = 2_000

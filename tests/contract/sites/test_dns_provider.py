@@ -14,12 +14,13 @@ import pytest
 from msgspec.structs import replace
 
 from cube.model.dns import DnsError, DnsFailure, DnsSettings, Record, RecordType, Wildcard
+from cube.model.published_records import removal_ms
 from cube.sites.adapters.zones.provider import ProcessDnsProvider
 from cube.sites.core.dns_interface import Change, DnsProvider, Listing
 from cube.sites.core.records import RecordPlanner
 from cube.sites.core.scratch_records import try_writes
 from cube.sites.record_loop import RecordLoop
-from tests.fakes.dns_cluster import DnsCluster
+from tests.fakes.dns_cluster import DnsCluster, set_dns
 from tests.fakes.dns_provider import FakeDnsProvider
 from tests.support.ports import free_ports
 from tests.support.programs import require
@@ -345,6 +346,45 @@ async def test_token_that_cannot_write_fails_the_test(imitate: Imitate, provider
     assert await rig.read(SHOP) == [Listing()]
     failure = await try_writes(rig.provider, rig.settings, WWW)
     assert failure == DnsFailure(DnsError.DENIED, "HTTP 403")
+
+
+@pytest.mark.parametrize("count", [1, 10, 16])
+async def test_dead_host_leaves_all_names_at_hetzner_within_the_forecast(
+    imitate: Imitate, count: int
+) -> None:
+    rig, server = imitate("hetzner")
+    world = DnsCluster(names=[f"site{number}.{ZONE}" for number in range(count)])
+    set_dns(world, provider="hetzner", ttl_s=60)
+    loop = RecordLoop(world, world._propose, rig.provider, VirtualClock())
+
+    async def settle() -> None:
+        while await loop._step(world.term, planner):
+            pass
+
+    planner = RecordPlanner(VirtualClock().monotonic_ms())
+    await settle()
+    assert len(server.entries) == 3 * count
+    began_s, forecast_ms = server.now_s, removal_ms(world.state)
+    world.set_status("n1", "down")
+    await settle()
+    assert sorted(one.value for one in server.entries.values()) == sorted(
+        [A2.value, A3.value] * count
+    )
+    assert 2 <= server.now_s - began_s <= forecast_ms / 1000
+
+
+@pytest.mark.parametrize("provider", IMITATIONS)
+async def test_refused_change_does_not_affect_the_others_in_its_call(
+    imitate: Imitate, provider: str
+) -> None:
+    rig, server = imitate(provider)
+    server.add(WWW, "CNAME", ALIAS.value)
+    server.add(WILD, "A", A1.value)
+    server.add(WILD, "A", A2.value)
+    removal, refused = Change(WILD, remove=(A1, A2)), Change(SHOP, (A1,), ttl_s=2)
+    found = await rig.change(removal, refused, Change(WWW, (A1,), (ALIAS,)), Change(ZONE, (A2,)))
+    assert [bool(one.failure) for one in found] == [False, True, False, False]
+    assert [one.records for one in found] == [(), (), (A1,), (A2,)]
 
 
 @pytest.mark.parametrize("allowed", [0, 2])

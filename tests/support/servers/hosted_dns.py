@@ -17,6 +17,9 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 ZONE = "example.test"
 TOKEN = "t" * 64
 PAGE_MAX = 3  # lower than any provider's limit, so that most tests need several pages
+# The 30 actions in dns-lexicon's tests/fixtures/cassettes/hetzner took this long. The worst are first.
+HETZNER_ACTIONS_S = (17, 15, 13, 9, 8, 7, 6, *[5] * 5, *[4] * 6, *[3] * 7, *[2] * 5)
+REQUEST_S = 0.1  # an assumption
 Tree = dict[str, Any]
 
 
@@ -33,8 +36,18 @@ class Entry:
     is_proxied: bool = False
 
 
+@dataclass(frozen=True)
+class Action:
+    key: tuple[str, str]  # the set's name and type
+    before: list[Entry]
+    end_s: float
+
+
 class Imitation:
-    """A zone behind an HTTP server on loopback. `history` has its entries after each change."""
+    """A zone behind an HTTP server on loopback. `history` has its entries after each change.
+
+    `now_s` is a virtual clock. Each request advances it, and so does the client instead of sleeping.
+    """
 
     ttl_s_min = 60
     limit_headers: dict[str, str] = {}
@@ -42,6 +55,7 @@ class Imitation:
     def __init__(self) -> None:
         self.entries: dict[str, Entry] = {}
         self.history: list[list[Entry]] = []
+        self.now_s = 0.0
         self.requests = 0
         self.requests_max = 10_000
         self.is_read_only = False
@@ -75,6 +89,10 @@ class Imitation:
         return ttl_s >= self.ttl_s_min
 
     def _respond(self, method: str, target: str, token: str, body: Tree) -> tuple[int, Tree]:
+        if target.startswith("/sleep/"):
+            self.now_s += float(target.removeprefix("/sleep/"))
+            return 200, {}
+        self.now_s += REQUEST_S
         self.requests += 1
         url = urlsplit(target)
         before = dict(self.entries)
@@ -184,16 +202,28 @@ class Hetzner(Imitation):
 
     A set has one TTL, of at least 60. `add_records` creates a set, and must not give an existing one
     another TTL. `remove_records` deletes a set that becomes empty. The apex is `@`, a TXT value is
-    quoted, and a name without a final dot is relative. An action may finish in the background;
-    here, only the first does, because dns-lexicon waits half a second for each.
+    quoted, and a name without a final dot is relative. Actions run side by side in the background, and
+    a set is listed as it was until its actions have ended.
     """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._durations_s = itertools.cycle(HETZNER_ACTIONS_S)
+        self._actions: list[Action] = []
+
+    def _running(self) -> list[Action]:
+        return [action for action in self._actions if action.end_s > self.now_s]
+
+    def _status(self, id_: int) -> Tree:
+        is_running = self._actions[id_].end_s > self.now_s
+        return {"action": {"id": id_, "status": "running" if is_running else "success"}}
 
     def answer(self, method: str, path: str, page: int, body: Tree) -> Tree:
         match method, path.removeprefix("/v1/zones/").split("/"):
             case "GET", [name] if name == ZONE:
                 return {"zone": {"id": 1}}
-            case "GET", ["actions", _]:
-                return {"action": {"id": 1, "status": "success"}}
+            case "GET", ["actions", id_]:
+                return self._status(int(id_))
             case "GET", ["1", "rrsets"]:
                 rrsets, pages = _page(self._rrsets(), page)
                 return {
@@ -202,12 +232,14 @@ class Hetzner(Imitation):
                 }
             case "POST", ["1", "rrsets", label, kind, "actions", action] if label:
                 self._act(_full_name(label), kind, action, body)
-                return {"action": {"id": 1, "status": "success" if self.history else "running"}}
+                return self._status(len(self._actions) - 1)
         raise Refused(404)
 
     def _rrsets(self) -> list[Tree]:
         sets: dict[tuple[str, str], Tree] = {}
-        for one in self.entries.values():
+        former = {action.key: action.before for action in reversed(self._running())}
+        settled = [one for one in self.entries.values() if (one.name, one.type) not in former]
+        for one in itertools.chain(settled, *former.values()):
             empty = {"name": _label(one.name), "type": one.type, "ttl": one.ttl_s, "records": []}
             value = f"{one.value}." if one.type == "CNAME" else one.value
             sets.setdefault((one.name, one.type), empty)["records"].append({"value": value})
@@ -225,6 +257,8 @@ class Hetzner(Imitation):
             ttls_s |= {body["ttl"]} if "ttl" in body else set()
         if len(ttls_s) != 1 or (kind == "TXT" and not all(one[0] == '"' for one in values)):
             raise Refused(422)
+        if any(running.key == (name, "CNAME") for running in self._running()):
+            raise Refused(422)
         for id_, one in old.items():
             if action == "change_ttl":
                 self._store(replace(one, ttl_s=body["ttl"]), id_)
@@ -232,6 +266,8 @@ class Hetzner(Imitation):
                 del self.entries[id_]
         for value in values if action != "remove_records" else ():
             self._store(Entry(name, kind, value, min(ttls_s)))
+        end_s = self.now_s + next(self._durations_s)
+        self._actions.append(Action((name, kind), list(old.values()), end_s))
 
 
 def _target(kind: str, value: str) -> str:
@@ -286,6 +322,7 @@ IMITATIONS: dict[str, type[Imitation]] = {
 
 def main() -> None:
     import requests
+    from lexicon._private.providers import hetzner
 
     from cube.sites.adapters.zones import calling
 
@@ -297,6 +334,7 @@ def main() -> None:
         )
 
     requests.request = redirected  # type: ignore[assignment]
+    hetzner.sleep = lambda seconds: redirected("POST", f"https://clock/sleep/{seconds}")
     calling.main()
 
 

@@ -285,3 +285,13 @@ def test_standby_prefers_another_zone(position: int, is_labelled_later: bool) ->
         team.do(c.SetLabels(team.node(name), {"zone": "far" if name == far else "near"}))
     team.fill_standbys()
     assert {one.target for one in team.state.storage.standbys} == {team.node(far)}
+
+
+@pytest.mark.parametrize(("provider", "wait"), [("rfc2136", "45s"), ("hetzner", "1m5s")])
+def test_expected_recovery_includes_the_providers_own_delay(provider: str, wait: str) -> None:
+    team = Team()
+    team.protect(proxy(**NAMED))
+    team.keep_records(ALL)
+    set_dns(team, provider=provider)
+    [group] = forecast(team.state, team.now_ms, VOTERS).hosts[0].jobs[0].groups
+    assert group.reason.endswith(f"for about {wait}")

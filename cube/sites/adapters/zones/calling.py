@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterator, Sequence
 
 import msgspec
+from msgspec.structs import replace
 
 from cube.model.dns import RFC2136, DnsError, DnsSettings, parse_options
 from cube.sites.adapters.zones.zone import Zone, ZoneError
@@ -39,15 +40,16 @@ def _apply(zone: Zone, change: Change) -> Listing:
 def _listings(
     settings: DnsSettings, credentials: bytes, changes: Sequence[Change]
 ) -> Iterator[dict[str, Listing]]:
+    changes = [replace(one, ttl_s=one.ttl_s or settings.ttl_s) for one in changes]
     try:
         zone = _open(settings, parse_options(credentials))
+        zone.begin([one for one in changes if one.add or one.remove])
     except ZoneError as error:
         yield {change.name: error.listing for change in changes}
         return
     for position, change in enumerate(changes):
-        timed = msgspec.structs.replace(change, ttl_s=change.ttl_s or settings.ttl_s)
         try:
-            yield {change.name: _apply(zone, timed)}
+            yield {change.name: _apply(zone, change)}
         except ZoneError as error:
             if error.listing.retry_after_s:  # further requests would prolong the limit
                 yield {rest.name: error.listing for rest in changes[position:]}

@@ -12,7 +12,7 @@ import importlib
 import ipaddress
 import pkgutil
 import socket
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from http import HTTPStatus
 from typing import Any
 
@@ -98,7 +98,37 @@ class HostedZone:
         ttl_s = max((int(ttl) for ttl in map(str, ttls) if ttl.isdecimal()), default=0)
         return Listing(tuple(sorted(rows)), ttl_s)
 
+    def begin(self, changes: Sequence[Change]) -> None:
+        if not self._rules.works_in_background or len(changes) < 2:
+            return
+        try:
+            with _translated(DnsError.REJECTED):
+                for change in changes:
+                    self._start(change)
+                self._rules.wait()
+        except ZoneError as error:  # `change` meets it again, for the name that it concerns
+            if error.listing.retry_after_s:
+                raise
+        finally:
+            self._rows = None
+
+    def _start(self, change: Change) -> None:
+        """Send the part of the change that depends on no other part."""
+        rows = self._rows_of(change.name)
+        if not change.add:
+            for record in filter(rows.__contains__, change.remove):
+                self._rules.delete(change.name, rows[record])
+        elif not any(record.type is RecordType.CNAME for record in rows):
+            self._put(change, rows, rows)
+
+    def _is_made(self, change: Change) -> bool:
+        found = self._listing(change.name)
+        has_added = set(change.add).issubset(found.records) and found.ttl_s == change.ttl_s
+        return (has_added or not change.add) and set(change.remove).isdisjoint(found.records)
+
     def change(self, change: Change) -> None:
+        if self._rules.works_in_background and self._is_made(change):
+            return
         name = change.name
         rows = self._rows_of(name)
         wildcard = self.read(name).wildcard

@@ -20,6 +20,8 @@ Rows = Mapping[Record, Row]  # the records of one name
 class Rules:
     """dns-lexicon's generic calls. `config` is the dictionary from which its module reads the TTL."""
 
+    works_in_background = False  # if so, `put` and `delete` return early, and `rows` waits for them
+
     def __init__(self, provider: Any, config: dict[str, Any]) -> None:
         self._provider = provider
         self._config = config
@@ -51,6 +53,9 @@ class Rules:
     def replace_alias(self, name: str, alias: Row, wanted: Collection[Record], ttl_s: int) -> bool:
         """Replace a CNAME in one step, or return False if the provider cannot."""
         return False
+
+    def wait(self) -> None:
+        """Wait for the changes that are being made in the background."""
 
     def _label(self, name: str) -> str:
         return "@" if name == self._zone else name.removesuffix(f".{self._zone}")
@@ -145,9 +150,26 @@ class DigitalOcean(Rules):
 
 
 class Hetzner(Rules):
-    """See https://docs.hetzner.cloud/reference/cloud#zone-rrset-actions."""
+    """See https://docs.hetzner.cloud/reference/cloud#zone-rrset-actions.
+
+    Like Hetzner's own external-dns-hetzner-webhook, this starts many actions before it waits.
+    """
+
+    works_in_background = True
+
+    def __init__(self, provider: Any, config: dict[str, Any]) -> None:
+        super().__init__(provider, config)
+        self._actions: list[int] = []
+
+    def wait(self) -> None:
+        ids, self._actions = self._actions, []
+        actions = map(self._provider._get_action, ids)
+        successes = [self._provider._wait_for_action(action) for action in actions]
+        if not all(successes):
+            raise ZoneError(DnsError.NOT_APPLIED)
 
     def rows(self) -> list[Row]:
+        self.wait()
         rows = []
         for page, answer in self._pages(f"/{self._provider.domain_id}/rrsets", 100):
             rows += [
@@ -161,8 +183,9 @@ class Hetzner(Rules):
 
     def _act(self, name: str, kind: str, action: str, body: Row) -> None:
         path = f"/{self._provider.domain_id}/rrsets/{self._label(name)}/{kind}/actions/{action}"
-        if not self._provider._wait_for_action(self._provider._post(path, body)["action"]):
-            raise ZoneError(DnsError.NOT_APPLIED)
+        self._actions.append(self._provider._post(path, body)["action"]["id"])
+        if kind == RecordType.CNAME:  # no other record can be added while it exists
+            self.wait()
 
     def put(
         self, name: str, wanted: Collection[Record], rows: Rows, model: Rows, ttl_s: int

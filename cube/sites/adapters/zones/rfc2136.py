@@ -5,6 +5,7 @@ dns-lexicon's own module for this is not used, because it reports success for a 
 
 import functools
 import socket
+from collections.abc import Sequence
 from urllib.parse import urlsplit
 
 import dns.exception
@@ -86,6 +87,9 @@ class DynamicZone:
         probe = dns.update.UpdateMessage(self._zone)
         probe.present(dns.name.from_text(name))
         return self._send(probe).rcode() != dns.rcode.NXDOMAIN
+
+    def begin(self, changes: Sequence[Change]) -> None:
+        """Do nothing, because an update is complete when it is answered."""
 
     def change(self, change: Change) -> None:
         # The update is atomic. Deletions come first, because nothing can be added next to a CNAME.

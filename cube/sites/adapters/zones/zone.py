@@ -1,6 +1,6 @@
 """The interface between the DNS process and its two kinds of provider."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from cube.model.dns import DnsError, DnsFailure, RecordType, Wildcard
@@ -19,6 +19,10 @@ class Zone(Protocol):
     """An open zone. The constructor checks the credentials. All methods may raise ZoneError."""
 
     def read(self, name: str) -> Listing: ...
+
+    def begin(self, changes: Sequence[Change]) -> None:
+        """Make as much as possible of the changes side by side. `change` does the rest."""
+        ...
 
     def change(self, change: Change) -> None: ...
 
