@@ -35,6 +35,7 @@ from cube.model.storage.stored_values import CERT, StoredKind, StoredRef
 from cube.ports.clock import Clock
 from cube.sites.core import certificates as machine
 from cube.sites.core.acme_interface import (
+    AuthorityBusy,
     CertificateAuthority,
     CertificateOrder,
     NameChecker,
@@ -46,6 +47,8 @@ from cube.sites.core.acme_interface import (
 from cube.sites.core.certified_names import certified_names
 from cube.sites.core.dns_challenges import listing_problem, prefers_dns, wildcard_problem
 from cube.sites.core.dns_interface import Change, DnsProvider, Listing
+from cube.sites.core.preview_certificates import preview_problem
+from cube.sites.renewal_advice import RenewalAdvice
 from cube.sites.terms import lead
 
 # pause between checks for certificates to order, because jobs may change constantly
@@ -131,6 +134,7 @@ class CertificateOrderer:
         self._term = term
         self._checked_at_ms: dict[str, int] = {}
         self._cleaned_at_ms: dict[str, int] = {}
+        self._advice = RenewalAdvice(deps.authority, self._secret_text, deps.now_ms())
         self._inputs: tuple[object, ...] = ()
         self._dns_inputs: tuple[object, ...] = ()
         self._names: tuple[str, ...] = ()
@@ -150,14 +154,16 @@ class CertificateOrderer:
             dns_inputs := (state.settings.ingress.dns, machine.dns_secret(state))
         ) != self._dns_inputs:
             self._dns_inputs, self._checked_at_ms = dns_inputs, {}  # the change may be the remedy
+        advised_at_ms = self._advice.renew_at_ms
         decision = machine.decide(
-            state, self._names, now_ms, self._checked_at_ms, self._cleaned_at_ms
+            state, self._names, now_ms, self._checked_at_ms, self._cleaned_at_ms, advised_at_ms
         )
         try:
             await self._note_expiries(state)
             match decision:
                 case machine.SleepUntil(at_ms=at_ms):
-                    await self._sleep(state.index, at_ms)
+                    if not await self._advice.refresh(state, self._names, now_ms):
+                        await self._sleep(state.index, at_ms)
                 case machine.ForgetNames(names=names):
                     await self._commit(ForgetCertificates(self._term, names))
                 case machine.OrderNext(name=name, goes_on=goes_on):
@@ -235,6 +241,9 @@ class CertificateOrderer:
         certificate = machine.waiting(
             before, name, "" if before is None else before.message, now_ms
         )
+        if why := preview_problem(state, name, now_ms):
+            await self._wait(name, why)
+            return
         if is_wildcard(name):
             if why := wildcard_problem(state.settings.ingress.dns, name) or await self._no_dns(
                 name
@@ -315,6 +324,8 @@ class CertificateOrderer:
             after = machine.waiting(certificate, name, str(error), deps.now_ms())
             _log.warning("certificate_waits name=%s cause=%s", name, error)
         except Unavailable as error:
+            if isinstance(error, AuthorityBusy):
+                self._checked_at_ms[name] = deps.now_ms() + error.retry_after_ms
             after = machine.after_transient_error(certificate, str(error), deps.now_ms())
             _log.warning("certificate_disturbed name=%s cause=%s", name, error)
         else:
@@ -322,6 +333,7 @@ class CertificateOrderer:
                 certificate, issued.from_ms, issued.until_ms, settings, deps.now_ms()
             )
             secrets = {f"{CERT}{name}": issued.key + issued.chain}
+            self._advice.renew_at_ms.pop(name, None)
             _log.info("certificate_valid name=%s", name)
         if after != certificate:
             await self.advance(after, secrets)

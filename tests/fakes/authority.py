@@ -6,15 +6,20 @@ import msgspec
 
 from cube.model.errors import Unavailable
 from cube.sites.core.acme_interface import (
+    AuthorityBusy,
     CertificateOrder,
     Issued,
     OrderRefused,
     OrderStore,
+    RenewalQuery,
     Revocation,
     challenge_name,
 )
 
 VALID_MS = 90 * 86_400_000
+# New names under one domain (https://letsencrypt.org/docs/rate-limits/). Renewals do not count.
+NAMES_MAX = 50
+REFILL_MS = 202 * 60_000
 
 
 class _Order(msgspec.Struct):
@@ -29,7 +34,8 @@ class FakeAuthority:
     """A fake ACME certificate authority.
 
     `ask` returns a host name's response to a challenge token, or None if there is no response. Set
-    `is_away` to make the authority unreachable.
+    `is_away` to make the authority unreachable, and `busy_ms` to make it ask for a pause. It wants
+    the certificates in `recalled` renewed at once.
     """
 
     def __init__(self, ask: Callable[[str, str], str | None], now_ms: Callable[[], int]) -> None:
@@ -41,6 +47,23 @@ class FakeAuthority:
         self.is_away = False
         self.deactivated: set[str] = set()
         self.revoked: set[str] = set()
+        self.busy_ms = 0
+        self.recalled: set[str] = set()
+        self._refilled_at_ms: dict[str, int] = {}  # by domain
+
+    async def renewal_times_ms(self, query: RenewalQuery) -> dict[str, int]:
+        self._check_reachable()
+        recalled = (name for name, pem in query.pems.items() if pem in self.recalled)
+        return dict.fromkeys(recalled, self._now_ms() - 3_600_000)
+
+    def _count(self, name: str) -> None:
+        if any(one.name == name for one in self.orders.values()):
+            return
+        domain, now_ms = ".".join(name.split(".")[-2:]), self._now_ms()
+        refilled_at_ms = max(self._refilled_at_ms.get(domain, 0), now_ms) + REFILL_MS
+        if (wait_ms := refilled_at_ms - now_ms - NAMES_MAX * REFILL_MS) > 0:
+            raise OrderRefused(f"too many certificates already issued for {domain}", wait_ms)
+        self._refilled_at_ms[domain] = refilled_at_ms
 
     async def revoke(self, revocation: Revocation) -> None:
         self._check_reachable()
@@ -61,6 +84,7 @@ class FakeAuthority:
             self.accounts.append(account)
         url = order.order_url
         if url not in self.orders or not order.certificate_key:
+            self._count(order.name)
             number = len(self.orders) + 1
             url = f"{order.directory}/order/{number}"
             self.orders[url] = _Order(order.name, account, f"key {number}\n", f"token-{number}")
@@ -87,3 +111,5 @@ class FakeAuthority:
     def _check_reachable(self) -> None:
         if self.is_away:
             raise Unavailable("cannot reach the authority")
+        if self.busy_ms:
+            raise AuthorityBusy("Service busy; retry later.", self.busy_ms)

@@ -4,6 +4,8 @@ from typing import Protocol
 
 import msgspec
 
+from cube.model.errors import Unavailable
+
 
 class CertificateOrder(msgspec.Struct, frozen=True, kw_only=True, tag="order"):
     """An order for a certificate for one host name.
@@ -51,6 +53,20 @@ class Revocation(msgspec.Struct, frozen=True, kw_only=True, tag="revocation"):
         return f"Revocation({self.directory})"
 
 
+class RenewalQuery(msgspec.Struct, frozen=True, kw_only=True, tag="renewal"):
+    """A request for the times at which the authority wants certificates renewed (RFC 9773).
+
+    `pems` maps each host name to its key followed by its chain.
+    """
+
+    directory: str
+    ca_pem: str = ""
+    pems: dict[str, str]
+
+    def __repr__(self) -> str:
+        return f"RenewalQuery({self.directory})"
+
+
 class Issued(msgspec.Struct, frozen=True, kw_only=True):
     """An issued certificate and its key, in PEM format. `chain` starts with the leaf certificate."""
 
@@ -75,6 +91,14 @@ class OrderRefused(Exception):
         self.retry_after_ms = retry_after_ms
 
 
+class AuthorityBusy(Unavailable):
+    """Raised when the authority asks for a short pause, after which the order can be resumed."""
+
+    def __init__(self, message: str, retry_after_ms: int) -> None:
+        super().__init__(message)
+        self.retry_after_ms = retry_after_ms
+
+
 class OrderStore(Protocol):
     """Storage for the intermediate data of an order.
 
@@ -95,6 +119,8 @@ class OrderStore(Protocol):
 
 
 class CertificateAuthority(Protocol):
+    """The ACME server that each request names."""
+
     async def order(self, order: CertificateOrder, store: OrderStore) -> Issued:
         """Order a certificate and return it within `ORDER_TIMEOUT_S`. Cancellation stops all work.
 
@@ -105,6 +131,10 @@ class CertificateAuthority(Protocol):
 
     async def revoke(self, revocation: Revocation) -> None:
         """Revoke a certificate within `ORDER_TIMEOUT_S`. May raise OrderRefused or Unavailable."""
+        ...
+
+    async def renewal_times_ms(self, query: RenewalQuery) -> dict[str, int]:
+        """Return the time for each name for which the authority gives one. May raise like `revoke`."""
         ...
 
 

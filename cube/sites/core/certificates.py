@@ -17,7 +17,9 @@ from cube.model.network.certificates import (
     SiteCertificate,
 )
 from cube.model.network.ingress import is_wildcard, wildcard_of
+from cube.model.previews import is_preview_site
 from cube.model.storage.stored_values import CERT, Stored, StoredKind, StoredRef
+from cube.sites.core.preview_certificates import is_recent
 
 # delay before retrying a rejected order; doubles with each rejection
 RETRY_MS = 3_600_000
@@ -70,12 +72,14 @@ def decide(
     now_ms: int,
     checked_at_ms: Mapping[str, int],
     cleaned_at_ms: Mapping[str, int] | None = None,
+    advised_at_ms: Mapping[str, int] | None = None,
 ) -> Decision:
     """Return the next action: order a certificate, delete records, forget unused names, or wait.
 
     `names` is the sorted list of all host names that need a certificate. `checked_at_ms` records
     when this leader last checked each name or tried to order a certificate for it, and
-    `cleaned_at_ms` when it last failed to delete its records.
+    `cleaned_at_ms` when it last failed to delete its records. `advised_at_ms` is when the authority
+    wants it renewed.
     """
     for name in _with_leftovers(state, names):
         tried_at_ms = (cleaned_at_ms or {}).get(name)
@@ -93,6 +97,8 @@ def decide(
         certificate = state.certificates.get(name)
         is_ordering = certificate is not None and certificate.stage is CertificateStage.ORDERING
         at_ms = _due_ms(state, name, certificate, now_ms, checked_at_ms.get(name))
+        if advised_at_ms and is_renewable(state, name):
+            at_ms = min(at_ms, advised_at_ms.get(name, at_ms))
         if not is_ordering:
             at_ms = max(at_ms, _uncached_ms(state, name))
         due.append(
@@ -104,6 +110,15 @@ def decide(
     return SleepUntil(
         min([certificate[2] for certificate in due if certificate[2] > now_ms], default=None)
     )
+
+
+def is_renewable(state: ClusterState, name: str) -> bool:
+    """Return True if the name's certificate is from the current authority, with no order pending."""
+    certificate = state.certificates.get(name)
+    if certificate is None or certificate.stage is not CertificateStage.VALID:
+        return False
+    is_current = certificate.authority == state.settings.certificates.acme
+    return is_current and users_secret(state, name) is None
 
 
 def _with_leftovers(state: ClusterState, names: Sequence[str]) -> list[str]:
@@ -141,16 +156,22 @@ def _is_busy(due: list[tuple[bool, bool, int, str]]) -> bool:
 def _obsolete_names(state: ClusterState, names: Sequence[str], now_ms: int) -> tuple[str, ...]:
     """Return the unused host names whose certificates have expired.
 
-    Valid certificates are kept so that a recreated job can reuse its certificate.
+    Valid certificates are kept so that a recreated job can reuse its certificate. Those of previews
+    are kept only while they count towards their limit, or they would fill the cluster's.
     """
     wanted = set(names)
+
+    def is_kept(certificate: SiteCertificate) -> bool:
+        is_needed = is_recent(certificate, now_ms) or not is_preview_site(
+            state.apps, certificate.name
+        )
+        return bool(certificate.txt_values) or (certificate.until_ms > now_ms and is_needed)
+
     return tuple(
         sorted(
             certificate.name
             for certificate in state.certificates.values()
-            if certificate.name not in wanted
-            and certificate.until_ms <= now_ms
-            and not certificate.txt_values
+            if certificate.name not in wanted and not is_kept(certificate)
         )
     )
 

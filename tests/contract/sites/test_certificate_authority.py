@@ -26,6 +26,7 @@ from cube.sites.core.acme_interface import (
     CertificateOrder,
     Issued,
     OrderRefused,
+    RenewalQuery,
     Revocation,
 )
 from tests.fakes.authority import FakeAuthority
@@ -226,21 +227,13 @@ async def test_order_fails_when_authority_requires_external_account_binding(tmp_
         closed.close()
 
 
-def test_retry_delay_is_parsed_from_acme_rate_limit_message() -> None:
-    """The code runs in a subprocess, as in production, so this process never imports `acme`."""
-    code = """
-import datetime
-from acme.messages import Error
-from cube.sites.adapters.acme.ordering import _classify_error
-at = datetime.datetime.now(datetime.UTC) + datetime.timedelta(hours=5)
-detail = f"too many certificates (5) already issued, retry after {at:%Y-%m-%d %H:%M:%S} UTC: see"
-refused = _classify_error(Error.with_code("rateLimited", detail=detail))
-assert refused.message == detail
-assert 17_900_000 < refused.retry_after_ms <= 18_000_000, refused
-assert _classify_error(Error.with_code("rejectedIdentifier", detail="no")).retry_after_ms == 0
-assert type(_classify_error(Error.with_code("serverInternal", detail="later"))).__name__ == "Disturbed"
-"""
-    subprocess.run([sys.executable, "-c", code], check=True)
+async def test_new_certificate_need_not_be_renewed(rig: Rig) -> None:
+    issued = await place_order(rig, FakeOrderHost(rig))
+    pems = {NAME: issued.key + issued.chain}
+    query = RenewalQuery(directory=rig.order.directory, ca_pem=rig.order.ca_pem, pems=pems)
+    assert (await rig.authority.renewal_times_ms(query)).get(NAME, issued.until_ms) > (
+        time.time() * 1000
+    )
 
 
 def children() -> list[psutil.Process]:

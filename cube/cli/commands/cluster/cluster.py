@@ -64,7 +64,7 @@ def cluster_settings(settings: Settings, changes: tuple[str, ...], yes: bool) ->
     of a drill reach the outside.
 
     Sites: ingress_acme is on (Let's Encrypt), off, or the https:// URL of another ACME directory.
-    ingress_email=ADDRESS receives the certificate authority's warnings. ingress_acme_ca=FILE is the
+    ingress_email=ADDRESS is a contact for authorities that want one. ingress_acme_ca=FILE is the
     CA certificate of a private authority (if empty, the hosts' trusted CAs are used). ingress_image
     is the image of the proxy that serves sites (if empty, the one that this release was tested
     with). ingress_trusted_proxies=NETWORK,... lists the load balancers that may report a client's

@@ -1,6 +1,6 @@
 """An ACME implementation of CertificateAuthority that runs in a subprocess.
 
-The ACME library needs 24 MB of memory and is used about once every two months, so the agent never
+The ACME library needs 24 MB of memory and is used a few times a day, so the agent never
 imports it.
 """
 
@@ -13,6 +13,7 @@ import msgspec
 from cube.model.errors import Unavailable
 from cube.model.units import format_duration
 from cube.sites.adapters.acme.protocol import (
+    Advised,
     Answer,
     Disturbed,
     Done,
@@ -21,15 +22,16 @@ from cube.sites.adapters.acme.protocol import (
     ProcessMessage,
     Refused,
     Request,
-    Revoked,
 )
 from cube.sites.adapters.child import Child, running
 from cube.sites.core.acme_interface import (
     ORDER_TIMEOUT_S,
+    AuthorityBusy,
     CertificateOrder,
     Issued,
     OrderRefused,
     OrderStore,
+    RenewalQuery,
     Revocation,
 )
 
@@ -50,11 +52,13 @@ class AcmeAuthority:
 
     async def revoke(self, revocation: Revocation) -> None:
         async with self._process(revocation) as process:
+            await _read_message(process)
+
+    async def renewal_times_ms(self, query: RenewalQuery) -> dict[str, int]:
+        async with self._process(query) as process:
             reply = await _read_message(process)
-        if isinstance(reply, Refused):
-            raise OrderRefused(reply.message, reply.retry_after_ms)
-        if isinstance(reply, Disturbed):
-            raise Unavailable(reply.message)
+        assert isinstance(reply, Advised)
+        return reply.renew_at_ms
 
     @contextlib.asynccontextmanager
     async def _process(self, request: Request) -> AsyncIterator[Child]:
@@ -79,14 +83,20 @@ async def _handle_messages(process: Child, store: OrderStore) -> Issued:
                 await store.answer(token, answer)
             case Done(issued=issued):
                 return issued
-            case Refused(message=message, retry_after_ms=retry_after_ms):
-                raise OrderRefused(message, retry_after_ms)
-            case Revoked():
-                raise AssertionError("an order revokes no certificate")
-            case Disturbed(message=message):
-                raise Unavailable(message)
+            case other:
+                raise AssertionError(f"{other} is not part of an order")
         await process.send(b"")
 
 
 async def _read_message(process: Child) -> ProcessMessage:
-    return _DECODER.decode(await process.receive())
+    """Return the next message, or raise the error that it reports."""
+    message: ProcessMessage = _DECODER.decode(await process.receive())
+    match message:
+        case Refused():
+            raise OrderRefused(message.message, message.retry_after_ms)
+        case Disturbed(retry_after_ms=0):
+            raise Unavailable(message.message)
+        case Disturbed():
+            raise AuthorityBusy(message.message, message.retry_after_ms)
+        case _:
+            return message

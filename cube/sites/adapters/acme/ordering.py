@@ -1,4 +1,4 @@
-"""The subprocess that orders one certificate over ACME.
+"""The subprocess that orders one certificate over ACME, or makes another request.
 
 Only authority.py starts it, as `python -m cube.sites.adapters.acme.ordering`; protocol.py defines
 the messages that the two exchange. The steps follow RFC 8555 §7.1. Anything that another leader
@@ -6,12 +6,14 @@ would need to resume the order is stored in the cluster before it is sent to the
 authority.
 """
 
+import contextlib
 import datetime
 import os
-import re
 import signal
 import sys
+import time
 from collections.abc import Iterator
+from http import HTTPStatus
 from typing import Any
 
 import josepy
@@ -24,6 +26,7 @@ from josepy.jwk import JWKEC
 
 import cube
 from cube.sites.adapters.acme.protocol import (
+    Advised,
     Answer,
     Disturbed,
     Done,
@@ -38,6 +41,7 @@ from cube.sites.core.acme_interface import (
     ORDER_TIMEOUT_S,
     CertificateOrder,
     Issued,
+    RenewalQuery,
     Revocation,
     challenge_name,
 )
@@ -52,7 +56,7 @@ MESSAGE_CHARS_MAX = 400
 KEY_COMPROMISE = 1  # revocation reason code (RFC 5280 §5.3.1)
 # Transient error codes, after which an immediate retry may succeed.
 _TRANSIENT_CODES = ("badNonce", "serverInternal")
-_RETRY_AFTER = re.compile(r"retry after (\d{4}-\d\d-\d\d[ T]\d\d:\d\d:\d\d)")
+PAUSE_MS_MAX = 600_000  # an order that is told to wait for longer counts as refused
 
 
 class _OrderRejectedError(Exception):
@@ -61,6 +65,13 @@ class _OrderRejectedError(Exception):
 
 class _RecordMissingError(Exception):
     """Raised with a readable message when a challenge's record has not reached a name server."""
+
+
+class _RateLimitError(Exception):
+    """Raised for a response that asks the client to come back later."""
+
+    def __init__(self, response: requests.Response) -> None:
+        self.response = response
 
 
 def main() -> None:
@@ -87,6 +98,8 @@ def _handle_request(order: Request) -> ProcessMessage:
         return Refused(str(refusal))
     except _RecordMissingError as error:
         return Disturbed(str(error))
+    except _RateLimitError as limit:
+        return _classify_limit(order.directory, limit.response)
     except errors.ValidationError as error:
         return Refused(_why_invalid(error.failed_authzrs) or "the CA rejected the name")
     except errors.IssuanceError as error:
@@ -108,6 +121,8 @@ def _run(request: Request, ca_file: str) -> ProcessMessage:
     if isinstance(request, Revocation):
         _revoke(request, ca_file)
         return Revoked()
+    if isinstance(request, RenewalQuery):
+        return Advised(dict(_renewal_times_ms(request, ca_file)))
     if request.stolen_account_key:
         _deactivate(request, ca_file)
     return Done(_Ordering(request, ca_file).run())
@@ -117,10 +132,24 @@ def _connect(directory: str, key_pem: str, ca_file: str) -> client.ClientV2:
     """Return a client that signs its requests with the key."""
     key = JWKEC.load(key_pem.encode())
     net = _Network(key, alg=ES256, user_agent=f"cube/{cube.__version__}", timeout=REQUEST_TIMEOUT_S)
+    net.session.hooks["response"].append(_check_limit)  # the library's errors lack the headers
     if ca_file:
         # the requests library accepts a CA file path here as well as a boolean
         net.verify_ssl = ca_file  # type: ignore[assignment]
     return client.ClientV2(client.ClientV2.get_directory(directory, net), net)
+
+
+def _check_limit(response: requests.Response, **_: object) -> None:
+    if response.status_code in (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE):
+        raise _RateLimitError(response)
+
+
+def _renewal_times_ms(query: RenewalQuery, ca_file: str) -> Iterator[tuple[str, int]]:
+    acme = _connect(query.directory, make_key(), ca_file)  # these requests are not signed
+    for name, pem in query.pems.items():
+        with contextlib.suppress(errors.ARIError):  # the authority may not know this certificate
+            if renew_at := acme.renewal_time(pem.encode())[0]:
+                yield name, int(renew_at.timestamp() * 1000)
 
 
 def _revoke(revocation: Revocation, ca_file: str) -> None:
@@ -307,17 +336,20 @@ def _details(asked: list[messages.AuthorizationResource]) -> Iterator[str]:
 def _classify_error(error: messages.Error) -> ProcessMessage:
     if error.code in _TRANSIENT_CODES:
         return Disturbed(_text(error))
-    return Refused(_text(error), _pause_ms(error.detail or ""))
+    return Refused(_text(error))
 
 
-def _pause_ms(detail: str) -> int:
-    """Parse the retry delay from a Let's Encrypt error message, or return 0 if it has none."""
-    found = _RETRY_AFTER.search(detail)
-    if found is None:
-        return 0
-    until = datetime.datetime.fromisoformat(found[1]).replace(tzinfo=datetime.UTC)
-    left = until - datetime.datetime.now(datetime.UTC)
-    return max(0, int(left.total_seconds() * 1000))
+def _classify_limit(directory: str, response: requests.Response) -> ProcessMessage:
+    """Let's Encrypt says `rateLimited` both when it is busy (503) and at a limit (429)."""
+    try:
+        text = _text(messages.Error.from_json(response.json()))
+    except ValueError, TypeError, josepy.errors.Error:
+        text = f"{directory} answers HTTP {response.status_code}"
+    retry_at = client.ClientV2.retry_after(response, default=0)
+    wait_ms = max(0, int((retry_at.timestamp() - time.time()) * 1000))
+    if response.status_code == HTTPStatus.SERVICE_UNAVAILABLE or 0 < wait_ms <= PAUSE_MS_MAX:
+        return Disturbed(text, min(wait_ms, PAUSE_MS_MAX))
+    return Refused(text, wait_ms)
 
 
 def _text(error: messages.Error) -> str:

@@ -6,9 +6,9 @@ stores the data in the cluster and then replies with an empty line.
 
 import msgspec
 
-from cube.sites.core.acme_interface import CertificateOrder, Issued, Revocation
+from cube.sites.core.acme_interface import CertificateOrder, Issued, RenewalQuery, Revocation
 
-Request = CertificateOrder | Revocation
+Request = CertificateOrder | Revocation | RenewalQuery
 
 
 class KeepAccount(msgspec.Struct, frozen=True, tag="account"):
@@ -33,6 +33,10 @@ class Revoked(msgspec.Struct, frozen=True, tag="revoked"):
     pass
 
 
+class Advised(msgspec.Struct, frozen=True, tag="advised"):
+    renew_at_ms: dict[str, int]
+
+
 class Refused(msgspec.Struct, frozen=True, tag="refused"):
     message: str
     retry_after_ms: int = 0
@@ -42,6 +46,7 @@ class Disturbed(msgspec.Struct, frozen=True, tag="disturbed"):
     """A transient failure: the order was not rejected and can be retried later."""
 
     message: str
+    retry_after_ms: int = 0
 
 
-ProcessMessage = KeepAccount | KeepOrder | Answer | Done | Revoked | Refused | Disturbed
+ProcessMessage = KeepAccount | KeepOrder | Answer | Done | Revoked | Advised | Refused | Disturbed
