@@ -1,13 +1,14 @@
 """Move images between engines as archives, with save and load."""
 
 import asyncio
+import json
 import re
 from collections.abc import AsyncIterator
 from urllib.parse import quote
 
 from cube.drivers.docker.engine.connection import STREAM_ERRORS, connect, open_stream
 from cube.drivers.docker.engine.engine import Engine, describe
-from cube.drivers.docker.engine.failures import error_of
+from cube.drivers.docker.engine.failures import error_in_progress
 from cube.model.errors import DriverFailed
 
 STALL_S = 600.0  # the engine writes out a whole image before it sends or unpacks anything
@@ -51,8 +52,10 @@ async def load(engine: Engine, chunks: AsyncIterator[bytes]) -> str:
         if not connection.is_ok:
             raise await connection.problem()
         async for line in connection.lines():
-            if b'"error"' in line:
-                raise not_copied(error_of(line))
+            if error := error_in_progress(line):
+                raise not_copied(error[0])
+            if b"Error unpacking image" in line:  # Engine 29 reports this as progress
+                raise not_copied(json.loads(line)["stream"].strip())
             if loaded := _LOADED_ID.search(line):
                 image_id = loaded[1].decode()
     except STREAM_ERRORS as error:

@@ -100,7 +100,7 @@ class Confinement:
     def restore_mac_address(self, inspected: Raw | None, mac_address: str) -> None:
         """Give a running container its MAC address, if the engine chose another.
 
-        Docker Engine 26 ignores the address when a stopped container is connected to a network again,
+        Before API 1.54, the address is ignored when a stopped container is connected to a network again,
         and the host would drop all of its packets. confine() does this itself in the cluster's network.
         """
         if self._identities is None or inspected is None or not inspected["State"]["Running"]:

@@ -9,6 +9,7 @@ import logging
 import time
 import typing
 from collections.abc import Callable, Sequence
+from http import HTTPStatus
 
 import docker.errors
 import msgspec
@@ -392,12 +393,16 @@ def signal(client: Client, container_id: str, name: str) -> None:
     except docker.errors.NotFound:
         pass
     except docker.errors.APIError as error:
-        text = str(error.explanation).lower()
-        if "invalid signal" in text:
+        if _is_bad_signal(error):
             # without this fallback, a task with an invalid stop signal could never be stopped
             signal(client, container_id, "SIGKILL")
-        elif "is not running" not in text:
+        elif "is not running" not in str(error.explanation).lower():
             raise
+
+
+def _is_bad_signal(error: docker.errors.APIError) -> bool:
+    is_invalid = "invalid signal" in str(error.explanation).lower()
+    return is_invalid or error.status_code == HTTPStatus.BAD_REQUEST
 
 
 def thaw(client: Client, container_id: str) -> None:
@@ -421,7 +426,7 @@ def signal_running(
     try:
         client.kill(inspected["Id"], name)
     except docker.errors.APIError as error:
-        if "invalid signal" not in str(error.explanation).lower():
+        if not _is_bad_signal(error):
             raise
         raise DriverFailed("bad_signal", f"unknown signal {name!r}", transient=False) from None
 

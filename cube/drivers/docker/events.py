@@ -22,6 +22,8 @@ log = logging.getLogger(__name__)
 # After this long without events, reopen the stream and rescan all containers. This detects
 # connections that died silently, and finds any changes that were missed.
 IDLE_TIMEOUT_S = 60.0
+# Engine 29 rounds an event's time to a float for API versions before 1.52 (daemon/internal/compat).
+TIME_STEP_NS = 1_000  # more than that rounding
 BACKOFF_FIRST_S = 0.1
 BACKOFF_MAX_S = 5.0
 # Delay between an OOM kill and the inspection of its container. This limits inspections when a
@@ -124,7 +126,7 @@ class EventStream:
         }
         params = {"filters": json.dumps(filters)}
         if self._last_event_ns:  # ask for the events that occurred since the previous stream ended
-            since_ns = self._last_event_ns + 1
+            since_ns = self._last_event_ns + TIME_STEP_NS
             params["since"] = f"{since_ns // 10**9}.{since_ns % 10**9:09d}"
         return params
 

@@ -38,12 +38,13 @@ import docker.utils
 import msgspec
 import requests
 
-from cube.drivers.docker import archives, image_store
+from cube.drivers.docker import archives, hub, image_store
 from cube.drivers.docker.arrivals import Arrivals
 from cube.drivers.docker.engine.connection import STREAM_ERRORS, Connection, open_stream
 from cube.drivers.docker.engine.engine import CONNECT_S, Client, Engine, describe
 from cube.drivers.docker.engine.failures import (
     engine_down,
+    error_in_progress,
     error_of,
     may_hide_wrong_login,
     own_pull_failed,
@@ -52,7 +53,8 @@ from cube.drivers.docker.engine.failures import (
 )
 from cube.drivers.docker.engine.settings import DockerSettings, OwnRegistry
 from cube.drivers.docker.labels import Raw
-from cube.drivers.docker.logins import header_for, look_up_header
+from cube.drivers.docker.logins import credentials_for, header_for, look_up_header
+from cube.drivers.docker.own_pulls import explain_own_pull
 from cube.drivers.docker.request import check_paths
 from cube.model.diagnostics.refusals import IMAGE_ABSENT, IMAGE_PLATFORM, LOW_DISK
 from cube.model.errors import DriverFailed
@@ -68,7 +70,6 @@ from cube.model.images.references import (
 )
 from cube.model.images.repository import PLATFORMS_MAX, short
 from cube.model.launch import Launch
-from cube.model.parsing.addresses import split_address
 from cube.model.security.apps import NODE_IMAGES
 
 log = logging.getLogger(__name__)
@@ -131,8 +132,10 @@ class Pull(NamedTuple):
         """Return the repository to pull from, including the tag if there is one."""
         return self.source or self.image.partition("@")[0]
 
-    def failed(self, text: str) -> DriverFailed:
-        return (own_pull_failed if self.source else pull_failed)(self.image, text)
+    def failed(self, text: str, status: int) -> DriverFailed:
+        if self.source:
+            return own_pull_failed(self.image, text)
+        return pull_failed(self.image, text, status)
 
 
 class Images:
@@ -420,6 +423,14 @@ class Images:
 
     async def digest_of(self, image: str, login: str, *, is_anonymous: bool = False) -> str:
         """Resolve an image name to a digest using its registry. See cube.ports.images.ImageStore."""
+        registry, _ = _repository(image)
+
+        def ask_hub(client: Client) -> str:
+            credentials = {} if is_anonymous else credentials_for(registry, login)
+            return hub.current_digest(image, credentials) if hub.is_direct(client.info()) else ""
+
+        if registry == docker.auth.INDEX_NAME and (digest := await self._engine.call(ask_hub)):
+            return digest
         return str((await self._describe(image, login, is_anonymous))["Descriptor"]["digest"])
 
     async def platforms_of(
@@ -442,7 +453,7 @@ class Images:
         def ask(client: Client) -> Raw:
             response = _look_up(client, image, {} if is_anonymous else header_for(registry, login))
             if not response.ok:
-                raise registry_failed(error_of(response.content))
+                raise registry_failed(error_of(response.content), response.status_code)
             described: Raw = response.json()
             return described
 
@@ -508,9 +519,11 @@ class Images:
         try:
             pulled = await self.arrivals.fetch(wanted, partial(self._pull, pull))
         except DriverFailed as failure:
-            if failure.code != "registry_unreachable":
+            if not pull.source:
                 raise
-            raise await self._unreachable(pull) from None
+            raise await explain_own_pull(
+                self._engine, self._registry, pull.image, failure
+            ) from None
         # If the pull is not reported, the image stays until it is removed manually.
         with contextlib.suppress(DriverFailed):
             image_id = (await self._engine.call(inspect) or {}).get("Id")
@@ -536,28 +549,6 @@ class Images:
 
         image_id = await self._engine.call(tag)
         self.on_pulled(ImagePulled(id=image_id, name=canonical(image), was_here=was_here))
-
-    async def _unreachable(self, pull: Pull) -> DriverFailed:
-        """Return an error that explains why the engine could not reach this node's registry."""
-        address = self._registry.address()
-        prefix = f"cannot pull {pull.image} from this cluster"
-        try:
-            async with asyncio.timeout(CONNECT_S):
-                _, writer = await asyncio.open_connection(*split_address(address))
-        except OSError:  # includes TimeoutError
-            return DriverFailed(
-                "registry_unreachable",
-                f"{prefix}: this node's registry at {address} is not responding",
-                transient=True,
-            )
-        writer.close()
-        return DriverFailed(
-            "registry_unreachable",
-            f"{prefix}: the Docker Engine at {self._engine.address} cannot reach this node's registry at "
-            f"{address}, because it runs in a separate network (rootless, virtual "
-            "machine); run the agent where the engine runs, or use a registry that the engine can reach",
-            transient=True,
-        )
 
     async def _pull(self, pull: Pull) -> str:
         """Pull the image. Return the requested digest, or the digest that the tag resolved to."""
@@ -692,7 +683,8 @@ async def _run_pull(engine: Engine, pull: Pull) -> str:
         ) as connection:
             if not connection.is_ok:
                 message = await connection.error_message()
-                raise pull.failed(await _clarified(engine, pull, headers, message))
+                message = await _clarified(engine, pull, headers, message)
+                raise pull.failed(message, connection.status)
             return await _read_progress(connection, pull)
     except STREAM_ERRORS as error:
         raise engine_down(
@@ -707,8 +699,8 @@ async def _read_progress(connection: Connection, pull: Pull) -> str:
     """
     digest = ""
     async for line in connection.lines():
-        if b'"error"' in line:
-            raise pull.failed(error_of(line))
+        if error := error_in_progress(line):
+            raise pull.failed(*error)
         if DIGEST_LINE in line:
             found = line.partition(DIGEST_LINE)[2].partition(b'"')[0].decode(errors="replace")
             if is_digest(found):

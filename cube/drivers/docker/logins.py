@@ -32,15 +32,19 @@ HOST_LOOKUPS_MAX = 64
 _host_lookups = threading.Semaphore(HOST_LOOKUPS_MAX)
 
 
-def header_for(registry: str, login: str) -> dict[str, str]:
-    """Return the authentication header for a registry, or {} if there is no login for it.
+def credentials_for(registry: str, login: str) -> dict[str, str]:
+    """Return the credentials for a registry, or {} if there is no login for it.
 
     `login` is the content of the group's registry_secret. If it is empty, the agent user's
     ~/.docker/config.json (or the one in DOCKER_CONFIG) is read on each call, including its
     credential helpers.
     """
-    credentials = _login_from_secret(login, registry) if login else _login_from_host(registry)
-    if not credentials:
+    return _login_from_secret(login, registry) if login else _login_from_host(registry)
+
+
+def header_for(registry: str, login: str) -> dict[str, str]:
+    """Return credentials_for() as the engine's authentication header, or {} if there are none."""
+    if not (credentials := credentials_for(registry, login)):
         return {}
     header: bytes = docker.auth.encode_header(credentials)
     return {"X-Registry-Auth": header.decode()}

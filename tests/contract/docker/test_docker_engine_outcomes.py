@@ -244,7 +244,9 @@ class StubEngine:
         self.asked: list[str] = []
 
     @contextlib.asynccontextmanager
-    async def running(self, version: str, api_version: str) -> AsyncIterator[None]:
+    async def running(
+        self, version: str, api_version: str, oldest: str = "1.24"
+    ) -> AsyncIterator[None]:
         writers: list[asyncio.StreamWriter] = []
 
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -254,11 +256,15 @@ class StubEngine:
                     pass
                 path = line.split()[1]
                 self.asked.append(path)
-                head = f"HTTP/1.1 200 OK\r\nApi-Version: {api_version}\r\n"
+                # See moby's daemon/server/middleware/version.go.
+                is_too_old = path.startswith("/v1.") and path[2:6] < oldest
+                status = "400 Bad Request" if is_too_old else "200 OK"
+                head = f"HTTP/1.1 {status}\r\nApi-Version: {api_version}\r\n"
                 if "/events" in path:
                     writer.write(f"{head}Transfer-Encoding: chunked\r\n\r\n".encode())
                     continue
                 info = {"ServerVersion": version, "LoggingDriver": "json-file"}
+                info |= {"MinAPIVersion": oldest} if path == "/version" else {}
                 is_list = "/containers/json" in path
                 body = json.dumps([] if is_list else info).encode()
                 writer.write(f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body)
@@ -278,8 +284,9 @@ class StubEngine:
             self._path.unlink(missing_ok=True)
 
 
+@pytest.mark.parametrize(("oldest", "spoken"), [("1.40", "1.45"), ("1.48", "1.48")])
 async def test_driver_reports_new_docker_version_after_engine_is_upgraded_while_idle(
-    tmp_path: Path,
+    tmp_path: Path, oldest: str, spoken: str
 ) -> None:
     path = tmp_path / "docker.sock"
     engine = StubEngine(path)
@@ -291,15 +298,15 @@ async def test_driver_reports_new_docker_version_after_engine_is_upgraded_while_
                 await driver.open(lambda _: None)
                 assert (await driver.fingerprint()).attributes["version"] == "20.10.24"
             # The driver makes no calls during the upgrade. Only its event stream breaks.
-            async with engine.running("28.2.2", "1.50"):
+            async with engine.running("29.10.2", "1.57", oldest):
 
                 async def is_listening_again() -> bool:
-                    return any(asked.startswith("/v1.50/events") for asked in engine.asked)
+                    return any(asked.startswith(f"/v{spoken}/events") for asked in engine.asked)
 
                 await until(is_listening_again, BOUND_S)
                 info = await driver.fingerprint()
                 assert (info.attributes["version"], info.attributes["api_version"]) == (
-                    "28.2.2", "1.50",
+                    "29.10.2", spoken,
                 )  # fmt: skip
     finally:
         await driver.close()

@@ -4,6 +4,8 @@ A separate registry server stands in for the node's registry.
 """
 
 import contextlib
+import json
+import signal
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
@@ -11,6 +13,7 @@ from typing import Any
 import docker.errors
 import msgspec
 import pytest
+from docker.utils import version_lt
 
 from cube.agent.registry import RegistryPort
 from cube.config import Config
@@ -26,7 +29,7 @@ from cube.model.launch import Launch
 from cube.model.security.trust import TokenRole
 from cube.ports.images import ImageStore
 from tests.contract.docker_rig import IMAGE, DockerRig, shell
-from tests.contract.driver_cases import ended, new_task_id, read, text
+from tests.contract.driver_cases import ended, new_task_id, read, text, until
 from tests.contract.private_engine import private_engine
 from tests.e2e.registry import registry
 from tests.fakes.blobs import FakeBlobs
@@ -284,3 +287,33 @@ async def test_pull_error_names_docker_engine_that_cannot_reach_built_in_registr
             await rig.close()
     assert (failure.code, failure.transient) == ("registry_unreachable", True)
     assert f"Docker Engine at {engine.host} cannot reach this node's registry" in failure.message
+
+
+@pytest.mark.root
+async def test_pull_works_with_insecure_registries_or_its_error_says_what_to_add(
+    store: Distribution,
+) -> None:
+    """Engines before 29.10 always exempt loopback, so they pass without the advice."""
+    with private_engine() as engine:
+        rig = OwnRig(engine.host, store.port)
+
+        async def reload(*entries: str) -> None:
+            async def is_loaded() -> bool:
+                return entries[-1] in rig.client.info()["RegistryConfig"]["IndexConfigs"]
+
+            config = engine.home / "docker.json"
+            settings = json.loads(config.read_text()) | {"insecure-registries": entries}
+            config.write_text(json.dumps(settings))
+            engine.signal(signal.SIGHUP)
+            await until(is_loaded, rig.patience_s)
+
+        await rig.open()
+        try:
+            launch = rig.asking(push(rig, store, "one"))
+            await reload("registry.invalid")
+            if not version_lt(rig.client.version()["Version"].partition("+")[0], "29.10"):
+                assert 'add "127.0.0.0/8"' in (await prepare_error(rig, launch)).message
+                await reload("127.0.0.0/8", "other.invalid")
+            assert await rig.driver.prepare(launch) == launch.image_digest
+        finally:
+            await rig.close()

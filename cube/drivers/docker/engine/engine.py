@@ -357,6 +357,8 @@ def _read_facts(client: Client, socket_path: str) -> dict[str, str]:
         "runtimes": ",".join(sorted(info.get("Runtimes") or {})),
     }
     if _CONTAINERD_STORE in (info.get("DriverStatus") or ()):
-        address = (info.get("Containerd") or {}).get("Address", "")
+        # Only API 1.46 and later report this, so ask for the engine's own version.
+        newest = client.get(f"{client.base_url}/info", timeout=client.timeout).json()
+        address = (newest.get("Containerd") or {}).get("Address", "")
         facts[IMAGE_ROOT_FACT] = containerd_root(socket_path, address) or facts[ROOT_FACT]
     return facts

@@ -1,4 +1,4 @@
-"""Classify the engine's errors by matching its free-form messages against known phrases.
+"""Classify the engine's errors by their status, and by known phrases in their free-form messages.
 
 The phrases come from engines 20.10, 26 and 29, with both kinds of image store.
 """
@@ -26,14 +26,28 @@ ENGINE_ERRORS = (
 )
 
 NO_RUNTIME = "containerd is not running"
+_RATE_LIMITED = ("pull_failed", True, "rate limited by the registry; a login may raise the limit")
+_LOGIN_REQUIRED = ("image_denied", False, "the registry requires a login")
+# The containerd store passes on only a registry's own sentence, and its error code becomes the status
+# (moby, daemon/containerd/registry_errors.go).
+_REGISTRY_STATUSES = {
+    401: _LOGIN_REQUIRED,
+    403: _LOGIN_REQUIRED,
+    429: _RATE_LIMITED,
+    503: ("pull_failed", True, ""),
+}
 
 # (phrase, code, transient, hint). The first match wins.
 _PHRASES: tuple[tuple[str, str, bool, str], ...] = (
     ("invalid reference format", "image_invalid", False, "use the form registry/name:tag"),
-    # The containerd store wraps these two in the words for a missing image.
-    ("no matching manifest|no match for platform|not (match|provide) the (specified|detected) .*platform",
+    # The containerd store wraps these two in the words for a missing image. It also puts "no matching
+    # manifest … entries:" before the error for any missing image with "platform" in its name.
+    ("no matching manifest(?!.*entries: )|no match for platform"
+     "|not (match|provide) the (specified|detected) .*platform",
      IMAGE_PLATFORM, False, "the image is for another architecture"),
-    ("no basic auth credentials", "image_denied", False, "the registry requires a login"),
+    ("no basic auth credentials", *_LOGIN_REQUIRED),
+    ("authorization token has expired", "image_denied", False,
+     "ECR's passwords last 12 hours; set up amazon-ecr-credential-helper on the hosts instead"),
     ("no such image", "image_missing", False, "run docker pull on the node, or change the pull policy"),
     ("manifest unknown", "image_missing", False, "check the image's name and tag"),
     ("manifest for .* not found", "image_missing", False, "check the image's name and tag"),
@@ -41,9 +55,8 @@ _PHRASES: tuple[tuple[str, str, bool, str], ...] = (
     ("repository does not exist", "image_missing", False, "check the image's name"),
     ("failed to resolve reference .* not found|name unknown", "image_missing", False,
      "check the image's name"),
-    ("unauthorized|authentication required|403 forbidden|resource is denied",
-     "image_denied", False, "the registry requires a login"),
-    ("toomanyrequests|too many requests", "pull_failed", True, "rate limited by the registry"),
+    ("unauthorized|authentication required|403 forbidden|resource is denied", *_LOGIN_REQUIRED),
+    ("toomanyrequests|too many requests|pull rate limit", *_RATE_LIMITED),
     ("mac to .*address already in use", "still_running", True, "still in use by an earlier container"),
     ("port is already allocated|address already in use", "port_taken", False, ""),
     ("cannot assign requested address", "address_missing", False, "not an address of this host"),
@@ -62,7 +75,7 @@ _PHRASES: tuple[tuple[str, str, bool, str], ...] = (
     ("network .* not found|no such network", "network_missing", False, ""),
     ("no space left on device|disk quota exceeded", "disk_full", True,
      "free some space, or run docker system prune"),
-    ("cannot join network of a non running container", "partner_gone", True, ""),
+    ("cannot join network (namespace )?of ", "partner_gone", True, ""),
     ("is not running", "not_running", False, ""),
     ("is paused", "paused", True, "a backup may have frozen the task; try again in a few seconds"),
     ("client version .* is too (new|old)", "engine_down", True, "the engine has been replaced"),
@@ -134,19 +147,19 @@ def may_hide_wrong_login(text: str) -> bool:
     return "pull access denied" in text
 
 
-def pull_failed(image: str, text: str) -> DriverFailed:
+def pull_failed(image: str, text: str, status: int = 0) -> DriverFailed:
     """Convert an image pull error to DriverFailed, with a message that names the image."""
-    failure = registry_failed(text)
+    failure = registry_failed(text, status)
     message = f"cannot pull {image}: {failure.message}"
     return DriverFailed(failure.code, message, transient=failure.transient)
 
 
-def registry_failed(text: str) -> DriverFailed:
+def registry_failed(text: str, status: int = 0) -> DriverFailed:
     """Convert the error of a request to a registry to DriverFailed.
 
     The failure is treated as permanent unless the error is known to be transient.
     """
-    known = explain(text)
+    known = explain(text) or _REGISTRY_STATUSES.get(status)
     if known is None:
         lowered = text.lower()
         is_transient = bool(_TRANSIENT.search(lowered) or _REGISTRY_UNAVAILABLE.search(lowered))
@@ -185,14 +198,22 @@ def own_pull_failed(image: str, text: str) -> DriverFailed:
 
 
 def error_of(body: bytes) -> str:
-    """Extract the error message from a response body or from a line of pull progress output."""
+    """Extract the error message from a response body."""
     try:
         message = json.loads(body)
     except ValueError:
         return body.decode(errors="replace")
     if isinstance(message, dict):
-        return str(message.get("error") or message.get("message") or message)
+        return str(message.get("message") or message)
     return str(message)
+
+
+def error_in_progress(line: bytes) -> tuple[str, int] | None:
+    """Return the message and the status (or 0) of an error in a pull's or a load's output."""
+    if b'"errorDetail":' not in line:
+        return None
+    detail = json.loads(line)["errorDetail"]
+    return detail.get("message", ""), detail.get("code", 0)
 
 
 def shorten(text: str) -> str:
@@ -203,6 +224,7 @@ def shorten(text: str) -> str:
         r"^OCI runtime create failed: ",
         r"^runc create failed: ",
         r"^unable to start container process: ",
+        r"^failed to set up container networking: ",
         r"^driver failed programming external connectivity on endpoint \S+ \(\w+\): ",
     ):
         text = re.sub(wrapping, "", text)

@@ -11,11 +11,15 @@ import docker
 import docker.errors
 from docker.transport import UnixHTTPAdapter
 from docker.transport.unixconn import UnixHTTPConnection, UnixHTTPConnectionPool
+from docker.utils import version_lt
 
 # enough connections for every thread in the pool, so that no connection is discarded
 CONNECTIONS_KEPT_MAX = 80
 # the oldest API version that the SDK supports; used only to query the engine's version
 ANY_VERSION = "1.24"
+TESTED_VERSION = (
+    "1.45"  # that of the newest engine in the tests; later ones remove and change fields
+)
 
 
 class _Connection(UnixHTTPConnection):
@@ -48,7 +52,7 @@ class _Adapter(UnixHTTPAdapter):
 
 
 def connect(socket_path: str, timeout_s: float) -> docker.APIClient:
-    """Return a client that uses the engine's API version.
+    """Return a client that uses TESTED_VERSION, or else the nearest one that the engine has.
 
     This function blocks, and raises an exception if it cannot connect.
     """
@@ -58,6 +62,12 @@ def connect(socket_path: str, timeout_s: float) -> docker.APIClient:
         response = probe_client.get(f"{probe_client.base_url}/_ping", timeout=timeout_s)
         response.raise_for_status()
         version = response.headers.get("Api-Version", "")
+        if version and version_lt(TESTED_VERSION, version):
+            tested = f"{probe_client.base_url}/v{TESTED_VERSION}/_ping"
+            if probe_client.get(tested, timeout=timeout_s).ok:
+                version = TESTED_VERSION
+            else:
+                version = probe_client.version(api_version=False)["MinAPIVersion"]
     finally:
         probe_client.close()
     if not version:

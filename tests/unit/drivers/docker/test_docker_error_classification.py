@@ -7,7 +7,8 @@ import docker.errors
 import pytest
 import requests
 
-from cube.drivers.docker.engine.failures import pull_failed, refused, shorten
+from cube.drivers.docker.engine.failures import error_in_progress, pull_failed, refused, shorten
+from cube.drivers.docker.own_pulls import allows_http
 
 START = (
     "failed to create shim task: OCI runtime create failed: runc create failed: unable to start "
@@ -66,6 +67,19 @@ def test_engine_without_containerd_counts_as_down() -> None:
     assert (failure.code, failure.transient) == ("engine_down", True)
 
 
+@pytest.mark.parametrize(
+    "text",
+    [
+        "cannot join network of a non running container: 0123",
+        "cannot join network namespace of a non running container: container web is exited",
+    ],
+    ids=["engine 26", "engine 29"],
+)
+def test_sidecar_waits_for_a_partner_that_is_down(text: str) -> None:
+    failure = refused(api_error(409, text))
+    assert (failure.code, failure.transient) == ("partner_gone", True)
+
+
 def api_error(status: int, text: str) -> docker.errors.APIError:
     response = requests.Response()
     response.status_code = status
@@ -92,6 +106,8 @@ GET = 'Get "https://registry.example/v2/": '
         ("no matching manifest for linux/amd64 in the manifest list entries", "image_platform"),
         ("no matching manifest for linux/amd64 in the manifest list entries: no match for platform in "
          "manifest: not found", "image_platform"),
+        ("no matching manifest for linux/amd64 in the manifest list entries: failed to resolve reference "
+         '"docker.io/acme/platform-api:2": docker.io/acme/platform-api:2: not found', "image_missing"),
         ("pull access denied, repository does not exist or may require authorization: authorization "
          "failed: no basic auth credentials", "image_denied"),
         ("denied: requested access to the resource is denied", "image_denied"),
@@ -102,3 +118,53 @@ GET = 'Get "https://registry.example/v2/": '
 def test_pull_failure_is_transient_only_when_registry_is_unavailable(text: str, code: str) -> None:
     failure = pull_failed("i", text)
     assert (failure.code, failure.transient) == (code, code == "pull_failed")
+
+
+# The texts and statuses are those of moby 29.10's daemon/containerd/registry_errors.go.
+@pytest.mark.parametrize(
+    ("sentence", "status", "code", "hint"),
+    [
+        ("You have reached your unauthenticated pull rate limit.", 500, "pull_failed", "rate limited"),
+        ("Rate exceeded", 429, "pull_failed", "rate limited"),
+        ("Down for maintenance", 503, "pull_failed", ""),
+        ("denied", 403, "image_denied", "requires a login"),
+        ("Your authorization token has expired. Reauthenticate and try again.", 403, "image_denied",
+         "credential-helper"),
+    ],
+)  # fmt: skip
+def test_registrys_own_sentence_is_classified(
+    sentence: str, status: int, code: str, hint: str
+) -> None:
+    failure = pull_failed("i", f"error from registry: {sentence}", status)
+    assert (failure.code, failure.transient) == (code, code == "pull_failed")
+    assert hint in failure.message
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        (b'{"errorDetail":{"message":"EOF"},"error":"EOF"}', ("EOF", 0)),
+        (b'{"errorDetail":{"code":429,"message":"slow down"}}', ("slow down", 429)),
+        (b'{"status":"Pulling from library/web","id":"error"}', None),
+    ],
+)
+def test_error_in_a_pulls_output_is_found_without_the_deprecated_field(
+    line: bytes, expected: tuple[str, int] | None
+) -> None:
+    assert error_in_progress(line) == expected
+
+
+@pytest.mark.parametrize(
+    ("ranges", "listed", "is_allowed"),
+    [
+        (["::1/128", "127.0.0.0/8"], "", True),
+        (None, "registry.lan:5000", False),
+        (["10.0.0.0/8"], "", False),
+        (None, "127.0.0.1:7705", True),
+    ],
+)
+def test_engines_own_list_decides_whether_loopback_needs_tls(
+    ranges: list[str] | None, listed: str, is_allowed: bool
+) -> None:
+    config = {"InsecureRegistryCIDRs": ranges, "IndexConfigs": {listed: {"Secure": False}}}
+    assert allows_http({"RegistryConfig": config}, "127.0.0.1:7705") is is_allowed
