@@ -32,6 +32,19 @@ async def test_webhook_receives_the_message_and_its_refusal_is_reported() -> Non
         assert await sender.send("ops", MESSAGE) == SendFailure(SendError.REJECTED, 403)
 
 
+async def test_long_message_is_shortened_to_what_ntfy_accepts() -> None:
+    """For the limit and the error, see https://docs.ntfy.sh/publish/#limitations."""
+    message = Message(MESSAGE.title, "\n\n".join([MESSAGE.body] * 200), "failure")
+    with webhook() as inbox:
+        sender = sender_to(f"ntfy://127.0.0.1:{inbox.port}/ops?mode=private")
+        assert await sender.send("ops", message) is None
+        [(title, body)] = inbox.messages
+        assert title == message.title and message.body.startswith(body)
+        assert 4000 < len(body.encode()) <= 4096
+        inbox.refusal, inbox.answer = 403, b'{"code":40301,"http":403,"error":"forbidden"}'
+        assert await sender.send("ops", MESSAGE) == SendFailure(SendError.REJECTED, 403)
+
+
 async def test_webhook_may_have_a_home_made_ca_but_must_match_its_certificate(
     tmp_path: Path,
 ) -> None:

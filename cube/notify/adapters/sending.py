@@ -41,7 +41,7 @@ LOCAL_SCHEMES = frozenset(
     }
 )
 _FILE_OPTION = re.compile(r"[?&;]\s*(keyfile|subfile|pgp\w*)\s*=", re.IGNORECASE)
-_STATUS = re.compile(r"error=([1-5]\d\d)\b")
+_STATUS = re.compile(r"error=([1-5]\d\d)(\d\d)?\b")  # ntfy appends two digits of its own
 
 
 class _Diagnosis(logging.Handler):
@@ -100,6 +100,9 @@ def _send(url: str, message: Message | None) -> SendFailure | None:
         return SendFailure(SendError.INVALID)
     if message is None:
         return None
+    # Services refuse a long message, and attachments are disabled above. The worst news comes first.
+    if service.overflow_mode != apprise.OverflowMode.SPLIT:
+        service.overflow_mode = apprise.OverflowMode.TRUNCATE
     diagnosis = _Diagnosis()
     logger = logging.getLogger("apprise")
     logger.setLevel(logging.DEBUG)

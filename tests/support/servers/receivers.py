@@ -27,6 +27,7 @@ class Inbox:
 
     port: int = 0
     refusal: int = 0
+    answer: bytes = b""  # the body of a webhook's response
     messages: list[tuple[str, str]] = field(default_factory=list)
     times: list[float] = field(default_factory=list)  # of a webhook's messages, by time.monotonic()
     pings: list[str] = field(default_factory=list)
@@ -52,6 +53,7 @@ def webhook(
                 inbox.messages.append((sent["title"], sent["message"]))
             self.send_response(refusal or 200)
             self.end_headers()
+            self.wfile.write(inbox.answer)
 
         def do_GET(self) -> None:
             self.rfile.read(int(self.headers.get("Content-Length", 0)))
