@@ -10,6 +10,7 @@ from cube.model.job import DriverName, GroupSpec, JobSpec, JobType
 from cube.model.storage.volumes import written_by
 
 HOME = "/var/lib/postgresql"  # the official image keeps its data below this directory
+_DATA_PATH = re.compile(rf"{HOME}(/data|/\d\d|(/.+)?/docker)?")  # since 18, it is in MAJOR/docker
 _POSTGRES_TAG = re.compile(r"(?:(?:^|/)(?:postgres|postgis):|[:-]pg)(\d\d)(?![^-.@])[^/]*$")
 _SETTINGS_FILE = re.compile(r"\b(?:config|hba|ident)[_-]file=(/[^\s'\"]+)")
 # The server is asked for its settings too. This only lets `cube run` warn of the obvious cases.
@@ -31,7 +32,7 @@ def is_database_path(group: GroupSpec, path: str) -> bool:
     directory = group.env.get("PGDATA")
     if isinstance(directory, str):
         return is_within(clean_path(directory), [path])
-    return path in (HOME, f"{HOME}/data") or (is_within(path, [HOME]) and path.endswith("/docker"))
+    return _DATA_PATH.fullmatch(path) is not None
 
 
 def server_options(group: GroupSpec) -> tuple[str, ...] | None:

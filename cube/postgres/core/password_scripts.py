@@ -70,13 +70,14 @@ fi
 keeps=
 admit_guests
 """
-# Client errors have numbers from 2000. A replica gets the change from its source.
+# Client errors have numbers from 2000. A replica gets the change from its source. Without the protocol,
+# a MYSQL_HOST that is meant for the application would lead to another server.
 _MYSQL = f"""{INTERRUPTIBLE}
 {_READ_LOGIN}; IFS= read -r for_mariadb; IFS= read -r for_mysql; IFS= read -r for_old_mysql
 client=$(command -v mariadb || command -v mysql) || exit 1
 ask() {{
-    printf '%s\\n' "$1" |
-        MYSQL_PWD=$login "$client" --user="$user" -N --binary-mode --default-character-set=utf8mb4
+    printf '%s\\n' "$1" | MYSQL_PWD=$login "$client" --protocol=socket -h localhost --user="$user" \\
+        -N --binary-mode --default-character-set=utf8mb4
 }}
 case $(ask "select concat('is ', @@read_only, ' ', version())" 2>&1) in
 *'ERROR 20'* | *'ERROR 1040'*) exit {STARTING} ;;
@@ -133,9 +134,11 @@ def _mysql_statements(wanted: Wanted, *, is_root: bool) -> list[str]:
     if others:
         both = (others[0], wanted.password)
         in_turn = [f"IDENTIFIED BY {mysql_string(one)} RETAIN CURRENT PASSWORD" for one in both]
-    accounts = [mysql_string(wanted.user)]
-    if wanted.kind is AccountKind.MYSQL_ROOT:
-        accounts = ["IF EXISTS root", "IF EXISTS root@localhost"]
+    user = mysql_string(wanted.user)
+    hosts = ["%", "localhost"] if wanted.kind is AccountKind.MYSQL_ROOT else ["%"]
+    hosts = list(dict.fromkeys([*hosts, wanted.host or "%"]))
+    condition = "IF EXISTS " if len(hosts) > 1 else ""
+    accounts = [f"{condition}{user}@{mysql_string(host)}" for host in hosts]
     return [
         "; ".join(f"ALTER USER {account} {change}" for account in accounts for change in changes)
         for changes in ([f"IDENTIFIED VIA {' OR '.join(hashes)}"], in_turn, [plain])

@@ -26,6 +26,10 @@ POSTGRES_PORT = 5432
 # A task that is open to strangers at any other port may be a relay to the database.
 WEB_PORTS = frozenset({80, 443, 3000, 4000, 5000, 8000, 8080, 8443})
 SHORT_ID_CHARS = 12  # an engine's own networks resolve this much of a container's id
+_HOST_VARIABLES = {
+    AccountKind.MYSQL: ("MARIADB_USER_HOST",),
+    AccountKind.MYSQL_ROOT: ("MARIADB_ROOT_HOST", "MYSQL_ROOT_HOST"),
+}
 
 Read = Callable[[str, int], str]  # see StoredValues.text_of
 
@@ -47,6 +51,7 @@ class Wanted(NamedTuple):
     clients: tuple[Client, ...]
     logins: tuple[tuple[str, str], ...]
     is_in_use: bool  # `password` is not the version's own; see PasswordStatus.IN_USE
+    host: str = ""  # from which a MySQL account may log in, if the image was told to restrict that
 
 
 def wanted_accounts(state: ClusterState, server: Task, read: Read) -> list[Wanted]:
@@ -83,8 +88,11 @@ class _Account:
             if other not in ("", password) and not task.ended and self._has(task, other):
                 clients.append(Client(task.id, self._host(task), other))
         unique = tuple(dict.fromkeys(logins))
+        env = self._own.spec.groups[self._server.group].env
+        hosts = (env.get(name) for name in _HOST_VARIABLES.get(login.kind, ()))
+        host = next((one for one in hosts if isinstance(one, str)), "")
         return Wanted(
-            login.kind, self._user, password, tuple(sorted(clients)), unique, bool(in_use)
+            login.kind, self._user, password, tuple(sorted(clients)), unique, bool(in_use), host
         )
 
     def _text(self, value: Value) -> str:

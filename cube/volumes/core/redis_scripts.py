@@ -125,16 +125,23 @@ fi
 REPLAY = f"""
 cd -- "$1" || exit 1
 snapshot=$2 log=$3 parts=$4; shift 4
-server=$(command -v redis-server || command -v valkey-server) || exit 1
+server=$(command -v valkey-server || command -v redis-server) || exit 1
 client=$(command -v redis-cli || command -v valkey-cli) || exit 1
 # Redis 6 must fail on this option, or it would ignore the directory.
 if [ -d "./$parts" ]; then set -- "$@" --appenddirname "$parts"; fi
-"$server" --port 0 --unixsocket /tmp/socket --dir . --databases 1024 --save '' --appendonly yes \\
-    --appendfilename "$log" --dbfilename .cube-new-snapshot "$@" >/tmp/output 2>&1 &
-until [ "$("$client" -s /tmp/socket save 2>/dev/null)" = OK ]; do
-    kill -0 $! 2>/dev/null || {{ tail -n 1 /tmp/output >&2; exit 1; }}
-    sleep 0.2
-done
+replay() {{
+    "$@" --port 0 --unixsocket /tmp/socket --dir . --databases 1024 --save '' --appendonly yes \\
+        --appendfilename "$log" --dbfilename .cube-new-snapshot >/tmp/output 2>&1 &
+    until [ "$("$client" -s /tmp/socket save 2>/dev/null)" = OK ]; do
+        kill -0 $! 2>/dev/null || return 1
+        sleep 0.2
+    done
+}}
+# The entrypoints of Redis 8 and of Valkey's bundle load modules, which the data may need. A service
+# may also bypass them and load the same modules itself, so they come second.
+entrypoint=$(command -v bundle-docker-entrypoint.sh || command -v docker-entrypoint.sh)
+replay "$server" "$@" || {{ [ -n "$entrypoint" ] && replay "$entrypoint" "${{server##*/}}" "$@"; }} ||
+    {{ tail -n 1 /tmp/output >&2; exit 1; }}
 kill $!; wait $!
 set -e
 if [ -e "./$snapshot" ]; then mv "./$snapshot" "./$snapshot.old"; fi

@@ -29,7 +29,8 @@ class Server:
         self._socket = str(directory / "socket")
         self._password = password
         self._env = os.environ | env
-        self._script = f"exec redis-server {options} --port 0 --unixsocket {self._socket}"
+        start = env.get("ENTRYPOINT", "")
+        self._script = f"exec {start} redis-server {options} --port 0 --unixsocket {self._socket}"
         command = ["sh", "-c", self._script.replace("$", "$$")]
         self.group: GroupSpec = service({"image": "redis", "command": command, "environment": env})
         settings = redis_settings(ClusterState(), self.group)
@@ -43,7 +44,7 @@ class Server:
             prepare = ["sh", "-c", scripts.PREPARE, *arguments, mode]
             if subprocess.check_output(prepare, text=True).startswith(scripts.NEEDS_REPLAY):
                 command = ["sh", "-c", replay, *arguments, *scripts.replay_options(self.settings)]
-                subprocess.run(command, check=True, capture_output=True)
+                subprocess.run(command, env=self._env, check=True, capture_output=True)
 
     @contextlib.contextmanager
     def running(self, *, is_killed: bool = False) -> Iterator[Server]:
@@ -143,3 +144,41 @@ def test_log_with_a_renamed_command_is_converted(tmp_path: Path) -> None:
         server.call("push", "jobs", "job")
     with Server(tmp_path, renamed).running() as server:
         assert server.call("llen", "jobs") == "1"
+
+
+# A module with one command, which it writes to the log. Debian has no redismodule.h.
+MODULE = """
+static int (*api)(const char *, void *);
+static void *find(const char *name) { void *found; api(name, &found); return found; }
+static int note(void *context, void **argv, int argc) {
+  ((int (*)(void *))find("RedisModule_ReplicateVerbatim"))(context);
+  return ((int (*)(void *, long long))find("RedisModule_ReplyWithLongLong"))(context, 1);
+}
+int RedisModule_OnLoad(void **context) {
+  api = context[0];
+  if (((int (*)(const char *))find("RedisModule_IsModuleNameBusy"))("notes")) return 1;
+  ((void (*)(void *, const char *, int, int))find("RedisModule_SetModuleAttribs"))(
+      context, "notes", 1, 1);
+  return ((int (*)(void *, const char *, void *, const char *, int, int, int))find(
+      "RedisModule_CreateCommand"))(context, "notes.add", note, "write", 0, 0, 0);
+}
+"""
+
+
+@pytest.mark.skipif(not shutil.which("gcc"), reason="needs gcc")
+@pytest.mark.parametrize("loader", ["entrypoint", "command"])
+def test_log_with_a_modules_commands_is_converted(tmp_path: Path, loader: str) -> None:
+    """The entrypoint is that of redis/docker-library-redis 8, reduced to how it loads modules."""
+    module, entrypoint = tmp_path / "notes.so", tmp_path / "docker-entrypoint.sh"
+    build = ["gcc", "-shared", "-fPIC", "-o", str(module), "-x", "c", "-"]
+    subprocess.run(build, input=MODULE, text=True, check=True)
+    entrypoint.write_text(f'#!/bin/sh\nexec "$@" --loadmodule {module}\n')
+    entrypoint.chmod(0o755)
+    env = {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
+    env |= {"ENTRYPOINT": entrypoint.name} if loader == "entrypoint" else {}
+    options = f"--loadmodule {module}" if loader == "command" else ""
+    with_log = Server(tmp_path, f"{options} --appendonly yes --appendfsync always", **env)
+    with with_log.running(is_killed=True) as server:
+        assert (server.call("notes.add"), server.call("set", "key", "kept")) == ("1", "OK")
+    with Server(tmp_path, options, **env).running() as server:
+        assert server.call("get", "key") == "kept"
