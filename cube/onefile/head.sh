@@ -57,7 +57,7 @@ run() {
   case $0 in /*) CUBE_PROGRAM=$0 ;; *) CUBE_PROGRAM=$PWD/$0 ;; esac
   export CUBE_PROGRAM
   # Red Hat stores its certificates outside OpenSSL's default path.
-  red_hat=/etc/pki/tls/certs/ca-bundle.crt
+  red_hat=/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem
   if [ -z "${SSL_CERT_FILE-}" ] && [ -e $red_hat ] && [ ! -e /etc/ssl/cert.pem ]; then
     export SSL_CERT_FILE=$red_hat
   fi

@@ -78,6 +78,7 @@ class _ResticFailed(VolumeFailed):
         failure = output.failure_of(text, secrets)
         super().__init__(failure.code, failure.detail)
         self.is_missing = output.is_missing(text)
+        self.is_disk_full = output.is_disk_full(text)
         self.is_locked = output.is_locked(text)
         self.lacks_ssh_error = output.lacks_ssh_error(text)
 
@@ -314,8 +315,7 @@ class Restic:
         try:
             await self.run(*arguments, access=access, on_line=on_line)
         except _ResticFailed as error:
-            # A restore writes only to the local disk, so that is what is full.
-            if error.failure.code is FailureCode.REPOSITORY_FULL:
+            if error.is_disk_full:  # a restore writes only to the local disk
                 raise VolumeFailed(FailureCode.NO_SPACE) from None
             raise
 

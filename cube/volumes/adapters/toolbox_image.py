@@ -6,6 +6,7 @@ new image. All functions block.
 
 import contextlib
 import fcntl
+import functools
 import hashlib
 import io
 import json
@@ -46,7 +47,8 @@ TURN_WAIT_S = 30.0
 TURN_POLL_S = 0.05
 SYSTEM_PATH = "/usr/local/bin:/usr/bin:/bin"
 CERTIFICATES = "etc/ssl/certs/ca-certificates.crt"
-HOST_CERTIFICATES = (f"/{CERTIFICATES}", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem")
+RED_HAT_CERTIFICATES = "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem"
+HOST_CERTIFICATES = (f"/{CERTIFICATES}", RED_HAT_CERTIFICATES, "/etc/ssl/cert.pem")
 # Before version 2.34, glibc loads these at run time to resolve names, so ldd does not list them.
 RESOLVER_LIBRARIES = ("libnss_files.so.2", "libnss_dns.so.2", "libresolv.so.2")
 ACCOUNTS = {"etc/passwd": b"root:x:0:0::/tmp:/bin/sh\n", "etc/group": b"root:x:0:\n"}
@@ -90,11 +92,14 @@ def plan_image(programs: Iterable[str]) -> ToolsImage:
     """
     extras = sorted(set(programs) - set(UTILITIES))
     files: dict[str, Path] = {}
+    # On Ubuntu 26.04, most utilities are hard links to one large program.
+    by_inode: dict[tuple[int, int], Path] = {}
     for name in (*extras, *UTILITIES):
         path = Path(sys.executable).resolve() if name == PYTHON else find_program(name)
         if path is None:
             raise VolumeFailed(FailureCode.NO_TOOLS, name)
-        files[f"bin/{name}"] = path
+        status = path.stat()
+        files[f"bin/{name}"] = by_inode.setdefault((status.st_dev, status.st_ino), path)
     modules = _python_modules() if PYTHON in extras else {}
     extensions = [path for path in modules.values() if path.suffix == ".so"]
     files |= _libraries([*dict.fromkeys(files.values()), *extensions]) | modules
@@ -102,12 +107,16 @@ def plan_image(programs: Iterable[str]) -> ToolsImage:
     if bundle := next((path for path in bundles if path and Path(path).is_file()), None):
         files[CERTIFICATES] = Path(bundle)
     digest = hashlib.sha256(repr(ACCOUNTS).encode())
+    digest_of = functools.cache(_file_digest)
     for name, path in sorted(files.items()):
-        if path.suffix == ".pyc":
-            continue  # it only caches its source
-        with path.open("rb") as file:
-            digest.update(name.encode() + b"\0" + hashlib.file_digest(file, "sha256").digest())
+        if path.suffix != ".pyc":  # that only caches its source
+            digest.update(name.encode() + b"\0" + digest_of(path))
     return ToolsImage("-".join([REPOSITORY, *extras]), digest.hexdigest()[:DIGEST_CHARS], files)
+
+
+def _file_digest(path: Path) -> bytes:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").digest()
 
 
 def _python_modules() -> dict[str, Path]:

@@ -43,7 +43,7 @@ _PATTERNS = {
     FailureCode.WRONG_PASSWORD: r"wrong password or no key found",
     FailureCode.REPOSITORY_FULL: (
         r"no space left|quota|insufficient storage|storage ?full|minimum free (disk|drive)"
-        r"|cap[ _]exceeded"
+        r"|storage[ _]cap[ _]exceeded"  # Backblaze has a cap for downloads too
     ),
     FailureCode.UNREACHABLE: (
         r"dial tcp|no such host|connection (refused|reset)|i/o timeout|handshake timeout"
@@ -215,6 +215,11 @@ def is_permanent_error(line: str) -> bool:
     This is the case if the repository is full or does not exist.
     """
     return RETRY in line and (_code_of(line) is FailureCode.REPOSITORY_FULL or is_missing(line))
+
+
+def is_disk_full(text: str) -> bool:
+    """Return True for ENOSPC and EDQUOT, as opposed to a provider's quota of downloads."""
+    return "no space left on device" in text or "disk quota exceeded" in text
 
 
 def is_refused_lock(line: str) -> bool:

@@ -29,6 +29,12 @@ RETRY = "Save(<data/ab>) returned error, retrying after 1s: client.PutObject: "
             False,
         ),
         (f"{CONFIG}dial tcp [::1]:404: connection refused{ADVICE}", FailureCode.UNREACHABLE, False),
+        (f"{RETRY}Cannot upload files, storage cap exceeded.", FailureCode.REPOSITORY_FULL, False),
+        (
+            "403: Cannot download file, download bandwidth or transaction (Class B) cap exceeded.",
+            FailureCode.REPOSITORY,
+            False,
+        ),
         (f"{RETRY}Bucket quota exceeded", FailureCode.REPOSITORY_FULL, False),
         ("write x: no space left on device\nFatal: 2 errors", FailureCode.REPOSITORY_FULL, False),
     ],

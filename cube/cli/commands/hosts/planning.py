@@ -97,6 +97,14 @@ def _problems_of_new_host(host: Host, *, is_founder: bool) -> Iterator[CommandEr
         yield CommandError(
             CONFLICT, f"another program is using {describe(busy)} on {host}", hint=hint
         )
+    if "docker-snap" in host.has:
+        yield CommandError(
+            CONFLICT,
+            f"{host} has Docker's snap",
+            "it can mount files only from home directories, so sites and failover would not work",
+            "snap remove docker    on that host, which also removes its containers and volumes; "
+            "then repeat this command, which installs Docker's package",
+        )
     if is_founder and (peers := host.setting("cluster", "join")):
         yield CommandError(
             CONFLICT,

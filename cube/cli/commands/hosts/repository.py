@@ -40,7 +40,7 @@ timeout -s KILL {OPEN_TIMEOUT_S} "$@" cat config >/dev/null
 sort /tmp/ids | sha256sum | cut -c1-64
 "$@" snapshots --json --path /cluster/state
 """
-_KILLED = 137
+_TIMED_OUT = (137, 124)  # the exit codes of GNU's `timeout -s KILL`, and of uutils' before 0.13
 
 
 class Login(NamedTuple):
@@ -88,7 +88,7 @@ def read_contents(host: Host, program: software.Program, login: Login) -> Conten
         why = clean(failure.detail)
         if restic_output.is_missing(result.errors):
             why = "there is no repository at this address"
-        elif result.code == _KILLED:
+        elif result.code in _TIMED_OUT:
             why = f"it could not be opened within {OPEN_TIMEOUT_S}s: {why}"
         raise CommandError(FAILED, what, why, "check --repository and --credentials-file")
     digest, _, listing = result.output.partition("\n")

@@ -17,7 +17,7 @@ fact boot "$(cat /proc/sys/kernel/random/boot_id)/$(cut -d' ' -f22 /proc/1/stat)
 for program in apt-get dnf dockerd wg wireguard-go nft iptables ip conntrack rsync tar gzip apparmor_parser; do
   ! has $program || fact has $program
 done
-! has snap || ! snap list docker >/dev/null || fact has dockerd
+! has snap || ! snap list docker >/dev/null || fact has dockerd docker-snap
 ! systemctl is-active --quiet docker snap.docker.dockerd || fact has running-docker
 ! { [ -d /sys/module/wireguard ] || modprobe -n wireguard >/dev/null; } || fact has wireguard-go
 grep -q Y /sys/module/apparmor/parameters/enabled || fact has apparmor_parser

@@ -54,6 +54,8 @@ def test_unsupported_system_is_refused_with_the_reason(line: str, lacks: str, wh
             "",
             ["root@h1 is configured to join the cluster at 10.1.1.1"],
         ),
+        ([host(1, "has docker-snap")], "", ["root@h1 has Docker's snap"]),
+        ([host(1, "has docker-snap", cluster="a")], "a", []),
         ([host(1, lacks="apt-get")], "", []),
         ([host(1, lacks="apt-get wg")], "", ["cannot install packages on root@h1"]),
         (
