@@ -364,13 +364,14 @@ async def test_dead_host_leaves_all_names_at_hetzner_within_the_forecast(
     planner = RecordPlanner(VirtualClock().monotonic_ms())
     await settle()
     assert len(server.entries) == 3 * count
+    server.durations_s = iter(hosted_dns.HETZNER_ACTIONS_S)  # the failover gets the worst
     began_s, forecast_ms = server.now_s, removal_ms(world.state)
     world.set_status("n1", "down")
     await settle()
     assert sorted(one.value for one in server.entries.values()) == sorted(
         [A2.value, A3.value] * count
     )
-    assert 2 <= server.now_s - began_s <= forecast_ms / 1000
+    assert 17 <= server.now_s - began_s <= forecast_ms / 1000
 
 
 @pytest.mark.parametrize("provider", IMITATIONS)

@@ -208,7 +208,7 @@ class Hetzner(Imitation):
 
     def __init__(self) -> None:
         super().__init__()
-        self._durations_s = itertools.cycle(HETZNER_ACTIONS_S)
+        self.durations_s = itertools.cycle(HETZNER_ACTIONS_S)
         self._actions: list[Action] = []
 
     def _running(self) -> list[Action]:
@@ -266,7 +266,7 @@ class Hetzner(Imitation):
                 del self.entries[id_]
         for value in values if action != "remove_records" else ():
             self._store(Entry(name, kind, value, min(ttls_s)))
-        end_s = self.now_s + next(self._durations_s)
+        end_s = self.now_s + next(self.durations_s)
         self._actions.append(Action((name, kind), list(old.values()), end_s))
 
 
