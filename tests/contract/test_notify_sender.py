@@ -33,7 +33,7 @@ async def test_webhook_receives_the_message_and_its_refusal_is_reported() -> Non
 
 
 async def test_long_message_is_shortened_to_what_ntfy_accepts() -> None:
-    """For the limit and the error, see https://docs.ntfy.sh/publish/#limitations."""
+    """The limit of 4,096 bytes is from https://docs.ntfy.sh/publish/#limitations."""
     message = Message(MESSAGE.title, "\n\n".join([MESSAGE.body] * 200), "failure")
     with webhook() as inbox:
         sender = sender_to(f"ntfy://127.0.0.1:{inbox.port}/ops?mode=private")

@@ -70,8 +70,8 @@ fi
 keeps=
 admit_guests
 """
-# Client errors have numbers from 2000. A replica gets the change from its source. Without the protocol,
-# a MYSQL_HOST that is meant for the application would lead to another server.
+# Client errors have numbers from 2000. A replica gets the change from its source. The client is told
+# to use the local socket, because a MYSQL_HOST meant for the application would select another server.
 _MYSQL = f"""{INTERRUPTIBLE}
 {_READ_LOGIN}; IFS= read -r for_mariadb; IFS= read -r for_mysql; IFS= read -r for_old_mysql
 client=$(command -v mariadb || command -v mysql) || exit 1

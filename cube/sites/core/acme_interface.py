@@ -119,7 +119,7 @@ class OrderStore(Protocol):
 
 
 class CertificateAuthority(Protocol):
-    """The ACME server that each request names."""
+    """A client that orders and revokes certificates, and asks when to renew them."""
 
     async def order(self, order: CertificateOrder, store: OrderStore) -> Issued:
         """Order a certificate and return it within `ORDER_TIMEOUT_S`. Cancellation stops all work.
@@ -134,7 +134,7 @@ class CertificateAuthority(Protocol):
         ...
 
     async def renewal_times_ms(self, query: RenewalQuery) -> dict[str, int]:
-        """Return the time for each name for which the authority gives one. May raise like `revoke`."""
+        """Return the advised renewal times by host name. May raise OrderRefused or Unavailable."""
         ...
 
 
